@@ -573,6 +573,7 @@ class BrokerActor(Actor[BrokerOptions]):
         self, role: str, options: BrokerOptions, *, applies_in_background: bool = False, **keywords: Any
     ) -> None:
         super().__init__(role, options, options.broker_id, **keywords)
+        self.broker_id = options.broker_id
         self.metadata = MetadataLoader(self._metadata_loaded, self.halt)
         self.coordinator = CoordinatorClient(self.connector, self.incarnation, self.config, self.metadata, self.spawn)
         self.registered = False

@@ -20,6 +20,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 from rayqueue._internal.backoff import doubled
+from rayqueue._internal.condition import Condition
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import BrokerNotAvailable, NotController, RayQueueError, RequestTimeout
 from rayqueue.net.connection import ClientConnection, Connector
@@ -40,34 +41,6 @@ NOT_CONTROLLER_BACKOFF_S = 0.05
 # Receives the state, the new records, the index of the next record, and whether the state was rebuilt from scratch.
 MetadataListener = Callable[[ClusterState, list[Record], int, bool], None]
 Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
-
-
-class Condition:
-    """Lets coroutines wait, with a timeout, until a predicate on the loop's state is true."""
-
-    def __init__(self) -> None:
-        self._waiters: set[asyncio.Future[None]] = set()
-
-    def notify(self) -> None:
-        """Makes all waiting coroutines evaluate their predicates."""
-        for waiter in self._waiters:
-            if not waiter.done():
-                waiter.set_result(None)
-
-    async def wait_for(self, predicate: Callable[[], object], timeout_s: float) -> bool:
-        """Returns True as soon as the predicate is true, or False after the timeout."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
-        while not predicate():
-            if loop.time() >= deadline:
-                return False
-            waiter = loop.create_future()
-            self._waiters.add(waiter)
-            try:
-                await asyncio.wait([waiter], timeout=deadline - loop.time())
-            finally:
-                self._waiters.discard(waiter)
-        return True
 
 
 class MetadataLoader:

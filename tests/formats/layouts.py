@@ -36,6 +36,7 @@ from rayqueue.server.groups import records as group_records
 from rayqueue.server.raft import messages as raft_messages
 from rayqueue.server.raft import storage as raft_storage
 from rayqueue.server.replication.producer_state import ProducerStateEntry
+from rayqueue.server.runtime.records import BarrierKey, OwnerKey, ShardOwner
 
 SNAPSHOT = Path(__file__).with_name("snapshot.json")
 # An older coordinator would ignore a new field of these requests. A new method must carry it instead.
@@ -107,9 +108,9 @@ def _layouts() -> Iterator[tuple[str, str]]:
         yield f"Raft message {_tag(message)}", describe(message)
     for name, stored in (("journal", raft_storage._JournalOp), ("snapshot", raft_messages.Snapshot)):
         yield f"Raft {name}, version {raft_storage.FORMAT_VERSION}", describe(stored)
-    for key in get_args(group_records.Key):
+    for key in (OwnerKey, BarrierKey, *get_args(group_records.Key)):
         yield f"offsets topic key {_tag(key)!r}", describe(key)
-    for value in filter(_is_tagged, vars(group_records).values()):
+    for value in (ShardOwner, *filter(_is_tagged, vars(group_records).values())):
         if isinstance(_tag(value), int):
             yield f"offsets topic value {value.__name__}, version {_tag(value)}", describe(value)
     yield f"checkpoint, version {checkpoint.VERSION}", describe(checkpoint.Checkpoint)

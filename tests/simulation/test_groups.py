@@ -8,7 +8,8 @@ from typing import get_args
 
 import pytest
 
-from rayqueue.server.groups.coordinator import Event
+from rayqueue.server.groups.coordinator import GroupEvent
+from rayqueue.server.runtime.shard import Event
 from tests.simulation.framework import planted, slow_but, soak_but
 from tests.simulation.groups.mutants import KAFKA_MUTANTS, MUTANTS, RARE
 from tests.simulation.groups.simulation import MIN_COMMITS, MIN_FAULTS, Simulation
@@ -50,7 +51,7 @@ def test_schedules_cover_all_events_and_effects() -> None:
     seen: Counter[str] = Counter()
     seen += Simulation(0, kinds=["failing appends", "black hole", "stall streams"]).run().seen
     seen += Simulation(1, kinds=["zombie coordinator", "pause coordinator", "kill coordinator"]).run().seen
-    events = {event.__name__ for event in get_args(Event)}
+    events = {event.__name__ for event in get_args(Event | GroupEvent)}
     assert events | {"Append", "Respond", "Push", "failed append", "compared"} <= seen.keys()
 
 

@@ -67,7 +67,7 @@ from rayqueue.server.groups.records import (
     ClassicMemberKey,
     Record,
 )
-from rayqueue.server.groups.timers import TimerKey, Timers
+from rayqueue.server.runtime.timers import TimerKey, Timers
 
 EMPTY = "Empty"
 PREPARING_REBALANCE = "PreparingRebalance"

@@ -1,17 +1,7 @@
 """The state machine for the groups of one shard, which is one partition of the offsets topic.
 
-`GroupCoordinatorShard.step` takes an event and returns effects. The driver goes through this cycle:
-
-    Elected -> Replay ... -> Loaded -> requests are served -> Unload
-
-Before `Loaded`, the driver appends a `ShardOwner` record and replays the log up to it. That record fences all previous
-owners. If an append fails or its outcome is unknown, the state may be ahead of the log. The driver must then send
-`Unload` and start over.
-
-A request handler returns records, and only the replay of records changes the state. All records of one step form one
-`Append`. Every response waits for the commit of an append that was issued after its request arrived. This holds for
-reads and errors too, because a coordinator that has lost the shard without noticing would answer them from outdated
-state. If there is nothing else to append, the shard appends a barrier record.
+`rayqueue.server.runtime.shard` describes how a shard is loaded, and when its responses are sent. A request handler
+returns records, and only the replay of records changes the state.
 
 A member of a consumer group (KIP-848) is removed when one of these timeouts expires:
 
@@ -26,16 +16,14 @@ timeouts of classic groups.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from rayqueue.errors import (
     GroupNotFound,
     InvalidGroup,
-    NotGroupCoordinator,
     ProtocolError,
     RayQueueError,
     RecordTooLarge,
@@ -76,9 +64,7 @@ from rayqueue.server.groups.assignors import Topics
 from rayqueue.server.groups.classic_group import STABLE, ClassicGroup, ShardContext
 from rayqueue.server.groups.group import ConsumerGroup, ShardState, fenced_instance_error
 from rayqueue.server.groups.records import (
-    BARRIER,
     CurrentAssignmentKey,
-    EncodedRecord,
     GroupKey,
     KafkaSubscription,
     MemberMetadata,
@@ -86,11 +72,11 @@ from rayqueue.server.groups.records import (
     by_topic,
     decode_record,
     encode_record,
-    encoded_size,
 )
-from rayqueue.server.groups.timers import TimerKey, Timers
+from rayqueue.server.runtime.records import encoded_size
+from rayqueue.server.runtime.shard import NO_EPOCH, CoordinatorShard, Request
+from rayqueue.server.runtime.timers import TimerKey
 
-NO_EPOCH = -1
 MAX_EXPIRED_RECORDS_PER_STEP = 1_000
 
 GroupMember = tuple[str, str]  # A group id and a member id.
@@ -140,37 +126,7 @@ class GroupCoordinatorConfig:
     max_write_bytes: int = 5 << 20
 
 
-# Events
-
-
-@dataclass(frozen=True, slots=True)
-class Elected:
-    """The driver starts loading the shard. The leader epoch of its partition becomes the coordinator epoch."""
-
-    epoch: int
-
-
-@dataclass(frozen=True, slots=True)
-class Replay:
-    """The next records of the log."""
-
-    records: Sequence[EncodedRecord]
-
-
-@dataclass(frozen=True, slots=True)
-class Loaded:
-    """The log has been replayed up to and including this owner's fence."""
-
-
-@dataclass(frozen=True, slots=True)
-class Unload:
-    """The shard must discard its state, because the leader has changed or the log has failed.
-
-    Attributes:
-        error: The response to new requests until the shard is loaded again. The default is `NotGroupCoordinator`.
-    """
-
-    error: RayQueueError | None = None
+# Events in addition to those of the runtime
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,66 +165,9 @@ class StreamClosed:
     stream: int
 
 
-@dataclass(frozen=True, slots=True)
-class Request:
-    """A request from `protocol.groups` or `protocol.kafka_groups`. It receives exactly one `Respond`.
+GroupEvent = TopicsChanged | ConfigChanged | StreamOpened | StreamClosed
 
-    Attributes:
-        call: Any value by which the driver recognizes the response.
-        stream: The connection on which a heartbeat arrived.
-    """
-
-    call: Any
-    message: Any
-    stream: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class Committed:
-    """All in-sync replicas have the `Append` with this number and all earlier ones."""
-
-    number: int
-
-
-@dataclass(frozen=True, slots=True)
-class Tick:
-    """The time of `next_deadline_ms` has been reached."""
-
-
-Event = (
-    Elected
-    | Replay
-    | Loaded
-    | Unload
-    | TopicsChanged
-    | ConfigChanged
-    | StreamOpened
-    | StreamClosed
-    | Request
-    | Committed
-    | Tick
-)
-
-# Effects
-
-
-@dataclass(frozen=True, slots=True)
-class Append:
-    """Appends records atomically, after those of all earlier appends. Numbers increase and are never reused."""
-
-    number: int
-    records: list[EncodedRecord] = field(repr=False)
-
-
-@dataclass(frozen=True, slots=True)
-class Respond:
-    """Answers a request with a message or a `RayQueueError`. The error for a heartbeat is inside its response.
-
-    After `NotGroupCoordinator`, the request may or may not have taken effect.
-    """
-
-    call: Any
-    response: Any
+# Effects in addition to those of the runtime
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,54 +176,6 @@ class Push:
 
     stream: int
     response: GroupHeartbeatResponse
-
-
-@dataclass(frozen=True, slots=True)
-class Warn:
-    """Logs a warning for the operator."""
-
-    message: str
-
-
-Effect = Append | Respond | Push | Warn
-
-
-class DeferredResponses:
-    """Holds each response until the next append has been committed.
-
-    Attributes:
-        issued: The number of the last append.
-        committed: The number of the last committed append.
-    """
-
-    def __init__(self) -> None:
-        self.issued = 0
-        self.committed = 0
-        self._queue: deque[tuple[int, Respond | Push]] = deque()
-
-    @property
-    def needs_barrier(self) -> bool:
-        """Whether responses are waiting although no append is in flight. They can then share one barrier."""
-        return bool(self._queue) and self.issued == self.committed
-
-    def add(self, response: Respond | Push) -> None:
-        """Defers a response."""
-        self._queue.append((self.issued + 1, response))
-
-    def complete(self, number: int) -> list[Respond | Push]:
-        """Records a commit, and returns the responses that may be sent now, in their original order."""
-        self.committed = max(self.committed, number)
-        ready = []
-        while self._queue and self._queue[0][0] <= self.committed:
-            ready.append(self._queue.popleft()[1])
-        return ready
-
-    def abort(self) -> list[Respond | Push]:
-        """Abandons the appends in flight, and returns the responses that must never be sent."""
-        aborted = [response for _, response in self._queue]
-        self._queue.clear()
-        self.committed = self.issued
-        return aborted
 
 
 class MemberStreams:
@@ -377,67 +228,37 @@ class Session:
     revoking_since_ms: int | None = None
 
 
-class GroupCoordinatorShard:
-    """Coordinates the groups of one shard. The same object is reused when the shard is loaded again.
+class GroupCoordinatorShard(CoordinatorShard):
+    """Coordinates the groups of one shard. Its requests are those of `protocol.groups` and `protocol.kafka_groups`.
 
     Attributes:
         state: The replayed log, including the appends that are not committed yet.
-        epoch: The coordinator epoch, or `NO_EPOCH` while the shard is unloaded.
-        is_loaded: Whether the shard serves requests.
     """
 
     def __init__(self, broker_id: int, config: GroupCoordinatorConfig) -> None:
+        super().__init__()
         self.state = ShardState()
-        self.epoch = NO_EPOCH
-        self.is_loaded = False
         self._broker_id = broker_id
         self._config = config
-        self._unloaded_error: RayQueueError = _not_coordinator_error()
         self._topics: Topics = {}
         self._topic_names: dict[bytes, str] = {}
-        self._deferred = DeferredResponses()
         self._streams = MemberStreams()
-        self._timers = Timers()
         self._sessions: dict[GroupMember, Session] = {}
         self._classic_groups: dict[str, ClassicGroup] = {}  # The classic groups that have members.
         self._next_assignment_ms: dict[str, int] = {}  # By group id.
         # The remaining attributes describe the current step.
-        self._now_ms = self._wall_ms = 0
-        self._effects: list[Effect] = []
-        self._records: list[Record] = []
         self._reassigned: dict[GroupMember, None] = {}
         self._freed: dict[str, list[GroupPartition]] = {}  # By group id.
 
-    @property
-    def has_uncommitted_appends(self) -> bool:
-        """Whether `state` may be ahead of the log."""
-        return self._deferred.issued > self._deferred.committed
+    # Steps
 
-    def next_deadline_ms(self) -> int | None:
-        """Returns the time at which the driver must send `Tick`, or None."""
-        return self._timers.next_deadline_ms()
-
-    def step(self, event: Event, now_ms: int, wall_ms: int) -> list[Effect]:
-        """Handles one event, and returns the effects that the driver must perform in order.
-
-        Args:
-            event: The event.
-            now_ms: The monotonic time, for timeouts.
-            wall_ms: The wall-clock time, for the retention of offsets.
-
-        Raises:
-            UnsupportedVersion: A replayed record has an unknown type or version. The shard must not be loaded.
-            CorruptRecord: A replayed record cannot be decoded. The shard must not be loaded.
-        """
-        self._now_ms, self._wall_ms, self._effects = now_ms, wall_ms, []
+    def _begin_step(self) -> None:
         deadline_ms = self._timers.next_deadline_ms()
-        if deadline_ms is not None and now_ms - deadline_ms > self._config.pause_threshold_ms:
+        if deadline_ms is not None and self._now_ms - deadline_ms > self._config.pause_threshold_ms:
             self._extend_sessions_after_pause()
+
+    def _handle_event(self, event: GroupEvent) -> None:
         match event:
-            case Request():
-                self._handle_request(event)
-            case Committed():
-                self._effects += self._deferred.complete(event.number)
             case StreamOpened():
                 self._stream_opened((event.group_id, event.member_id), event.stream)
             case StreamClosed():
@@ -446,29 +267,16 @@ class GroupCoordinatorShard:
                 self._update_topics(event.topics)
             case ConfigChanged():
                 self._config = event.config
-            case Elected():
-                self._unload()
-                self.epoch = event.epoch
-            case Replay():
-                for key, value in event.records:
-                    self.state.replay(decode_record(key, value))
-            case Loaded():
-                self._start_serving()
-            case Unload():
-                self._unload()
-                self._unloaded_error = event.error or _not_coordinator_error()
-            case Tick():
-                pass
-        if self.is_loaded:
-            self._run_timers()
-            self._push_assignments()
-            self._flush()
-        return self._effects
+
+    def _finish_step(self) -> None:
+        self._push_assignments()
 
     # Loading and unloading
 
+    def _replay(self, key: bytes, value: bytes | None) -> None:
+        self.state.replay(decode_record(key, value))
+
     def _start_serving(self) -> None:
-        self.is_loaded = True
         config = self._config
         topic_ids: set[bytes] = set()
         for group in self.state.groups.values():
@@ -488,18 +296,13 @@ class GroupCoordinatorShard:
             self._timers.set(("deleted topic", topic_id), self._now_ms + config.unknown_topic_grace_ms)
         self._timers.set(("retention",), self._now_ms + config.retention_check_interval_ms)
 
-    def _unload(self) -> None:
+    def _reset(self) -> None:
         self.state = ShardState()
-        self.epoch = NO_EPOCH
-        self.is_loaded = False
-        self._timers = Timers()
         self._sessions.clear()
         self._next_assignment_ms.clear()
-        for aborted in self._deferred.abort():
-            if isinstance(aborted, Respond):
-                self._effects.append(self._reject(aborted.call, aborted.response, _not_coordinator_error()))
         for classic in self._classic_groups.values():
-            self._effects += [Respond(call, _not_coordinator_error()) for call in classic.waiting_calls]
+            for call in classic.waiting_calls:
+                self._abandon(call)
         self._classic_groups.clear()
 
     def _update_topics(self, topics: Topics) -> None:
@@ -533,7 +336,7 @@ class GroupCoordinatorShard:
                 self.state.replay(record)
                 if isinstance(key, GroupKey) and value is None:
                     self._next_assignment_ms.pop(key.group_id, None)
-        self._records += records
+        self._append([encode_record(record) for record in records])
 
     def _write_if_small(self, records: list[Record], error_type: type[RayQueueError]) -> None:
         """Writes records whose size the client controls, or raises `error_type` if they are too large."""
@@ -548,47 +351,30 @@ class GroupCoordinatorShard:
                 f"{self._config.max_write_bytes}. Use fewer topics or partitions in one request."
             )
 
-    def _flush(self) -> None:
-        if self._records or self._deferred.needs_barrier:
-            self._deferred.issued += 1
-            records = [encode_record(record) for record in self._records or [BARRIER]]
-            self._effects.append(Append(self._deferred.issued, records))
-            self._records = []
-
     # Requests
 
-    def _handle_request(self, request: Request) -> None:
-        call, message = request.call, request.message
+    def _immediate_error(self, request: Request) -> RayQueueError | None:
+        message = request.message
         is_heartbeat = isinstance(message, GroupHeartbeatRequest)
-        # These two rejections do not depend on the state, so they do not wait for a commit.
-        if not self.is_loaded:
-            self._effects.append(self._reject(call, message, self._unloaded_error))
-            return
         if is_heartbeat and self._streams.is_stale((message.group_id, message.member_id), request.stream):
-            stale = StaleMemberEpoch(f"Member {message.member_id!r} has replaced this connection.")
-            self._effects.append(self._reject(call, message, stale))
-            return
-        try:
-            match message:
-                case JoinGroupRequest():
-                    with self._classic_group(message.group_id) as classic:
-                        classic.join(call, message)
-                case SyncGroupRequest():
-                    with self._classic_group(message.group_id) as classic:
-                        classic.sync(call, message)
-                case _:
-                    self._respond(call, self._dispatch(message))
-        except RayQueueError as error:
-            self._deferred.add(self._reject(call, message, error))
+            return StaleMemberEpoch(f"Member {message.member_id!r} has replaced this connection.")
+        return None
 
-    def _respond(self, call: Any, response: Any) -> None:
-        self._deferred.add(Respond(call, response))
+    def _handle_request(self, request: Request) -> None:
+        match message := request.message:
+            case JoinGroupRequest():
+                with self._classic_group(message.group_id) as classic:
+                    classic.join(request.call, message)
+            case SyncGroupRequest():
+                with self._classic_group(message.group_id) as classic:
+                    classic.sync(request.call, message)
+            case _:
+                super()._handle_request(request)
 
-    def _reject(self, call: Any, message: Any, error: RayQueueError) -> Respond:
-        """Returns the error response that replaces a response, or that answers a request."""
+    def _error_response(self, message: Any, error: RayQueueError) -> Any:
         if isinstance(message, GroupHeartbeatRequest | GroupHeartbeatResponse):
-            return Respond(call, heartbeat_error(message.group_id, message.member_id, self.epoch, error))
-        return Respond(call, error)
+            return heartbeat_error(message.group_id, message.member_id, self.epoch, error)
+        return error
 
     def _dispatch(self, request: Any) -> Any:
         """Handles a request that does not wait for other members, and returns its response."""
@@ -889,7 +675,7 @@ class GroupCoordinatorShard:
                 self._timers.set(("rebalance", member), self._now_ms + timeout_ms)
             stream = self._streams.active(member)
             if stream is not None and session.sent_epoch != current.member_epoch:
-                self._deferred.add(Push(stream, self._heartbeat_response(group, member_id)))
+                self._defer(Push(stream, self._heartbeat_response(group, member_id)))
 
     # Sessions
 
@@ -933,7 +719,7 @@ class GroupCoordinatorShard:
         """Ends the session of a member that was removed against its will, and notifies it if it is connected."""
         self._end_session(member)
         if (stream := self._streams.active(member)) is not None:
-            self._deferred.add(Push(stream, heartbeat_error(*member, self.epoch, error)))
+            self._defer(Push(stream, heartbeat_error(*member, self.epoch, error)))
 
     def _evict(self, member: GroupMember, reason: str) -> None:
         group_id, member_id = member
@@ -946,23 +732,22 @@ class GroupCoordinatorShard:
 
     # Timers
 
-    def _run_timers(self) -> None:
-        for key in self._timers.pop_expired(self._now_ms):
-            match key:
-                case ("session", member):
-                    self._evict(member, "its session expired")
-                case ("rebalance", member):
-                    self._rebalance_timed_out(member)
-                case ("assignment", group_id):
-                    self._rebalance(self.state.group_or_empty(group_id))
-                case ("classic", group_id, kind, member_id):
-                    with self._classic_group(group_id) as classic:
-                        classic.expire(kind, member_id)
-                case ("deleted topic", topic_id):
-                    self._delete_topic_offsets(topic_id)
-                case _:
-                    assert key == ("retention",)
-                    self._expire_offsets()
+    def _timer_expired(self, key: TimerKey) -> None:
+        match key:
+            case ("session", member):
+                self._evict(member, "its session expired")
+            case ("rebalance", member):
+                self._rebalance_timed_out(member)
+            case ("assignment", group_id):
+                self._rebalance(self.state.group_or_empty(group_id))
+            case ("classic", group_id, kind, member_id):
+                with self._classic_group(group_id) as classic:
+                    classic.expire(kind, member_id)
+            case ("deleted topic", topic_id):
+                self._delete_topic_offsets(topic_id)
+            case _:
+                assert key == ("retention",)
+                self._expire_offsets()
 
     def _rebalance_timed_out(self, member: GroupMember) -> None:
         group_id, member_id = member
@@ -970,11 +755,10 @@ class GroupCoordinatorShard:
         if self._sessions[member].member.rebalance_timeout_ms:
             self._evict(member, f"it did not release {partitions} revoked partitions in time")
         else:
-            message = (
+            self._warn(
                 f"Member {member_id!r} of group {group_id!r} has not released {partitions} revoked partitions, so "
                 "their new owners are waiting. Check that it calls poll()."
             )
-            self._effects.append(Warn(message))
 
     def _delete_topic_offsets(self, topic_id: bytes) -> None:
         def tombstones(group: ConsumerGroup) -> list[Record]:
@@ -1011,10 +795,10 @@ class GroupCoordinatorShard:
 
     def validate(self) -> None:
         """Asserts the invariants that hold between steps."""
-        assert not self._records and not self._reassigned and not self._freed
-        assert not self._deferred.needs_barrier
+        super().validate()
+        assert not self._reassigned and not self._freed
         if not self.is_loaded:
-            assert self.next_deadline_ms() is None and not self._sessions and not self._classic_groups
+            assert not self._sessions and not self._classic_groups
             return
         groups = self.state.groups
         self.state.validate()
@@ -1042,7 +826,3 @@ def _listing(group: ConsumerGroup) -> GroupListing:
 def heartbeat_error(group_id: str, member_id: str, epoch: int, error: RayQueueError) -> GroupHeartbeatResponse:
     """Returns the heartbeat response that carries an error. `epoch` is the coordinator epoch."""
     return GroupHeartbeatResponse(group_id, member_id, epoch, 0, 0, error=error.code, message=str(error))
-
-
-def _not_coordinator_error() -> NotGroupCoordinator:
-    return NotGroupCoordinator("This process is not the coordinator of the group, or is still loading it. Retry later.")

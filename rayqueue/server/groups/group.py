@@ -44,7 +44,6 @@ from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, JOIN_EPOCH, 
 from rayqueue.protocol.kafka_groups import KafkaHeartbeatRequest
 from rayqueue.server.groups.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, MemberSubscription, Topics
 from rayqueue.server.groups.records import (
-    BarrierKey,
     ClassicAssignment,
     ClassicAssignmentKey,
     ClassicGroupKey,
@@ -61,9 +60,7 @@ from rayqueue.server.groups.records import (
     MemberMetadata,
     OffsetAndMetadata,
     OffsetKey,
-    OwnerKey,
     Record,
-    ShardOwner,
     SubscriptionKey,
     TargetAssignment,
     TargetAssignmentKey,
@@ -518,10 +515,9 @@ class ConsumerGroup:
 
 
 class ShardState:
-    """The result of replaying a shard's log: its groups and its latest owner."""
+    """The result of replaying a shard's log."""
 
     def __init__(self) -> None:
-        self.owner: ShardOwner | None = None
         self.groups: dict[str, ConsumerGroup] = {}
 
     def group_or_empty(self, group_id: str) -> ConsumerGroup:
@@ -532,11 +528,6 @@ class ShardState:
         """Applies one record."""
         value: Any
         key, value = record
-        if isinstance(key, BarrierKey):
-            return
-        if isinstance(key, OwnerKey):
-            self.owner = value
-            return
         group = self.groups[key.group_id] = self.group_or_empty(key.group_id)
         match key:
             case OffsetKey() if value is None:
@@ -571,8 +562,8 @@ class ShardState:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ShardState) and self._content() == other._content()
 
-    def _content(self) -> tuple[ShardOwner | None, dict[str, Any]]:
-        return self.owner, {group_id: vars(group) for group_id, group in self.groups.items()}
+    def _content(self) -> dict[str, Any]:
+        return {group_id: vars(group) for group_id, group in self.groups.items()}
 
     def validate(self) -> None:
         """Asserts the invariants of all groups."""

@@ -1,11 +1,8 @@
 """The records of the offsets topic. Only these records change the state of a shard.
 
-Keys and values are MessagePack arrays. A key starts with the record type, and a value starts with its version. A
-record without a value is a tombstone.
+`rayqueue.server.runtime.records` describes the encoding, and the two records that the runtime adds.
 
     key                                          value
-    ["owner"]                                    ShardOwner
-    ["barrier"]                                  none
     ["group", group id]                          GroupMetadata
     ["member", group id, member id]              MemberMetadata
     ["target", group id, member id]              TargetAssignment
@@ -22,72 +19,58 @@ The topic is compacted, so the state is the last value of each key. The order of
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
 
-import msgspec
-
-from rayqueue.errors import CorruptRecord, UnsupportedVersion
+from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.protocol.groups import GroupPartition, RayProcess
 from rayqueue.protocol.kafka_groups import GroupProtocol
+from rayqueue.server.runtime.records import RecordCodec, StoredStruct
 
 VERSION = 0
-
-
-class _Array(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Rejects unknown fields, because they would be lost when the coordinator rewrites the record."""
 
 
 # Keys
 
 
-class OwnerKey(_Array, tag="owner", frozen=True):
-    """The key of the `ShardOwner`."""
-
-
-class BarrierKey(_Array, tag="barrier", frozen=True):
-    """The key of a record without any effect. Its commit proves that the writer still owns the shard."""
-
-
-class GroupKey(_Array, tag="group", frozen=True):
+class GroupKey(StoredStruct, tag="group", frozen=True):
     group_id: str
 
 
-class MemberKey(_Array, tag="member", frozen=True):
+class MemberKey(StoredStruct, tag="member", frozen=True):
     group_id: str
     member_id: str
 
 
-class TargetAssignmentKey(_Array, tag="target", frozen=True):
+class TargetAssignmentKey(StoredStruct, tag="target", frozen=True):
     group_id: str
     member_id: str
 
 
-class CurrentAssignmentKey(_Array, tag="current", frozen=True):
+class CurrentAssignmentKey(StoredStruct, tag="current", frozen=True):
     group_id: str
     member_id: str
 
 
-class SubscriptionKey(_Array, tag="subscription", frozen=True):
+class SubscriptionKey(StoredStruct, tag="subscription", frozen=True):
     group_id: str
     expression: str
 
 
-class OffsetKey(_Array, tag="offset", frozen=True):
+class OffsetKey(StoredStruct, tag="offset", frozen=True):
     group_id: str
     topic_id: bytes
     partition: int
 
 
-class ClassicGroupKey(_Array, tag="classic", frozen=True):
+class ClassicGroupKey(StoredStruct, tag="classic", frozen=True):
     group_id: str
 
 
-class ClassicMemberKey(_Array, tag="classic member", frozen=True):
+class ClassicMemberKey(StoredStruct, tag="classic member", frozen=True):
     group_id: str
     member_id: str
 
 
-class ClassicAssignmentKey(_Array, tag="classic assignment", frozen=True):
+class ClassicAssignmentKey(StoredStruct, tag="classic assignment", frozen=True):
     group_id: str
     member_id: str
 
@@ -95,22 +78,7 @@ class ClassicAssignmentKey(_Array, tag="classic assignment", frozen=True):
 # Values
 
 
-class ShardOwner(_Array, tag=VERSION, frozen=True):
-    """The fence that a coordinator appends before it serves a shard.
-
-    Attributes:
-        generation: The previous owner's generation plus one, starting at 1. It determines the producer id and epoch.
-        attempt_id: A string that is unique for each attempt to load the shard.
-        leader_epoch: The leader epoch of the shard's partition.
-    """
-
-    generation: int
-    broker_id: int
-    attempt_id: str
-    leader_epoch: int
-
-
-class GroupMetadata(_Array, tag=VERSION, frozen=True):
+class GroupMetadata(StoredStruct, tag=VERSION, frozen=True):
     """The state of a group that has or had members.
 
     Attributes:
@@ -129,7 +97,7 @@ class GroupMetadata(_Array, tag=VERSION, frozen=True):
     empty_since_ms: int = 0
 
 
-class KafkaSubscription(_Array, frozen=True):
+class KafkaSubscription(StoredStruct, frozen=True):
     """The subscription of a Kafka client that uses KIP-848. Its heartbeats change each part separately.
 
     Attributes:
@@ -143,7 +111,7 @@ class KafkaSubscription(_Array, frozen=True):
     matches: list[str]
 
 
-class MemberMetadata(_Array, tag=VERSION, frozen=True):
+class MemberMetadata(StoredStruct, tag=VERSION, frozen=True):
     """The settings and the subscription of a member, as in `GroupHeartbeatRequest`.
 
     Attributes:
@@ -164,12 +132,12 @@ class MemberMetadata(_Array, tag=VERSION, frozen=True):
     assignor: str
     join_epoch: int
     left_temporarily: bool = False
-    expressions: list[str] = []
+    expressions: list[str] = []  # noqa: RUF012
     kafka: KafkaSubscription | None = None
     ray_process: RayProcess = RayProcess()
 
 
-class InitialPartitions(_Array, tag=VERSION, frozen=True):
+class InitialPartitions(StoredStruct, tag=VERSION, frozen=True):
     """The partitions that matched a topic name or a pattern when the group first subscribed to it.
 
     Attributes:
@@ -181,20 +149,20 @@ class InitialPartitions(_Array, tag=VERSION, frozen=True):
     subscribed_ms: int
 
 
-class TopicPartitions(_Array, frozen=True):
+class TopicPartitions(StoredStruct, frozen=True):
     """Partitions of one topic, sorted."""
 
     topic_id: bytes
     partitions: list[int]
 
 
-class TargetAssignment(_Array, tag=VERSION, frozen=True):
+class TargetAssignment(StoredStruct, tag=VERSION, frozen=True):
     """The partitions that a member receives once their previous owners have released them."""
 
     topics: list[TopicPartitions]
 
 
-class OwnedPartitions(_Array, frozen=True):
+class OwnedPartitions(StoredStruct, frozen=True):
     """Partitions of one topic, sorted, and the epoch at which each of them was assigned to the member."""
 
     topic_id: bytes
@@ -202,7 +170,7 @@ class OwnedPartitions(_Array, frozen=True):
     epochs: list[int]
 
 
-class CurrentAssignment(_Array, tag=VERSION, frozen=True):
+class CurrentAssignment(StoredStruct, tag=VERSION, frozen=True):
     """The partitions that a member owns.
 
     Attributes:
@@ -216,7 +184,7 @@ class CurrentAssignment(_Array, tag=VERSION, frozen=True):
     revoking: list[OwnedPartitions]
 
 
-class OffsetAndMetadata(_Array, tag=VERSION, frozen=True):
+class OffsetAndMetadata(StoredStruct, tag=VERSION, frozen=True):
     """A committed offset, as in `CommittedOffset`.
 
     Attributes:
@@ -232,7 +200,7 @@ class OffsetAndMetadata(_Array, tag=VERSION, frozen=True):
     sequence: int = 0
 
 
-class ClassicGroupMetadata(_Array, tag=VERSION, frozen=True):
+class ClassicGroupMetadata(StoredStruct, tag=VERSION, frozen=True):
     """The state of a group whose current or most recent members use the classic protocol.
 
     Attributes:
@@ -251,7 +219,7 @@ class ClassicGroupMetadata(_Array, tag=VERSION, frozen=True):
     empty_since_ms: int = 0
 
 
-class ClassicMember(_Array, tag=VERSION, frozen=True):
+class ClassicMember(StoredStruct, tag=VERSION, frozen=True):
     """The settings of a member of a classic group, as in its last `JoinGroupRequest`.
 
     Attributes:
@@ -271,16 +239,14 @@ class ClassicMember(_Array, tag=VERSION, frozen=True):
         return next(protocol.metadata for protocol in self.protocols if protocol.name == name)
 
 
-class ClassicAssignment(_Array, tag=VERSION, frozen=True):
+class ClassicAssignment(StoredStruct, tag=VERSION, frozen=True):
     """The last assignment that a leader has computed for a member of a classic group."""
 
     data: bytes
 
 
 Key = (
-    OwnerKey
-    | BarrierKey
-    | GroupKey
+    GroupKey
     | MemberKey
     | TargetAssignmentKey
     | CurrentAssignmentKey
@@ -291,8 +257,7 @@ Key = (
     | ClassicAssignmentKey
 )
 Value = (
-    ShardOwner
-    | GroupMetadata
+    GroupMetadata
     | MemberMetadata
     | TargetAssignment
     | CurrentAssignment
@@ -303,66 +268,25 @@ Value = (
     | ClassicAssignment
 )
 Record = tuple[Key, Value | None]
-EncodedRecord = tuple[bytes, bytes | None]
-
-BARRIER: Record = (BarrierKey(), None)
 
 # Encoding
 
-_encode = msgspec.msgpack.Encoder().encode
-_decode_key: Any = msgspec.msgpack.Decoder(Key).decode
-_VALUE_DECODERS: dict[type, Any] = {
-    OwnerKey: msgspec.msgpack.Decoder(ShardOwner).decode,
-    BarrierKey: msgspec.msgpack.Decoder(type(None)).decode,
-    GroupKey: msgspec.msgpack.Decoder(GroupMetadata).decode,
-    MemberKey: msgspec.msgpack.Decoder(MemberMetadata).decode,
-    TargetAssignmentKey: msgspec.msgpack.Decoder(TargetAssignment).decode,
-    CurrentAssignmentKey: msgspec.msgpack.Decoder(CurrentAssignment).decode,
-    SubscriptionKey: msgspec.msgpack.Decoder(InitialPartitions).decode,
-    OffsetKey: msgspec.msgpack.Decoder(OffsetAndMetadata).decode,
-    ClassicGroupKey: msgspec.msgpack.Decoder(ClassicGroupMetadata).decode,
-    ClassicMemberKey: msgspec.msgpack.Decoder(ClassicMember).decode,
-    ClassicAssignmentKey: msgspec.msgpack.Decoder(ClassicAssignment).decode,
-}
-
-
-def encode_record(record: Record) -> EncodedRecord:
-    """Returns the key and the value as they are stored in the log."""
-    key, value = record
-    return _encode(key), None if value is None else _encode(value)
-
-
-def encoded_size(records: Iterable[EncodedRecord]) -> int:
-    """Returns the total size of the keys and values in bytes."""
-    return sum(len(key) + len(value or b"") for key, value in records)
-
-
-def decode_record(key: bytes, value: bytes | None) -> Record:
-    """Decodes a record of the log.
-
-    Raises:
-        UnsupportedVersion: The record has an unknown type, version or field.
-        CorruptRecord: The key or the value is not valid MessagePack.
-    """
-    try:
-        decoded = _decode_key(key)
-        return decoded, None if value is None else _VALUE_DECODERS[type(decoded)](value)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        if _is_messagepack(key) and (value is None or _is_messagepack(value)):
-            raise UnsupportedVersion(
-                f"The offsets topic contains a record of an unknown type or version ({error}). Run the rayqueue "
-                "version that wrote it."
-            ) from error
-        raise CorruptRecord(f"The offsets topic contains a record that cannot be decoded ({error}).") from error
-
-
-def _is_messagepack(data: bytes) -> bool:
-    try:
-        msgspec.msgpack.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return False
-    return True
-
+_CODEC = RecordCodec(
+    GROUPS_TOPIC,
+    {
+        GroupKey: GroupMetadata,
+        MemberKey: MemberMetadata,
+        TargetAssignmentKey: TargetAssignment,
+        CurrentAssignmentKey: CurrentAssignment,
+        SubscriptionKey: InitialPartitions,
+        OffsetKey: OffsetAndMetadata,
+        ClassicGroupKey: ClassicGroupMetadata,
+        ClassicMemberKey: ClassicMember,
+        ClassicAssignmentKey: ClassicAssignment,
+    },
+)
+encode_record = _CODEC.encode
+decode_record = _CODEC.decode
 
 # Sets of partitions
 

@@ -22,7 +22,8 @@ from rayqueue.protocol.groups import CommittedOffset, GroupHeartbeatResponse, Gr
 from rayqueue.server.groups import consumer_protocol
 from rayqueue.server.groups.coordinator import GroupCoordinatorShard
 from rayqueue.server.groups.group import ConsumerGroup, ShardState
-from rayqueue.server.groups.records import EncodedRecord, OffsetKey, decode_record
+from rayqueue.server.groups.records import OffsetKey, decode_record
+from rayqueue.server.runtime.records import RUNTIME_CODEC, RUNTIME_KEYS, EncodedRecord, OwnerKey, ShardOwner
 from tests.simulation.framework import Process, Scheduler
 
 
@@ -39,9 +40,9 @@ class Consumer(Protocol):
     def owned(self) -> Collection[GroupPartition]: ...
 
 
-def generation_of(state: ShardState) -> int:
-    """Returns the generation of the latest owner, or 0."""
-    return state.owner.generation if state.owner else 0
+def generation_of(owner: ShardOwner | None) -> int:
+    """Returns the generation of an owner, or 0."""
+    return owner.generation if owner else 0
 
 
 def classic_partitions(group: ConsumerGroup, member_id: str) -> set[GroupPartition]:
@@ -60,6 +61,7 @@ class Checker:
 
     Attributes:
         state: The replayed log.
+        owner: The last owner in the log.
         consumers: All consumers of the simulation.
         deleted_topics: The ids of the deleted topics.
         seen: The number of events and effects of each type.
@@ -67,6 +69,7 @@ class Checker:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.state = ShardState()
+        self.owner: ShardOwner | None = None
         self.consumers: list[Consumer] = []
         self.deleted_topics: set[bytes] = set()
         self.commits = self.assignments = self.records = 0
@@ -79,11 +82,15 @@ class Checker:
 
     def appended(self, records: list[EncodedRecord]) -> None:
         for encoded in records:
+            self.records += 1
+            if encoded[0] in RUNTIME_KEYS:
+                key, value = RUNTIME_CODEC.decode(*encoded)
+                self.owner = value if isinstance(key, OwnerKey) else self.owner
+                continue
             key, value = record = decode_record(*encoded)
             if isinstance(key, OffsetKey):
                 self._check_offset(key, value)
             self.state.replay(record)
-            self.records += 1
         self.state.validate()
         self._check_removed_members()
 
@@ -101,12 +108,13 @@ class Checker:
     def compacted(self, records: list[EncodedRecord]) -> None:
         state = ShardState()
         for encoded in records:
-            state.replay(decode_record(*encoded))
+            if encoded[0] not in RUNTIME_KEYS:
+                state.replay(decode_record(*encoded))
         state.validate()
         assert state == self.state, "compaction changed the state"
 
     def check_idle_coordinator(self, shard: GroupCoordinatorShard) -> None:
-        if shard.state.owner == self.state.owner:
+        if shard.owner == self.owner:
             assert shard.state == self.state, "the coordinator's state differs from the log"
             self.seen["compared"] += 1
 

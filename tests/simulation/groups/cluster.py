@@ -14,7 +14,19 @@ from rayqueue.protocol.groups import GroupCoordinatorAddress
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import TopicMetadata
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
-from rayqueue.server.groups.records import EncodedRecord, OwnerKey, ShardOwner, encode_record
+from rayqueue.server.runtime.records import EncodedRecord, ShardOwner, owner_record
+from rayqueue.server.runtime.shard import (
+    Append,
+    Committed,
+    Elected,
+    Loaded,
+    Replay,
+    Request,
+    Respond,
+    Tick,
+    Unload,
+    Warn,
+)
 from tests.simulation.framework import Clock, Network, Process, Scheduler, Trace
 from tests.simulation.groups.checker import Checker, generation_of
 
@@ -171,9 +183,7 @@ class Coordinator:
         """Starts a new process."""
         self._trace("starts")
         self.shard = GroupCoordinatorShard(self.broker_id, CONFIG)
-        self.process = Process(
-            self._cluster.scheduler, self.clock, self.shard, self._step, groups.Tick(), self._perform
-        )
+        self.process = Process(self._cluster.scheduler, self.clock, self.shard, self._step, Tick(), self._perform)
         self.streams: dict[int, Stream] = {}
         self.stream_numbers = count(1)
         self.process.post(groups.ConfigChanged(CONFIG))
@@ -196,17 +206,17 @@ class Coordinator:
 
     def request(self, message: Any, stream: int, respond: Callable[[Any], None]) -> None:
         checker = self._cluster.checker
-        generation_at_arrival = generation_of(checker.state)
+        generation_at_arrival = generation_of(checker.owner)
 
         def check_and_respond(response: Any) -> None:
-            checker.responded(response, generation_of(self.shard.state), generation_at_arrival)
+            checker.responded(response, generation_of(self.shard.owner), generation_at_arrival)
             respond(response)
 
-        self.process.post(groups.Request(check_and_respond, message, stream))
+        self.process.post(Request(check_and_respond, message, stream))
 
     # The state machine
 
-    def _step(self, event: Any, now_ms: int) -> Sequence[groups.Effect]:
+    def _step(self, event: Any, now_ms: int) -> Sequence[object]:
         if callable(event):
             event()
             return ()
@@ -214,31 +224,31 @@ class Coordinator:
         checker.seen[type(event).__name__] += 1
         effects = shard.step(event, now_ms, self.clock.wall_ms())
         shard.validate()
-        if isinstance(event, groups.Committed) and not shard.has_uncommitted_appends and self._random.random() < 0.1:
+        if isinstance(event, Committed) and not shard.has_uncommitted_appends and self._random.random() < 0.1:
             checker.check_idle_coordinator(shard)
         return effects
 
-    def _handle(self, event: groups.Event) -> None:
+    def _handle(self, event: object) -> None:
         self._perform(self._step(event, self.clock.now_ms()))
 
-    def _perform(self, effects: Sequence[groups.Effect]) -> None:
+    def _perform(self, effects: Sequence[object]) -> None:
         for effect in effects:
             self._cluster.checker.seen[type(effect).__name__] += 1
             match effect:
-                case groups.Append():
-                    self._append(effect.records, lambda _, number=effect.number: self._handle(groups.Committed(number)))
-                case groups.Respond():
+                case Append():
+                    self._append(effect.records, lambda _, number=effect.number: self._handle(Committed(number)))
+                case Respond():
                     effect.call(effect.response)
                 case groups.Push() if effect.stream in self.streams:
                     self.streams[effect.stream].send_to_member(effect.response)
-                case groups.Warn():
+                case Warn():
                     self._trace(effect.message)
 
     # The log
 
     def _reload(self, leader_epoch: int, max_delay_us: int) -> None:
         self._attempt += 1
-        self._handle(groups.Unload())
+        self._handle(Unload())
         if leader_epoch >= 0:
             load = self._in_this_attempt(partial(self._load, leader_epoch))
             self._cluster.scheduler.after(self._random.randrange(max_delay_us), load)
@@ -246,17 +256,17 @@ class Coordinator:
     def _load(self, leader_epoch: int) -> None:
         partition = self._cluster.partition
         position = partition.end_offset
-        self._handle(groups.Elected(leader_epoch))
-        self._handle(groups.Replay(partition.read(0, position)))
-        self._generation, self._sequence = generation_of(self.shard.state) + 1, 0
+        self._handle(Elected(leader_epoch))
+        self._handle(Replay(partition.read(0, position)))
+        self._generation, self._sequence = generation_of(self.shard.owner) + 1, 0
 
         def fenced(end_offset: int) -> None:
             self._trace(f"serves generation {self._generation} in epoch {leader_epoch}")
-            self._handle(groups.Replay(partition.read(position, end_offset)))
-            self._handle(groups.Loaded())
+            self._handle(Replay(partition.read(position, end_offset)))
+            self._handle(Loaded())
 
         owner = ShardOwner(self._generation, self.broker_id, "", leader_epoch)
-        self._append([encode_record((OwnerKey(), owner))], fenced)
+        self._append([owner_record(owner)], fenced)
 
     def _append(self, records: list[EncodedRecord], on_commit: Callable[[int], None]) -> None:
         leader_epoch = self.shard.epoch

@@ -13,12 +13,13 @@ from rayqueue.server.groups.classic_group import ClassicGroup
 from rayqueue.server.groups.coordinator import GroupCoordinatorShard, MemberStreams
 from rayqueue.server.groups.group import ConsumerGroup, MemberAssignment
 from rayqueue.server.groups.records import Record
+from rayqueue.server.runtime.shard import CoordinatorShard
 from tests.simulation.framework import Mutants
 
 _next_assignment = ConsumerGroup._next_assignment
 _heartbeat = ConsumerGroup.heartbeat
-_flush = GroupCoordinatorShard._flush
-_unload = GroupCoordinatorShard._unload
+_flush = CoordinatorShard._flush
+_reset = GroupCoordinatorShard._reset
 _next_heartbeat = GroupMembership._next_heartbeat
 
 
@@ -37,7 +38,7 @@ def trust_outdated_owned(group: ConsumerGroup, request: GroupHeartbeatRequest, k
     return _heartbeat(group, request, kafka)
 
 
-def _send_new_responses(shard: GroupCoordinatorShard) -> None:
+def _send_new_responses(shard: CoordinatorShard) -> None:
     queue = shard._deferred._queue
     responses: list[Any] = []
     while queue and queue[-1][0] > shard._deferred.issued:
@@ -45,12 +46,12 @@ def _send_new_responses(shard: GroupCoordinatorShard) -> None:
     shard._effects += reversed(responses)
 
 
-def respond_before_commit(shard: GroupCoordinatorShard) -> None:
+def respond_before_commit(shard: CoordinatorShard) -> None:
     _send_new_responses(shard)
     _flush(shard)
 
 
-def respond_without_barrier(shard: GroupCoordinatorShard) -> None:
+def respond_without_barrier(shard: CoordinatorShard) -> None:
     """Answers immediately if nothing needs to be written, which a zombie coordinator can do too."""
     if not shard._records:
         _send_new_responses(shard)
@@ -59,7 +60,7 @@ def respond_without_barrier(shard: GroupCoordinatorShard) -> None:
 
 def keep_state(shard: GroupCoordinatorShard) -> None:
     state = shard.state
-    _unload(shard)
+    _reset(shard)
     shard.state = state
 
 
@@ -83,10 +84,10 @@ MUTANTS: Mutants = {
     **KAFKA_MUTANTS,
     "assignment before the release": (ConsumerGroup, "_next_assignment", assign_owned_partitions),
     "offsets committed out of order": (offsets, "_is_superseded", lambda *_: False),
-    "response before the commit": (GroupCoordinatorShard, "_flush", respond_before_commit),
-    "a zombie coordinator responds": (GroupCoordinatorShard, "_flush", respond_without_barrier),
+    "response before the commit": (CoordinatorShard, "_flush", respond_before_commit),
+    "a zombie coordinator responds": (CoordinatorShard, "_flush", respond_without_barrier),
     "no ownership check on a commit": (offsets, "_check_ownership", lambda *_: None),
-    "state kept after a failed append": (GroupCoordinatorShard, "_unload", keep_state),
+    "state kept after a failed append": (GroupCoordinatorShard, "_reset", keep_state),
     "release before the consumer stops": (GroupMembership, "_next_heartbeat", release_before_the_consumer),
     "release from an older epoch": (ConsumerGroup, "heartbeat", trust_outdated_owned),
     "heartbeats of a replaced stream": (MemberStreams, "is_stale", lambda *_: False),

@@ -73,7 +73,7 @@ class Simulation:
                 "commits": checker.commits,
                 "assignments": checker.assignments,
                 "records": checker.records,
-                "generations": generation_of(checker.state),
+                "generations": generation_of(checker.owner),
             },
             faults=self._nemesis.in_effect,
             events=cluster.scheduler.steps,

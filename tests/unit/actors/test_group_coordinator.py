@@ -24,10 +24,12 @@ from rayqueue.net.connection import Connector
 from rayqueue.protocol import controller, replica
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol.api import Empty
-from rayqueue.server import group_log
-from rayqueue.server.group_log import GENERATIONS_PER_PRODUCER_ID, ShardLeader, ShardLog
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig
-from rayqueue.server.groups.records import BARRIER, OffsetAndMetadata, OffsetKey, ShardOwner, encode_record
+from rayqueue.server.groups.records import OffsetAndMetadata, OffsetKey, encode_record
+from rayqueue.server.runtime import log as shard_log
+from rayqueue.server.runtime import runtime
+from rayqueue.server.runtime.log import GENERATIONS_PER_PRODUCER_ID, ShardLeader, ShardLog
+from rayqueue.server.runtime.records import BARRIER, ShardOwner
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.raw_connection import RawConnection
 from tests.unit.actors.servers import HOST, TIMEOUT_S, blocked_loop, call
@@ -174,7 +176,7 @@ def test_owner_that_loses_the_race_for_a_generation_loads_again(groups: Groups, 
 @pytest.mark.parametrize("generation", [2, 5000, GENERATIONS_PER_PRODUCER_ID])
 def test_shard_loads_after_its_last_owner_record_was_lost(groups: Groups, monkeypatch, generation):
     with monkeypatch.context() as patch:
-        patch.setattr(group_log, "encode_record", lambda _: encode_record(BARRIER))
+        patch.setattr(shard_log, "owner_record", lambda _: BARRIER)
         with groups.as_owner(generation) as append:
             patch.undo()
             append([groups.offset_record(2)])
@@ -189,7 +191,7 @@ def test_repeated_load_failures_are_reported_until_a_load_succeeds(groups: Group
         raise errors.NotEnoughReplicas("The ISR is too small.")
 
     groups.cluster.stop_group_coordinator(0)
-    monkeypatch.setattr(group_coordinator, "RELOAD_BACKOFF_MAX_S", 0.02)
+    monkeypatch.setattr(runtime, "RELOAD_BACKOFF_MAX_S", 0.02)
     monkeypatch.setattr(ShardLog, "fence", fail)
     groups.cluster.start_group_coordinator(0)
     actor = groups.cluster._groups[0]
@@ -201,7 +203,7 @@ def test_repeated_load_failures_are_reported_until_a_load_succeeds(groups: Group
 
 
 def test_new_leader_loads_a_log_of_many_batches(tmp_path, monkeypatch):
-    monkeypatch.setattr(group_log, "FETCH_CREDIT_BYTES", 100_000)
+    monkeypatch.setattr(shard_log, "FETCH_CREDIT_BYTES", 100_000)
     names = [name for number in range(6_000) if rpc.shard_of(name := f"group-{number}", 2) == SHARD]
     with InProcessCluster(tmp_path, brokers=3, config=CONFIG) as cluster:
         groups = Groups(cluster)
@@ -222,13 +224,13 @@ def test_request_waits_for_the_load(groups: Groups, monkeypatch):
     fence = ShardLog.fence
 
     async def fence_after_a_request(log: ShardLog, owner: ShardOwner) -> int:
-        while not groups.cluster._groups[0]._shards[SHARD]._waiting:
+        while not groups.cluster._groups[0]._groups.shards[SHARD]._waiting:
             await asyncio.sleep(0.005)
         return await fence(log, owner)
 
     groups.cluster.stop_group_coordinator(0)
     monkeypatch.setattr(ShardLog, "fence", fence_after_a_request)
-    monkeypatch.setattr(group_coordinator, "LOAD_WAIT_S", TIMEOUT_S)
+    monkeypatch.setattr(runtime, "LOAD_WAIT_S", TIMEOUT_S)
     groups.cluster.start_group_coordinator(0)
     assert call(groups.cluster._groups[0], rpc.OFFSET_FETCH, rpc.OffsetFetchRequest("g", None), None).offsets
 
@@ -237,7 +239,7 @@ def test_unknown_record_stops_only_its_shard(groups: Groups):
     key, value = groups.offset_record(2)
     with groups.as_owner(5) as append:
         append([(key, msgspec.msgpack.encode([1, *msgspec.msgpack.decode(value)[1:]]))])
-        append([encode_record(BARRIER)])
+        append([BARRIER])
     log_end = groups.log_end()
     groups.cluster.start_group_coordinator(0)
     with pytest.raises(errors.UnsupportedVersion):
@@ -254,7 +256,7 @@ def test_unknown_record_stops_only_its_shard(groups: Groups):
 
 def test_request_fails_when_its_append_times_out(groups: Groups, monkeypatch):
     with closing(groups.connect()) as connection, blocked_loop(groups.cluster._replicas[0, 0]):
-        monkeypatch.setattr(group_log, "TIMEOUT_S", 0.05)
+        monkeypatch.setattr(shard_log, "TIMEOUT_S", 0.05)
         with pytest.raises(errors.NotGroupCoordinator):
             connection.call(rpc.OFFSET_FETCH, rpc.OffsetFetchRequest("g", None), TIMEOUT_S / 2)
         monkeypatch.undo()

@@ -22,7 +22,19 @@ from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import TopicMetadata
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
 from rayqueue.server.groups.group import ShardState
-from rayqueue.server.groups.records import BARRIER, EncodedRecord, decode_record, encode_record
+from rayqueue.server.groups.records import decode_record
+from rayqueue.server.runtime.records import BARRIER, RUNTIME_KEYS, EncodedRecord
+from rayqueue.server.runtime.shard import (
+    Append,
+    Committed,
+    Elected,
+    Loaded,
+    Replay,
+    Request,
+    Respond,
+    Tick,
+    Warn,
+)
 
 OK = 0
 
@@ -39,7 +51,8 @@ def topic(name: str, brokers: list[int]) -> TopicMetadata:
 def replay(log: list[EncodedRecord]) -> ShardState:
     state = ShardState()
     for key, value in log:
-        state.replay(decode_record(key, value))
+        if key not in RUNTIME_KEYS:
+            state.replay(decode_record(key, value))
     return state
 
 
@@ -66,7 +79,7 @@ class Shard:
         self.log: list[EncodedRecord] = []
         self.auto_commit = True
         self.in_flight: list[int] = []
-        self.appends: list[groups.Append] = []
+        self.appends: list[Append] = []
         self.responses: dict[int, Any] = {}
         self.pushes: list[groups.Push] = []
         self.warnings: list[str] = []
@@ -74,21 +87,21 @@ class Shard:
         self.set_topics(topics)
         self.load()
 
-    def step(self, event: groups.Event) -> list[groups.Effect]:
+    def step(self, event: object) -> list[object]:
         effects = self.machine.step(event, self.now_ms, self.wall_ms)
         self.machine.validate()
         for effect in effects:
             match effect:
-                case groups.Append():
+                case Append():
                     self.appends.append(effect)
                     self.log += effect.records
                     self.in_flight.append(effect.number)
-                case groups.Respond():
+                case Respond():
                     assert effect.call not in self.responses
                     self.responses[effect.call] = effect.response
                 case groups.Push():
                     self.pushes.append(effect)
-                case groups.Warn():
+                case Warn():
                     self.warnings.append(effect.message)
         if self.machine.is_loaded:
             assert replay(self.log) == self.machine.state == replay(compact(self.log))
@@ -98,14 +111,14 @@ class Shard:
 
     def commit_appends(self) -> None:
         while self.in_flight:
-            self.step(groups.Committed(self.in_flight.pop(0)))
+            self.step(Committed(self.in_flight.pop(0)))
 
     def load(self) -> None:
         """Loads the shard from `log` in a new epoch."""
         self.in_flight.clear()
-        self.step(groups.Elected(next(self._epochs)))
-        self.step(groups.Replay(list(self.log)))
-        self.step(groups.Loaded())
+        self.step(Elected(next(self._epochs)))
+        self.step(Replay(list(self.log)))
+        self.step(Loaded())
 
     def successor(self, topics: dict[str, int]) -> Shard:
         """Returns the shard of another process, which has loaded a copy of the log and has no streams."""
@@ -121,7 +134,7 @@ class Shard:
             step_ms = max(0, min(self.machine.next_deadline_ms() or end_ms, end_ms) - self.now_ms)
             self.now_ms += step_ms
             self.wall_ms += step_ms
-            self.step(groups.Tick())
+            self.step(Tick())
 
     def set_topics(self, partitions: dict[str, int]) -> None:
         self.step(groups.TopicsChanged({name: topic(name, [1] * number) for name, number in partitions.items()}))
@@ -129,7 +142,7 @@ class Shard:
     def send(self, message: Any, stream: int = 0) -> int:
         """Sends a request, and returns its key in `responses`."""
         call = next(self._calls)
-        self.step(groups.Request(call, message, stream))
+        self.step(Request(call, message, stream))
         return call
 
     def call(self, message: Any, stream: int = 0) -> Any:
@@ -153,7 +166,7 @@ class Shard:
         return {(offset.topic_id.decode().rstrip("."), offset.partition): offset.offset for offset in offsets}
 
     def barriers(self) -> int:
-        return self.log.count(encode_record(BARRIER))
+        return self.log.count(BARRIER)
 
 
 class Member:

@@ -24,7 +24,9 @@ from rayqueue.errors import (
 from rayqueue.protocol import kafka_groups as rpc
 from rayqueue.protocol.groups import CommittedOffset, DeleteGroupRequest, GroupPartition, assigned_partitions
 from rayqueue.server.groups import classic_group, consumer_protocol
-from rayqueue.server.groups import coordinator as groups
+from rayqueue.server.runtime.shard import (
+    Tick,
+)
 from tests.unit.groups.harness import OK, Member, Shard, topic_id
 
 SESSION_MS, REBALANCE_MS = 10_000, 30_000
@@ -258,7 +260,7 @@ def test_leader_that_does_not_sync_is_removed_after_the_rebalance_timeout(shard)
 def test_pause_of_the_coordinator_removes_no_member(shard):
     (a,) = stable(Classic(shard, "a"))
     shard.now_ms += 10 * SESSION_MS
-    shard.step(groups.Tick())
+    shard.step(Tick())
     a.heartbeat()
 
 

@@ -16,6 +16,11 @@ from rayqueue.protocol.groups import (
 )
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.records import GroupKey, GroupMetadata, decode_record
+from rayqueue.server.runtime.shard import (
+    NO_EPOCH,
+    Committed,
+    Unload,
+)
 from tests.unit.groups.harness import OK, Member, Shard, counts, join_all, stabilize, topic, topic_id, two_members
 
 LIST = ListGroupsRequest(0)
@@ -43,7 +48,7 @@ def test_reads_share_a_barrier_that_was_issued_after_them(shard):
     shard.auto_commit = False
     calls = [shard.send(OffsetFetchRequest("g", None)), shard.send(LIST), shard.send(LIST)]
     assert shard.barriers() == 1
-    shard.step(groups.Committed(shard.in_flight.pop(0)))
+    shard.step(Committed(shard.in_flight.pop(0)))
     assert [call in shard.responses for call in calls] == [True, False, False]
     shard.commit_appends()
     assert all(call in shard.responses for call in calls) and shard.barriers() == 2
@@ -79,9 +84,9 @@ def test_unloading_fails_the_waiting_requests(shard):
     shard.auto_commit = False
     pushes = len(shard.pushes)
     leave, read = shard.send(GroupHeartbeatRequest("g", "a", LEAVE_EPOCH), first.stream), shard.send(LIST)
-    shard.step(groups.Unload())
+    shard.step(Unload())
     assert shard.responses[leave].error == shard.responses[read].code == errors.NotGroupCoordinator.code
-    assert shard.step(groups.Committed(shard.in_flight[0])) == [] and len(shard.pushes) == pushes
+    assert shard.step(Committed(shard.in_flight[0])) == [] and len(shard.pushes) == pushes
     shard.auto_commit = True
     shard.load()  # The append has reached the log.
     stabilize(second)
@@ -91,9 +96,9 @@ def test_unloading_fails_the_waiting_requests(shard):
 @pytest.mark.parametrize("error", [None, errors.UnsupportedVersion("A record is too new.")])
 def test_unloaded_shard_rejects_requests_immediately(shard, error):
     expected = type(error) if error else errors.NotGroupCoordinator
-    shard.step(groups.Unload(error))
+    shard.step(Unload(error))
     response = Member(shard, "a", "t").join()
-    assert (response.error, response.coordinator_epoch) == (expected.code, groups.NO_EPOCH)
+    assert (response.error, response.coordinator_epoch) == (expected.code, NO_EPOCH)
     with pytest.raises(expected):
         shard.call(LIST)
     assert shard.log == []
@@ -197,7 +202,7 @@ def test_other_topics_and_moved_replicas_cause_no_rebalance(shard):
 
 def test_partitions_that_were_added_while_unloaded_are_assigned(shard):
     members = two_members(shard)
-    shard.step(groups.Unload())
+    shard.step(Unload())
     shard.set_topics({"t": 6})
     shard.load()
     stabilize(*members)

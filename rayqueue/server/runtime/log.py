@@ -1,9 +1,9 @@
-"""The group coordinator's access to the log of one shard, through the replica actor that leads its partition.
+"""A coordinator's access to the log of one shard, through the replica actor that leads its partition.
 
 Produce requests of the shard's previous owner can still be waiting in a socket of the leader. Two mechanisms fence
 them:
 
-* The leader accepts a group coordinator's batches only in the current leader epoch.
+* The leader accepts a coordinator's batches only in the current leader epoch.
 * Each owner has a generation, which is one more than that of the last `ShardOwner` record that it has read. It appends
   as an idempotent producer whose id and epoch are derived from the generation. Once its own `ShardOwner` record is in
   the log, the leader rejects the batches of all earlier generations.
@@ -28,6 +28,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
+from rayqueue._internal.condition import Condition
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RequestTimeout, from_code
 from rayqueue.format.batches import decode, unpack_entries
 from rayqueue.format.codec import write_message
@@ -35,8 +36,7 @@ from rayqueue.format.log_schema import UNTYPED_SCHEMA
 from rayqueue.net.connection import ClientConnection
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol import replica as rpc
-from rayqueue.server.coordinator_client import Condition
-from rayqueue.server.groups.records import EncodedRecord, OwnerKey, ShardOwner, encode_record, encoded_size
+from rayqueue.server.runtime.records import EncodedRecord, ShardOwner, encoded_size, owner_record
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +48,11 @@ BATCHES_PER_STEP = 64
 RECORDS_PER_STEP = 1_000
 # The number of generations that share a producer id. No generation uses this number as its producer epoch.
 GENERATIONS_PER_PRODUCER_ID = 2**15 - 1
+
+
+def max_write_bytes(max_message_bytes: int) -> int:
+    """Returns the `encoded_size` up to which an append fits into a topic with this `max.message.bytes`."""
+    return max_message_bytes * 5 // 8  # The rest is for Arrow's offsets and timestamps.
 
 
 class ShardLeader(NamedTuple):
@@ -203,7 +208,7 @@ class ShardLog:
         Raises:
             RayQueueError: The append failed, for example because the log already has a later generation.
         """
-        records = [encode_record((OwnerKey(), owner))]
+        records = [owner_record(owner)]
         index, epoch = divmod(owner.generation, GENERATIONS_PER_PRODUCER_ID)
         producer_id = rpc.GROUP_PRODUCER_BASE + index
         if epoch == 0:
