@@ -22,12 +22,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import pyarrow as pa
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.condition import Condition
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RequestTimeout, from_code
 from rayqueue.format.batches import decode, unpack_entries
@@ -80,12 +79,16 @@ class ShardLog:
         connection: A connection to `leader` with the member token.
         leader: The partition and its leader.
         max_batch_bytes: The size up to which queued appends are combined into one batch.
+        wall_ms: Returns the timestamp for a new batch.
     """
 
-    def __init__(self, connection: ClientConnection, leader: ShardLeader, max_batch_bytes: int) -> None:
+    def __init__(
+        self, connection: ClientConnection, leader: ShardLeader, max_batch_bytes: int, wall_ms: Callable[[], int]
+    ) -> None:
         self._connection = connection
         self._leader = leader
         self._max_batch_bytes = max_batch_bytes
+        self._wall_ms = wall_ms
         self._loop = asyncio.get_running_loop()
         self._changed = Condition()
         self._fetched: deque[tuple[rpc.FetchPart, Buffer]] = deque()
@@ -247,7 +250,7 @@ class ShardLog:
         self, records: list[EncodedRecord], producer: tuple[int, int], sequence: int, timeout_s: float
     ) -> int:
         """Appends one batch with `acks=all`, and returns its first offset."""
-        timestamp = wall_ms()
+        timestamp = self._wall_ms()
         message, crc = _encode_batch(records, timestamp)
         batch = rpc.ProduceBatch(
             topic_id=self._leader.topic_id,

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import uuid
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import boot_ms, wall_ms
@@ -68,6 +68,23 @@ class Host(Protocol):
         """Runs a background task. An exception in the task ends the process."""
 
 
+class Sources(NamedTuple):
+    """The inputs that differ between two runs. The simulator replaces them.
+
+    Attributes:
+        boot_ms: Returns the monotonic time.
+        wall_ms: Returns the wall-clock time.
+        new_attempt_id: Returns a string that no other attempt to load a shard has used, in any process.
+    """
+
+    boot_ms: Callable[[], int]
+    wall_ms: Callable[[], int]
+    new_attempt_id: Callable[[], str]
+
+
+SYSTEM_SOURCES = Sources(boot_ms, wall_ms, lambda: uuid.uuid4().hex)
+
+
 class CoordinatorRuntime(Generic[Machine]):
     """Owns the shards of one internal topic in one process.
 
@@ -76,19 +93,26 @@ class CoordinatorRuntime(Generic[Machine]):
         topic: The name of the internal topic.
         new_machine: Creates the state machine of a shard.
         on_effect: Performs the effects that the state machine defines itself, if there are any.
+        sources: The clocks and the attempt ids.
 
     Attributes:
         shards: The shards by partition. The list is empty until the topic exists.
     """
 
     def __init__(
-        self, host: Host, topic: str, new_machine: Callable[[], Machine], on_effect: Callable[[Any], None] | None = None
+        self,
+        host: Host,
+        topic: str,
+        new_machine: Callable[[], Machine],
+        on_effect: Callable[[Any], None] | None = None,
+        sources: Sources = SYSTEM_SOURCES,
     ) -> None:
         self.shards: list[Shard[Machine]] = []
         self._host = host
         self._topic = topic
         self._new_machine = new_machine
         self._on_effect = on_effect
+        self._sources = sources
 
     def on_metadata(self, state: ClusterState) -> None:
         """Creates the shards once the topic exists, and starts or stops each of them according to its leader.
@@ -101,7 +125,7 @@ class CoordinatorRuntime(Generic[Machine]):
         if not self.shards:  # The number of partitions of an internal topic never changes.
             batch_bytes = min(MAX_BATCH_BYTES, max_write_bytes(state.topic_config(topic).max_message_bytes))
             self.shards = [
-                Shard(self._host, self._topic, self._new_machine(), self._on_effect, batch_bytes)
+                Shard(self._host, self._topic, self._new_machine(), self._on_effect, self._sources, batch_bytes)
                 for _ in topic.partitions
             ]
         for shard, partition in zip(self.shards, topic.partitions, strict=True):
@@ -148,6 +172,7 @@ class Shard(Generic[Machine]):
         topic: The name of the internal topic.
         machine: The state machine.
         on_effect: Performs the effects that the state machine defines itself.
+        sources: The clocks and the attempt ids.
         max_batch_bytes: The size up to which appends are combined into one batch.
 
     Attributes:
@@ -157,13 +182,20 @@ class Shard(Generic[Machine]):
     """
 
     def __init__(
-        self, host: Host, topic: str, machine: Machine, on_effect: Callable[[Any], None] | None, max_batch_bytes: int
+        self,
+        host: Host,
+        topic: str,
+        machine: Machine,
+        on_effect: Callable[[Any], None] | None,
+        sources: Sources,
+        max_batch_bytes: int,
     ) -> None:
         self.machine = machine
         self.problem: RayQueueError | None = None
         self._host = host
         self._topic = topic
         self._on_effect = on_effect
+        self._sources = sources
         self._max_batch_bytes = max_batch_bytes
         self._leader: ShardLeader | None = None
         self._task: asyncio.Task[None] | None = None
@@ -211,7 +243,7 @@ class Shard(Generic[Machine]):
     def step(self, event: object) -> None:
         """Passes an event to the state machine and performs the effects."""
         try:
-            effects = self.machine.step(event, boot_ms(), wall_ms())
+            effects = self.machine.step(event, self._sources.boot_ms(), self._sources.wall_ms())
             validate(self.machine)
         except Exception as error:
             if not isinstance(event, Replay):
@@ -240,7 +272,8 @@ class Shard(Generic[Machine]):
             self._timer.cancel()
         self._timer, self._timer_deadline_ms = None, deadline_ms
         if deadline_ms is not None:
-            self._timer = self._host.loop.call_later(max(0, deadline_ms - boot_ms()) / 1000, self._tick)
+            delay_ms = max(0, deadline_ms - self._sources.boot_ms())
+            self._timer = self._host.loop.call_later(delay_ms / 1000, self._tick)
 
     def _tick(self) -> None:
         self._timer = self._timer_deadline_ms = None
@@ -299,7 +332,7 @@ class Shard(Generic[Machine]):
         try:
             if self._leader is not leader:
                 return
-            shard_log = ShardLog(connection, leader, self._max_batch_bytes)
+            shard_log = ShardLog(connection, leader, self._max_batch_bytes, self._sources.wall_ms)
             await self._load(shard_log, leader, is_retry)
             self._log, self.problem = shard_log, None
             self.step(Loaded())
@@ -316,7 +349,7 @@ class Shard(Generic[Machine]):
             self.step(Replay(records))
         previous = self.machine.owner.generation if self.machine.owner else 0
         generation = (await shard_log.last_generation(previous) if is_retry else previous) + 1
-        owner = ShardOwner(generation, leader.broker_id, uuid.uuid4().hex, leader.leader_epoch)
+        owner = ShardOwner(generation, leader.broker_id, self._sources.new_attempt_id(), leader.leader_epoch)
         async for records in shard_log.read(await shard_log.fence(owner)):
             self.step(Replay(records))
         if self.machine.owner != owner:

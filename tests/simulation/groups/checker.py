@@ -2,6 +2,7 @@
 
 The checker replays the log itself and observes the consumers. It does not rely on the state of any coordinator.
 
+* The generations of the owners in the log never decrease.
 * A coordinator that was replaced before a request arrived does not answer the request.
 * A member never starts reading a partition that another member is still reading. In a classic group, this holds
   within a generation.
@@ -72,7 +73,7 @@ class Checker:
         self.owner: ShardOwner | None = None
         self.consumers: list[Consumer] = []
         self.deleted_topics: set[bytes] = set()
-        self.commits = self.assignments = self.records = 0
+        self.commits = self.assignments = self.records = self.generations = 0
         self.seen: Counter[str] = Counter()
         self._scheduler = scheduler
         self._acknowledged: dict[tuple[str, GroupPartition], int] = {}
@@ -85,7 +86,8 @@ class Checker:
             self.records += 1
             if encoded[0] in RUNTIME_KEYS:
                 key, value = RUNTIME_CODEC.decode(*encoded)
-                self.owner = value if isinstance(key, OwnerKey) else self.owner
+                if isinstance(key, OwnerKey):
+                    self._check_owner(value)
                 continue
             key, value = record = decode_record(*encoded)
             if isinstance(key, OffsetKey):
@@ -93,6 +95,12 @@ class Checker:
             self.state.replay(record)
         self.state.validate()
         self._check_removed_members()
+
+    def _check_owner(self, owner: ShardOwner) -> None:
+        if owner != self.owner:  # The first owner of a producer id writes its record twice.
+            assert owner.generation >= generation_of(self.owner), f"{owner} follows {self.owner}"
+            self.owner = owner
+            self.generations += 1
 
     def _check_offset(self, key: OffsetKey, value: Any) -> None:
         group, partition = self.state.groups[key.group_id], GroupPartition(key.topic_id, key.partition)

@@ -3,37 +3,34 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from itertools import count
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any
 
+from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import GroupCoordinatorNotAvailable
 from rayqueue.protocol.groups import GroupCoordinatorAddress
+from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import TopicMetadata
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
-from rayqueue.server.runtime.records import EncodedRecord, ShardOwner, owner_record
+from rayqueue.server.runtime.log import GENERATIONS_PER_PRODUCER_ID
+from rayqueue.server.runtime.records import ShardOwner, owner_record
 from rayqueue.server.runtime.shard import (
-    Append,
     Committed,
-    Elected,
     Loaded,
-    Replay,
     Request,
-    Respond,
-    Tick,
     Unload,
-    Warn,
 )
-from tests.simulation.framework import Clock, Network, Process, Scheduler, Trace
+from tests.simulation.framework import Clock, Network, Scheduler, Trace
 from tests.simulation.groups.checker import Checker, generation_of
+from tests.simulation.runtime.leaders import InternalPartition, Leaders
+from tests.simulation.runtime.process import CoordinatorProcess
 
 BROKER_IDS = (1, 2, 3)
-APPEND_TIMEOUT_US = 1_000_000
 CALL_TIMEOUT_US = 700_000
-RELOAD_BACKOFF_US = 50_000
 RETRANSMIT_US = 40_000
 
 CONFIG = GroupCoordinatorConfig(
@@ -55,140 +52,71 @@ def first_call_only(callback: Callable[..., None]) -> Callable[..., None]:
     return lambda *args: pending.pop()(*args) if pending else None
 
 
-class Batch(NamedTuple):
-    """One append. The owner's generation stands for its producer id and epoch. Sequence 0 is the fence."""
+class ObservedShard(GroupCoordinatorShard):
+    """The real state machine, which reports each of its steps to the checker and the trace."""
 
-    broker_id: int
-    generation: int
-    leader_epoch: int
-    sequence: int
-    records: list[EncodedRecord]
+    def __init__(self, broker_id: int, cluster: Cluster) -> None:
+        super().__init__(broker_id, CONFIG)
+        self._name, self._cluster = f"coordinator {broker_id}", cluster
 
+    def step(self, event: object, now_ms: int, wall_ms: int) -> list[object]:
+        cluster, checker, was_loaded = self._cluster, self._cluster.checker, self.is_loaded
+        effects = super().step(event, now_ms, wall_ms)
+        super().validate()
+        for item in (event, *effects):
+            checker.seen[type(item).__name__] += 1
+        match event:
+            case Committed() if not self.has_uncommitted_appends and cluster.random.random() < 0.1:
+                checker.check_idle_coordinator(self)
+            case Loaded():
+                cluster.trace.add(self._name, f"serves generation {generation_of(self.owner)} in epoch {self.epoch}")
+            case Unload() if event.error is not None:
+                checker.seen["failed append" if was_loaded else "failed load"] += 1
+                cluster.trace.add(self._name, str(event.error))
+        return effects
 
-class OffsetsPartition:
-    """The log of the shard. It accepts the batches of the latest owner, in order.
-
-    Attributes:
-        isolated: The brokers whose batches are delayed until they leave this set.
-        reject_rate: The probability that an append fails.
-        loss_rate: The probability that the response to an append is lost.
-        delay_rate: The probability that an append arrives after its timeout.
-        faulty_appends: The number of appends that one of these rates has affected.
-    """
-
-    def __init__(self, scheduler: Scheduler, random: Random, checker: Checker) -> None:
-        self.leader, self.leader_epoch, self.end_offset = 1, 1, 0
-        self.isolated: set[int] = set()
-        self.reject_rate = self.loss_rate = self.delay_rate = 0.0
-        self.faulty_appends = 0
-        self._scheduler, self._random, self._checker = scheduler, random, checker
-        self._records: list[tuple[int, EncodedRecord]] = []
-        self._generation = 0
-        self._next_sequence: dict[int, int] = {}  # By generation.
-        self._last_arrival_us: dict[int, int] = {}  # By generation. A connection keeps the order of its batches.
-
-    def read(self, start: int, end: int) -> list[EncodedRecord]:
-        return [record for offset, record in self._records if start <= offset < end]
-
-    def append(self, batch: Batch, on_result: Callable[[str, int], None]) -> None:
-        """Sends a batch. `on_result` receives an error, or "" and the offset after the batch."""
-        scheduler, respond = self._scheduler, first_call_only(on_result)
-
-        def time_out() -> None:
-            if batch.broker_id in self.isolated:
-                scheduler.after(APPEND_TIMEOUT_US, time_out)
-            else:
-                respond("RequestTimeout", 0)
-
-        def arrive() -> None:
-            if batch.broker_id in self.isolated:
-                retry_us = scheduler.now_us + RETRANSMIT_US
-                self._last_arrival_us[batch.generation] = max(self._last_arrival_us[batch.generation], retry_us)
-                scheduler.at(retry_us, arrive)
-                return
-            error = self._append(batch)
-            if self._random.random() < self.loss_rate:
-                self.faulty_appends += 1
-            else:
-                scheduler.after(self._latency_us(), partial(respond, error, self.end_offset))
-
-        scheduler.after(APPEND_TIMEOUT_US, time_out)
-        arrival_us = max(scheduler.now_us + self._latency_us(), self._last_arrival_us.get(batch.generation, 0) + 1)
-        draw = self._random.random()
-        if draw < self.reject_rate:
-            self.faulty_appends += 1
-            scheduler.at(arrival_us, partial(respond, "NotEnoughReplicas", 0))
-            return
-        if draw < self.reject_rate + self.delay_rate:
-            self.faulty_appends += 1
-            arrival_us += self._random.randrange(3 * APPEND_TIMEOUT_US)
-        self._last_arrival_us[batch.generation] = arrival_us
-        scheduler.at(arrival_us, arrive)
-
-    def _append(self, batch: Batch) -> str:
-        if batch.leader_epoch < self.leader_epoch:
-            return "FencedLeaderEpoch"
-        if batch.generation < self._generation:
-            return "ProducerFenced"
-        if batch.sequence != self._next_sequence.get(batch.generation, 0):
-            return "OutOfOrderSequence"
-        self._generation = batch.generation
-        self._next_sequence[batch.generation] = batch.sequence + 1
-        self._records += enumerate(batch.records, self.end_offset)
-        self.end_offset += len(batch.records)
-        self._checker.appended(batch.records)
-        return ""
-
-    def compact(self) -> int:
-        """Compacts the log below a random offset, and returns the number of removed records."""
-        limit = self._random.randrange(self.end_offset + 1)
-        latest = {key: offset for offset, (key, _) in self._records if offset < limit}
-        drop_tombstones = self._random.random() < 0.5
-        size = len(self._records)
-        self._records = [
-            (offset, (key, value))
-            for offset, (key, value) in self._records
-            if offset >= limit or (latest[key] == offset and not (drop_tombstones and value is None))
-        ]
-        self._checker.compacted([record for _, record in self._records])
-        return size - len(self._records)
-
-    def _latency_us(self) -> int:
-        return 100 + int(self._random.random() * 1_900)
+    def validate(self) -> None:
+        """Does nothing, because `step` checks the invariants even without `RAYQUEUE_VALIDATE`."""
 
 
 class Coordinator:
-    """The group coordinator of one broker. It drives the real state machine in the same way as the actor.
+    """The group coordinator of one broker. It connects the real runtime to its clients, as the actor does.
 
     Attributes:
-        leader_epoch: The epoch in which its broker leads the partition according to its metadata, or -1.
+        shard: The only shard of the offsets topic in the current process.
         streams: The open connections of the current process, by number.
     """
 
     def __init__(self, broker_id: int, cluster: Cluster) -> None:
-        random = self._random = cluster.random
+        random = cluster.random
         self.broker_id = broker_id
         self.clock = Clock(cluster.scheduler, random.uniform(0.98, 1.02), random.randrange(10_000), 1_700_000_000_000)
-        self.leader_epoch = -1
         self._cluster = cluster
+        self._metadata = cluster.leaders.metadata()
         self._topics: dict[str, TopicMetadata] = {}
-        self._attempt = 0
         self.start()
 
     @property
     def is_running(self) -> bool:
         return self.process.alive and not self.process.paused
 
+    @property
+    def known_partition(self) -> PartitionRecord:
+        """The partition of the offsets topic according to this broker's metadata."""
+        return self._metadata.topics[GROUPS_TOPIC].partitions[0]
+
     def start(self) -> None:
         """Starts a new process."""
         self._trace("starts")
-        self.shard = GroupCoordinatorShard(self.broker_id, CONFIG)
-        self.process = Process(self._cluster.scheduler, self.clock, self.shard, self._step, Tick(), self._perform)
+        self.process = CoordinatorProcess(self.broker_id, self.clock, self._cluster.leaders)
+        new_machine = partial(ObservedShard, self.broker_id, self._cluster)
+        runtime = self.process.add_runtime(GROUPS_TOPIC, new_machine, self._push)
+        self.process.on_metadata(self._metadata)
+        (self.shard,) = runtime.shards
         self.streams: dict[int, Stream] = {}
         self.stream_numbers = count(1)
-        self.process.post(groups.ConfigChanged(CONFIG))
+        self.post(groups.ConfigChanged(CONFIG))
         self.set_topics(self._topics)
-        self.set_leader_epoch(self.leader_epoch)
 
     def kill(self) -> None:
         self._trace("is killed")
@@ -196,97 +124,30 @@ class Coordinator:
         for stream in list(self.streams.values()):
             stream.reset()
 
+    def post(self, event: groups.GroupEvent) -> None:
+        self.process.post(self.shard.step, event)
+
     def set_topics(self, topics: dict[str, TopicMetadata]) -> None:
         self._topics = topics
-        self.process.post(groups.TopicsChanged(topics))
+        self.post(groups.TopicsChanged(topics))
 
-    def set_leader_epoch(self, leader_epoch: int) -> None:
-        self.leader_epoch = leader_epoch
-        self.process.post(partial(self._reload, leader_epoch, 20_000))
+    def set_metadata(self, metadata: ClusterState) -> None:
+        self._metadata = metadata
+        self.process.post(self.process.on_metadata, metadata)
 
     def request(self, message: Any, stream: int, respond: Callable[[Any], None]) -> None:
-        checker = self._cluster.checker
+        checker, machine = self._cluster.checker, self.shard.machine
         generation_at_arrival = generation_of(checker.owner)
 
         def check_and_respond(response: Any) -> None:
-            checker.responded(response, generation_of(self.shard.owner), generation_at_arrival)
+            checker.responded(response, generation_of(machine.owner), generation_at_arrival)
             respond(response)
 
-        self.process.post(Request(check_and_respond, message, stream))
+        self.process.post(self.shard.submit, Request(check_and_respond, message, stream))
 
-    # The state machine
-
-    def _step(self, event: Any, now_ms: int) -> Sequence[object]:
-        if callable(event):
-            event()
-            return ()
-        shard, checker = self.shard, self._cluster.checker
-        checker.seen[type(event).__name__] += 1
-        effects = shard.step(event, now_ms, self.clock.wall_ms())
-        shard.validate()
-        if isinstance(event, Committed) and not shard.has_uncommitted_appends and self._random.random() < 0.1:
-            checker.check_idle_coordinator(shard)
-        return effects
-
-    def _handle(self, event: object) -> None:
-        self._perform(self._step(event, self.clock.now_ms()))
-
-    def _perform(self, effects: Sequence[object]) -> None:
-        for effect in effects:
-            self._cluster.checker.seen[type(effect).__name__] += 1
-            match effect:
-                case Append():
-                    self._append(effect.records, lambda _, number=effect.number: self._handle(Committed(number)))
-                case Respond():
-                    effect.call(effect.response)
-                case groups.Push() if effect.stream in self.streams:
-                    self.streams[effect.stream].send_to_member(effect.response)
-                case Warn():
-                    self._trace(effect.message)
-
-    # The log
-
-    def _reload(self, leader_epoch: int, max_delay_us: int) -> None:
-        self._attempt += 1
-        self._handle(Unload())
-        if leader_epoch >= 0:
-            load = self._in_this_attempt(partial(self._load, leader_epoch))
-            self._cluster.scheduler.after(self._random.randrange(max_delay_us), load)
-
-    def _load(self, leader_epoch: int) -> None:
-        partition = self._cluster.partition
-        position = partition.end_offset
-        self._handle(Elected(leader_epoch))
-        self._handle(Replay(partition.read(0, position)))
-        self._generation, self._sequence = generation_of(self.shard.owner) + 1, 0
-
-        def fenced(end_offset: int) -> None:
-            self._trace(f"serves generation {self._generation} in epoch {leader_epoch}")
-            self._handle(Replay(partition.read(position, end_offset)))
-            self._handle(Loaded())
-
-        owner = ShardOwner(self._generation, self.broker_id, "", leader_epoch)
-        self._append([owner_record(owner)], fenced)
-
-    def _append(self, records: list[EncodedRecord], on_commit: Callable[[int], None]) -> None:
-        leader_epoch = self.shard.epoch
-
-        def on_result(error: str, end_offset: int) -> None:
-            if error:
-                self._trace(f"failed to append: {error}")
-                self._cluster.checker.seen["failed append"] += 1
-                self._reload(leader_epoch, RELOAD_BACKOFF_US)
-            else:
-                on_commit(end_offset)
-
-        batch = Batch(self.broker_id, self._generation, leader_epoch, self._sequence, records)
-        self._sequence += 1
-        self._cluster.partition.append(batch, self._in_this_attempt(on_result))
-
-    def _in_this_attempt(self, action: Callable[..., None]) -> Callable[..., None]:
-        """Returns a callback that runs in the current process, unless the shard has been unloaded by then."""
-        process, attempt = self.process, self._attempt
-        return lambda *args: process.post(lambda: action(*args) if attempt == self._attempt else None)
+    def _push(self, push: groups.Push) -> None:
+        if push.stream in self.streams:
+            self.streams[push.stream].send_to_member(push.response)
 
     def _trace(self, text: str) -> None:
         self._cluster.trace.add(f"coordinator {self.broker_id}", text)
@@ -317,6 +178,7 @@ class Stream:
     ) -> None:
         self._cluster, self._scheduler, self._random = cluster, cluster.scheduler, cluster.random
         self._coordinator, self._process, self._streams = coordinator, coordinator.process, coordinator.streams
+        self._shard = coordinator.shard
         self._link, self._member = (host, coordinator.broker_id), member
         self._on_response, self._on_close = on_response, on_close
         self._to_coordinator: deque[Callable[[], None]] = deque()
@@ -325,7 +187,7 @@ class Stream:
         self._open_at_member = self._open_at_coordinator = True
         self._number = next(coordinator.stream_numbers)
         self._streams[self._number] = self
-        self._process.post(groups.StreamOpened(*member, self._number))
+        self._process.post(self._shard.step, groups.StreamOpened(*member, self._number))
 
     def send_to_coordinator(self, message: Any) -> None:
         def deliver() -> None:
@@ -371,7 +233,7 @@ class Stream:
         if self._open_at_coordinator:
             self._open_at_coordinator = False
             del self._streams[self._number]
-            self._process.post(groups.StreamClosed(*self._member, self._number))
+            self._process.post(self._shard.step, groups.StreamClosed(*self._member, self._number))
 
     def _close_member_end(self) -> None:
         if self._open_at_member:
@@ -383,6 +245,7 @@ class Cluster:
     """The servers and the metadata of one simulation.
 
     Attributes:
+        partition: The only partition of the offsets topic.
         metadata_delay_us: The maximum time until a broker learns that it no longer leads the partition.
         black_holes: The pairs of a consumer name and a broker id between which streams deliver nothing.
     """
@@ -393,32 +256,34 @@ class Cluster:
         self.trace = Trace(self.scheduler, trace)
         self.network = Network(self.scheduler, self.random)
         self.checker = Checker(self.scheduler)
-        self.partition = OffsetsPartition(self.scheduler, self.random, self.checker)
+        self.partition = InternalPartition(1, self.checker.appended)
+        if self.random.random() < 0.25:  # The owners will soon need the next producer id.
+            generation = GENERATIONS_PER_PRODUCER_ID - self.random.randint(2, 4)
+            self.partition.add([owner_record(ShardOwner(generation, 1, "", 0))])
+        self.leaders = Leaders(self.scheduler, self.random, BROKER_IDS)
+        self.leaders.create_topic(GROUPS_TOPIC, [self.partition])
         self.black_holes: set[tuple[str, int]] = set()
         self.metadata_delay_us = 20_000
         self.topics: dict[str, TopicMetadata] = {}
         self.coordinators = {broker_id: Coordinator(broker_id, self) for broker_id in BROKER_IDS}
         self._topic_numbers = count(1)
-        self._known_leaders = dict.fromkeys(BROKER_IDS, (1, 1))  # The leader and its epoch in each broker's metadata.
         for broker_id, coordinator in self.coordinators.items():
             self.network.attach(broker_id, partial(self._receive_call, coordinator))
-        self.coordinators[1].set_leader_epoch(1)
 
     # Metadata
 
     def elect(self, leader: int) -> None:
         """Starts a new leader epoch. Each broker learns of it after its own delay."""
-        self.partition.leader = leader
-        self.partition.leader_epoch += 1
-        self.trace.add("metadata", f"broker {leader} leads in epoch {self.partition.leader_epoch}")
+        self.partition.elect(leader)
+        metadata, epoch = self.leaders.metadata(), self.partition.leader_epoch
+        self.trace.add("metadata", f"broker {leader} leads in epoch {epoch}")
         for broker_id in BROKER_IDS:
             delay_us = self.random.randrange(20_000 if broker_id == leader else self.metadata_delay_us)
-            self.scheduler.after(delay_us, partial(self._learn_leader, broker_id, leader, self.partition.leader_epoch))
+            self.scheduler.after(delay_us, self._learn_leader, self.coordinators[broker_id], metadata, epoch)
 
-    def _learn_leader(self, broker_id: int, leader: int, epoch: int) -> None:
-        if epoch > self._known_leaders[broker_id][1]:
-            self._known_leaders[broker_id] = leader, epoch
-            self.coordinators[broker_id].set_leader_epoch(epoch if leader == broker_id else -1)
+    def _learn_leader(self, coordinator: Coordinator, metadata: ClusterState, epoch: int) -> None:
+        if epoch > coordinator.known_partition.leader_epoch:
+            coordinator.set_metadata(metadata)
 
     def add_partitions(self, name: str, partitions: int) -> None:
         """Adds partitions to a topic, which is created if necessary."""
@@ -442,10 +307,11 @@ class Cluster:
 
     def known_leader(self) -> int:
         """Returns the leader of the partition according to a random broker."""
-        return self._known_leaders[self.random.choice(BROKER_IDS)][0]
+        return self.coordinators[self.random.choice(BROKER_IDS)].known_partition.leader
 
     def find_coordinator(self, failed_epoch: int, on_response: Callable[[Any], None]) -> None:
-        leader, epoch = self._known_leaders[self.random.choice(BROKER_IDS)]
+        known = self.coordinators[self.random.choice(BROKER_IDS)].known_partition
+        leader, epoch = known.leader, known.leader_epoch
         response: Any = GroupCoordinatorAddress(0, leader, "", 0, "", epoch)
         if epoch <= failed_epoch and self.random.random() < 0.5:
             response = GroupCoordinatorNotAvailable("There is no newer coordinator.")

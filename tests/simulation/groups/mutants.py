@@ -7,12 +7,16 @@ from typing import Any
 from msgspec.structs import replace
 
 from rayqueue.client.consumer.membership import GroupMembership
+from rayqueue.errors import RayQueueError
 from rayqueue.protocol.groups import GroupHeartbeatRequest
+from rayqueue.protocol.replica import GROUP_PRODUCER_BASE
 from rayqueue.server.groups import offsets
 from rayqueue.server.groups.classic_group import ClassicGroup
 from rayqueue.server.groups.coordinator import GroupCoordinatorShard, MemberStreams
 from rayqueue.server.groups.group import ConsumerGroup, MemberAssignment
 from rayqueue.server.groups.records import Record
+from rayqueue.server.runtime.log import TIMEOUT_S, ShardLog
+from rayqueue.server.runtime.records import ShardOwner, owner_record
 from rayqueue.server.runtime.shard import CoordinatorShard
 from tests.simulation.framework import Mutants
 
@@ -20,6 +24,7 @@ _next_assignment = ConsumerGroup._next_assignment
 _heartbeat = ConsumerGroup.heartbeat
 _flush = CoordinatorShard._flush
 _reset = GroupCoordinatorShard._reset
+_produce = ShardLog._produce
 _next_heartbeat = GroupMembership._next_heartbeat
 
 
@@ -64,6 +69,21 @@ def keep_state(shard: GroupCoordinatorShard) -> None:
     shard.state = state
 
 
+async def skip_fence(log: ShardLog, owner: ShardOwner) -> int:
+    """Appends the owner's record with a new producer id, so the leader still accepts the previous owner's batches."""
+    log._producer, log._sequence = (GROUP_PRODUCER_BASE + 2 + owner.generation, 0), 1
+    return await log._produce([owner_record(owner)], log._producer, 0, TIMEOUT_S) + 1
+
+
+async def ignore_failed_append(log: ShardLog, records: Any, producer: Any, sequence: int, timeout_s: float) -> int:
+    try:
+        return await _produce(log, records, producer, sequence, timeout_s)
+    except RayQueueError:
+        if sequence == 0:  # This is the fence.
+            raise
+        return -1
+
+
 def release_before_the_consumer(membership: GroupMembership) -> GroupHeartbeatRequest:
     request = _next_heartbeat(membership)
     request.owned = sorted(membership.owned.keys() - membership.to_release().keys())
@@ -88,6 +108,8 @@ MUTANTS: Mutants = {
     "a zombie coordinator responds": (CoordinatorShard, "_flush", respond_without_barrier),
     "no ownership check on a commit": (offsets, "_check_ownership", lambda *_: None),
     "state kept after a failed append": (GroupCoordinatorShard, "_reset", keep_state),
+    "skipped fence": (ShardLog, "fence", skip_fence),
+    "failed append counts as committed": (ShardLog, "_produce", ignore_failed_append),
     "release before the consumer stops": (GroupMembership, "_next_heartbeat", release_before_the_consumer),
     "release from an older epoch": (ConsumerGroup, "heartbeat", trust_outdated_owned),
     "heartbeats of a replaced stream": (MemberStreams, "is_stale", lambda *_: False),

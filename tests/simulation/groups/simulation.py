@@ -11,10 +11,11 @@ from collections.abc import Callable, Sequence
 
 from rayqueue.server.groups.group import ConsumerGroup
 from tests.simulation.framework import Injected, Nemesis, Process, Result, problem_of
-from tests.simulation.groups.checker import classic_partitions, generation_of
+from tests.simulation.groups.checker import classic_partitions
 from tests.simulation.groups.cluster import BROKER_IDS, Cluster, Coordinator
 from tests.simulation.groups.consumer import SimulatedConsumer
 from tests.simulation.groups.kafka_consumer import ClassicConsumer, KafkaConsumer, Kip848Consumer
+from tests.simulation.runtime.process import CoordinatorProcess
 
 MIN_COMMITS = 60
 MIN_FAULTS = 8
@@ -65,6 +66,8 @@ class Simulation:
         problem = problem_of(cluster.trace, self._check_safety, self._check_liveness)
         for consumer in [*self._consumers, *self._kafka_consumers]:
             consumer.shut_down()
+        for coordinator in cluster.coordinators.values():
+            coordinator.process.end()
         return Result(
             simulation="kafka-groups" if self._kafka_consumers else "groups",
             seed=self._seed,
@@ -73,7 +76,7 @@ class Simulation:
                 "commits": checker.commits,
                 "assignments": checker.assignments,
                 "records": checker.records,
-                "generations": generation_of(checker.owner),
+                "generations": checker.generations,
             },
             faults=self._nemesis.in_effect,
             events=cluster.scheduler.steps,
@@ -112,7 +115,7 @@ class Simulation:
     def _instability(self) -> str:
         """Returns the reason why the groups are not stable yet, or ""."""
         cluster, state = self._cluster, self._checker.state
-        if not cluster.coordinators[cluster.partition.leader].shard.is_loaded:
+        if not cluster.coordinators[cluster.partition.leader].shard.machine.is_loaded:
             return "the shard is not loaded"
         active = [consumer for consumer in self._consumers if consumer.membership.error is None]  # Others are fenced.
         active += self._kafka_consumers
@@ -238,17 +241,17 @@ class Faults:
         if not others or usual_delay_us >= SLOW_METADATA_US:
             return None
         cluster.metadata_delay_us = SLOW_METADATA_US
-        cluster.partition.isolated.add(zombie)
+        cluster.leaders.isolated.add(zombie)
         cluster.elect(self._random.choice(others))
 
         def heal() -> None:
             cluster.metadata_delay_us = usual_delay_us
-            cluster.partition.isolated.discard(zombie)
+            cluster.leaders.isolated.discard(zombie)
 
         return Injected(f"coordinator {zombie} is a zombie", heal, lambda: "replaced")
 
     def failing_appends(self) -> Injected | None:
-        log = self._cluster.partition
+        log = self._cluster.leaders
         if log.reject_rate or log.loss_rate or log.delay_rate:
             return None
         log.reject_rate, log.loss_rate, log.delay_rate = (self._random.choice((0.0, 0.02, 0.1)) for _ in range(3))
@@ -259,7 +262,8 @@ class Faults:
         return Injected("failing appends", heal, _increase(lambda: log.faulty_appends, "faulty appends"))
 
     def compaction(self) -> Injected | None:
-        removed = self._cluster.partition.compact()
+        removed = self._cluster.partition.compact(self._random)
+        self._cluster.checker.compacted(self._cluster.partition.records)
         return _event(f"compaction removes {removed} records") if removed else None
 
     def clock_drift(self) -> Injected | None:
@@ -395,7 +399,7 @@ def _restart(*nodes: Coordinator | SimulatedConsumer | KafkaConsumer) -> None:
             node.start()
 
 
-def _pause(name: str, process: Process) -> Injected:
+def _pause(name: str, process: Process | CoordinatorProcess) -> Injected:
     process.pause()
     return Injected(f"pause {name}", process.resume, _increase(lambda: process.waited, "delayed events"))
 

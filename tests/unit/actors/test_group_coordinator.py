@@ -17,6 +17,7 @@ import trustme
 
 import rayqueue
 from rayqueue import errors
+from rayqueue._internal.clock import wall_ms
 from rayqueue.actors import group_coordinator
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
@@ -102,7 +103,7 @@ class Groups:
 
         async def open_log() -> tuple[Any, ShardLog]:
             connection = await Connector(self.cluster._member_token).connect(HOST, port, TIMEOUT_S)
-            log = ShardLog(connection, leader, 1 << 20)
+            log = ShardLog(connection, leader, 1 << 20, wall_ms)
             log.stop_reading()
             await log.fence(ShardOwner(generation, address.broker_id, "test", address.leader_epoch))
             return connection, log
