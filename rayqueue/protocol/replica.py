@@ -12,7 +12,7 @@ import msgspec
 from rayqueue.protocol.api import Api, Empty, LongList, ShortList, TopicId
 from rayqueue.protocol.versions import ApiMessage
 
-# Producer ids from here on belong to group coordinators.
+# Group coordinators use the producer ids from here on. The leader treats them like any others.
 GROUP_PRODUCER_BASE = 1 << 62
 # Producer ids from here up to GROUP_PRODUCER_BASE are derived from a Ray Data task, so a retried task has the same id.
 WRITER_PRODUCER_BASE = 1 << 61

@@ -57,7 +57,7 @@ def test_each_deletion_is_logged_with_its_offsets_and_its_reason(start_cluster, 
     def deletions() -> list[str]:
         return [message for message in caplog.messages if f"{topic}-0" in message and "Deleted" in message]
 
-    with caplog.at_level(logging.INFO, "rayqueue.server.replication.partition"):
+    with caplog.at_level(logging.INFO, "rayqueue.server.replication.log_retention"):
         env.admin.delete_records({(topic, 0): 4})
         env.admin.alter_topic_config(topic, {"retention.ms": 1})
         wait_until(lambda: len(deletions()) == 2)

@@ -18,7 +18,7 @@ from rayqueue.server.kafka.fetch_sessions import CachedPartition, FetchSessionCa
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.record_reader import RecordReader
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
-from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.partition import FetchIsolation, Partition
 
 # A connection is not read while its fetch waits, so a client that has disconnected is noticed after this time.
 MAX_WAIT_S = 30.0
@@ -127,13 +127,12 @@ class FetchApi:
         """Notes the offsets of a partition and watches it. Returns it if it has records to read."""
         cached = progress.cached
         _, partition = self._partitions.leader(cached.key, cached.index, cached.leader_epoch)
-        log = partition.log
-        assert log is not None, "A leader has an open log."
+        bounds = partition.read_bounds(FetchIsolation.HIGH_WATERMARK)
         cached.watch(partition)
-        progress.high_watermark, progress.log_start_offset = partition.high_watermark, log.start_offset
-        if not progress.log_start_offset <= progress.offset <= log.end_offset:
+        progress.high_watermark, progress.log_start_offset = partition.high_watermark, bounds.log_start
+        if not bounds.log_start <= progress.offset <= bounds.log_end:
             raise OffsetOutOfRange(f"Offset {progress.offset} is outside partition {partition}.")
-        return partition if progress.offset < progress.high_watermark else None
+        return partition if progress.offset < bounds.limit else None
 
     async def _read(self, fetch: _Fetch, progress: _PartitionFetch, partition: Partition) -> None:
         """Adds the new records of a partition that has just been examined to the response.

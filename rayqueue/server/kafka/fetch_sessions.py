@@ -27,7 +27,8 @@ from rayqueue.protocol.kafka.codec import ELEMENTS_PER_STEP, MAX_ELEMENTS, Messa
 from rayqueue.server.kafka.partitions import topic_key
 from rayqueue.server.kafka.server import KafkaRequest
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.server.replication.partition import NO_EPOCH, Partition
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.partition_state import NO_EPOCH
 
 NO_SESSION = 0
 # A request with one of these epochs is a full fetch. Only `INITIAL_EPOCH` asks for a new session.

@@ -15,7 +15,8 @@ from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.apis import DELETE_RECORDS_TIMEOUT_S
-from rayqueue.server.replication.partition import NO_EPOCH, Partition
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.partition_state import NO_EPOCH
 
 # The special timestamps of ListOffsets. A Kafka client therefore cannot search for a time before 1970.
 LATEST_TIMESTAMP = -1

@@ -7,7 +7,8 @@ from rayqueue.protocol.kafka.apis import UnknownTopicId
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.coordinator_client import MetadataLoader
-from rayqueue.server.replication.partition import NO_EPOCH, Partition
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.partition_state import NO_EPOCH
 from rayqueue.server.replication.replica_manager import ReplicaManager
 
 

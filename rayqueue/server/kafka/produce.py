@@ -29,8 +29,9 @@ from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBat
 from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
-from rayqueue.server.replication.partition import NO_EPOCH, Partition
-from rayqueue.server.replication.replica_manager import AppendOrigin
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.partition_state import NO_EPOCH
+from rayqueue.server.replication.pending_appends import AppendOrigin
 
 # The time and the memory for converting one request are limited, in units of uncompressed bytes.
 MAX_WORK_BYTES = MAX_DECOMPRESSED_REQUEST_BYTES

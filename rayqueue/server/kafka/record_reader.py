@@ -29,7 +29,7 @@ from rayqueue.format.segment import LogSlice
 from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.conversion import StoredRecords, to_kafka_inline
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.storage.log import Log
 
 V = TypeVar("V")
@@ -174,7 +174,7 @@ class RecordReader:
         Raises:
             RayQueueError: See `Partition.read_log`.
         """
-        end = partition.high_watermark
+        end = partition.read_bounds(FetchIsolation.HIGH_WATERMARK).limit
         # Consumers can share a conversion if they agree in these values and in the offset.
         variant = _content_of(partition), partition.topic.schemas.latest, allows_zstd
         found: list[Converted] = []

@@ -34,8 +34,8 @@ from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.server.replication.fetch_session import ConsumerSession, ReplicationSession
-from rayqueue.server.replication.partition import DelayedProduce
-from rayqueue.server.replication.replica_manager import AppendOrigin, ReplicaManager
+from rayqueue.server.replication.pending_appends import AppendOrigin, DelayedProduce
+from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.storage.log import Log
 
 Query = TypeVar("Query")
@@ -275,13 +275,13 @@ class ReplicaApis:
         async def describe(query: rpc.ProducerQuery) -> rpc.ProducerResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
             log = partition.leader_log()
-            next_sequence, end_offset = partition.producers.position(query.producer_id)
+            next_sequence, end_offset = partition.unified_log.producers.position(query.producer_id)
             if end_offset > partition.high_watermark:
                 # The next leader may lack these records, so the caller must not skip them yet.
                 raise NotEnoughReplicas(
                     f"Producer {query.producer_id} has uncommitted records in partition {partition}."
                 )
-            entry = partition.producers.entries.get(query.producer_id)
+            entry = partition.unified_log.producers.entries.get(query.producer_id)
             epoch = -1 if entry is None else entry.producer_epoch
             return rpc.ProducerResult(next_sequence, deleted=0 < end_offset <= log.start_offset, producer_epoch=epoch)
 

@@ -142,6 +142,10 @@ class ReplicaContext:
         self._tick_timer: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[Any], None] = {}
 
+    def wall_ms(self) -> int:
+        """Returns the time since the epoch, in milliseconds."""
+        return int(self.wall_clock() * 1000)
+
     def defer(self, phase: Callbacks, callback: Callable[[], None]) -> None:
         """Runs `callback` once at the end of this loop iteration, in the given phase."""
         phase[callback] = None

@@ -38,7 +38,8 @@ from rayqueue.protocol.replica import (
 )
 from rayqueue.server.replication.context import TICK_INTERVAL_S
 from rayqueue.server.replication.isr import FollowerState
-from rayqueue.server.replication.partition import MAX_INLINE_BYTES, Partition
+from rayqueue.server.replication.leader import MAX_INLINE_BYTES, Leader
+from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.replication.replica_manager import ReplicaManager
 
 MAX_SUBSCRIPTIONS = 100_000
@@ -306,33 +307,35 @@ class ConsumerSubscription(PartitionSubscription):
     def __init__(self, session: ConsumerSession, partition: Partition, request: FetchPartition) -> None:
         super().__init__(session, request.subscription, partition, request.offset)
         self.mapped = request.mapped
+        self._isolation = FetchIsolation.HIGH_WATERMARK
         self._end = request.end
         self._counts = session.subscription_counts
 
     def limit(self) -> int:
-        partition, log = self.partition, self.partition.log
-        if log is None or (partition.leader is None and not self._follower_can_serve(log.end_offset)):
+        partition, log = self.partition, self.partition.unified_log.log
+        bounds = partition.read_bounds(self._isolation)
+        if log is None or (partition.leader is None and not self._follower_can_serve(bounds.log_end)):
             raise partition.not_leader_error()
         if self.mapped:
-            if self.sent_state and self.sent_state[3] == log.generation and self._tail_is_small():
-                return partition.high_watermark
-            partition.write_index()  # The consumer finds the committed batches through the index file.
-            if self.offset < partition.high_watermark:
+            if self.sent_state and self.sent_state[3] == log.generation and self._tail_is_small(bounds.limit):
+                return bounds.limit
+            partition.unified_log.write_index()  # The consumer finds the committed batches through the index file.
+            if self.offset < bounds.limit:
                 self.sent_state = ()  # The consumer needs a part without batches, even if the watermarks are the same.
-            self.offset = partition.high_watermark
+            self.offset = bounds.limit
             return -1
         if 0 <= self._end <= self.offset:
             return -1
-        if not log.start_offset <= self.offset <= log.end_offset:
+        if not bounds.log_start <= self.offset <= bounds.log_end:
             raise OffsetOutOfRange(
                 f"Offset {self.offset} is outside of partition {partition}, which has the offsets from "
-                f"{log.start_offset} up to {partition.high_watermark}."
+                f"{bounds.log_start} up to {bounds.limit}."
             )
-        return partition.high_watermark if self._end < 0 else min(partition.high_watermark, self._end)
+        return bounds.limit if self._end < 0 else min(bounds.limit, self._end)
 
-    def _tail_is_small(self) -> bool:
+    def _tail_is_small(self, end: int) -> bool:
         """Returns whether there are new committed batches that are in memory and can be sent immediately."""
-        offset, end = self.offset, self.partition.high_watermark
+        offset = self.offset
         room = min(MAX_INLINE_BYTES, self.session.credit, self.session.context.config.fetch_max_bytes)
         while offset < end and (batches := self.partition.recent_batches.get(offset)) is not None:
             offset, room = batches.next_offset, room - batches.decompressed_size
@@ -346,12 +349,12 @@ class ConsumerSubscription(PartitionSubscription):
         return self.mapped and self.partition.is_in_sync_follower and knows_offset
 
     async def read(self, max_bytes: int) -> LogSlice | None:
-        return await self.session.manager.read(self.partition, self.offset, max_bytes, self._end)
+        return await self.session.manager.read(self.partition, self.offset, max_bytes, self._isolation, self._end)
 
     def part(self, batches: LogSlice | None) -> FetchPart | None:
-        partition, log = self.partition, self.partition.log
+        partition, log = self.partition, self.partition.unified_log.log
         assert log is not None
-        state = partition.high_watermark, log.start_offset, partition.leader_epoch, log.generation
+        state = partition.unified_log.high_watermark, log.start_offset, partition.leader_epoch, log.generation
         if batches is None and state == self.sent_state:
             return None
         self.sent_state = state
@@ -445,8 +448,11 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
 class ReplicaSubscription(PartitionSubscription):
     """Sends every batch that the leader has written, because it is the followers' acknowledgements that commit it."""
 
-    def __init__(self, session: ReplicationSession, partition: Partition, request: ReplicatePartition) -> None:
+    def __init__(
+        self, session: ReplicationSession, partition: Partition, leader: Leader, request: ReplicatePartition
+    ) -> None:
         super().__init__(session, request.subscription, partition, request.offset)
+        self.leader = leader  # It closes the subscription when its role ends.
         self.follower: FollowerState | None = None
         self.has_consumers = False
 
@@ -455,16 +461,15 @@ class ReplicaSubscription(PartitionSubscription):
         return self.session.last_request_s
 
     def limit(self) -> int:
-        assert self.partition.log is not None, "The partition closes the subscription when its leadership ends."
-        return self.partition.log.end_offset
+        return self.partition.read_bounds(FetchIsolation.LOG_END).limit
 
     async def read(self, max_bytes: int) -> LogSlice | None:
-        return await self.session.manager.read(self.partition, self.offset, max_bytes, for_follower=True)
+        return await self.session.manager.read(self.partition, self.offset, max_bytes, FetchIsolation.LOG_END)
 
     def part(self, batches: LogSlice | None) -> ReplicatePart | None:
-        log = self.partition.log
+        log = self.partition.unified_log.log
         assert log is not None
-        state = self.partition.high_watermark, log.start_offset
+        state = self.partition.unified_log.high_watermark, log.start_offset
         if batches is None and state == self.sent_state:
             return None
         self.sent_state = state
@@ -499,7 +504,7 @@ class ReplicationSession(FetchSession[ReplicaSubscription]):
             subscription = self.subscriptions.get(ack.subscription)
             if subscription is not None and subscription.follower is not None:
                 subscription.has_consumers = ack.has_consumers
-                subscription.partition.record_follower_ack(subscription.follower, ack.end_offset, ack.start_offset)
+                subscription.leader.record_follower_ack(subscription.follower, ack.end_offset, ack.start_offset)
         for wanted in request.add:
             try:
                 self._subscribe(wanted)
@@ -512,8 +517,9 @@ class ReplicationSession(FetchSession[ReplicaSubscription]):
     def _subscribe(self, request: ReplicatePartition) -> None:
         self.check_new_id(request.subscription)
         partition = self.manager.get_partition(request.topic_id, request.partition)
-        subscription = ReplicaSubscription(self, partition, request)
-        result = partition.add_follower(self._identity, request, subscription)
+        leader = partition.leader_for_follower(request.leader_epoch)
+        subscription = ReplicaSubscription(self, partition, leader, request)
+        result = leader.add_follower(self._identity, request, subscription)
         if isinstance(result, Divergence):
             self.send_final_part(ReplicatePart(request.subscription, partition.high_watermark, divergence=result))
             return

@@ -21,8 +21,8 @@ from rayqueue.protocol.replica import (
     VerifyBatchRequest,
 )
 from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.follower import Follower
 from rayqueue.server.replication.log_validator import parse_log_batches
-from rayqueue.server.replication.partition import Partition
 
 logger = logging.getLogger(__name__)
 
@@ -47,28 +47,26 @@ class ReplicaFetcher:
         self._leader = leader
         self._connection: ClientConnection | None = None
         self._correlation_id = 0
-        self._partitions: dict[int, Partition] = {}  # By subscription id.
+        self._followers: dict[int, Follower] = {}  # By subscription id.
         self._last_subscription = 0
         identity = FollowerIdentity(context.broker_id, context.incarnation, session_number)
         self._request = ReplicateRequest([], [], [], CREDIT_BYTES, identity)
         self._acks: dict[int, ReplicaAck] = {}
         context.spawn(self._connect(connector))
 
-    def subscribe(self, partition: Partition) -> int:
+    def subscribe(self, follower: Follower) -> int:
         """Starts replicating a partition from the end of its log, and returns the id of the subscription."""
         self._last_subscription += 1
-        self._partitions[self._last_subscription] = partition
+        self._followers[self._last_subscription] = follower
         self._request.add.append(
-            ReplicatePartition(
-                self._last_subscription, *partition.key, partition.leader_epoch, *partition.fetch_position()
-            )
+            ReplicatePartition(self._last_subscription, *follower.key, follower.epoch, *follower.fetch_position())
         )
         self._context.defer(self._context.sends, self._send)
         return self._last_subscription
 
     def unsubscribe(self, subscription: int) -> None:
         """Ends a subscription. Responses that are still on their way are dropped."""
-        del self._partitions[subscription]
+        del self._followers[subscription]
         self._acks.pop(subscription, None)
         self._request.remove.append(subscription)
         self._context.defer(self._context.sends, self._send)
@@ -101,7 +99,7 @@ class ReplicaFetcher:
 
     def _send(self) -> None:
         connection, request = self._connection, self._request
-        if not self._partitions:
+        if not self._followers:
             self.close()
         if self.closed or connection is None:
             return
@@ -117,45 +115,45 @@ class ReplicaFetcher:
     def _on_response(self, response: ReplicateResponse, buffers: list[Buffer]) -> None:
         for position, part in enumerate(response.parts):
             self._request.credit += part.cost
-            partition = self._partitions.get(part.subscription)
-            if partition is None:
+            follower = self._followers.get(part.subscription)
+            if follower is None:
                 continue
             if part.error:
-                partition.fetch_failed(from_code(part.error, part.message))
+                follower.fetch_failed(from_code(part.error, part.message))
             elif part.divergence is not None:
-                partition.truncate_to_leader(part.divergence, part.high_watermark)
+                follower.truncate_to_leader(part.divergence, part.high_watermark)
             elif not part.entries:
-                partition.append_as_follower(part, [])
+                follower.append(part, [])
             elif position >= len(buffers):
                 raise ProtocolError("The leader sent index entries without their batches.")
             else:
                 try:
                     batches = parse_log_batches(part.entries, buffers[position])
                 except RayQueueError as error:
-                    self._reject_batches(partition, error)
+                    self._reject_batches(follower, error)
                 else:
-                    partition.append_as_follower(part, batches)
+                    follower.append(part, batches)
         if buffers and not self._acks:
             self._context.defer(self._context.sends, self._send)  # Return the credit.
 
-    def _reject_batches(self, partition: Partition, error: RayQueueError) -> None:
+    def _reject_batches(self, follower: Follower, error: RayQueueError) -> None:
         """Retries later. The leader does not check CRCs when it reads, so it also gets a request to check its copy."""
         if isinstance(error, CorruptRecord):
-            offset = partition.fetch_position()[0] if error.offset is None else error.offset
-            self._context.spawn(self._request_verification(partition, offset))
-        partition.fetch_failed(error)
+            offset = follower.fetch_position()[0] if error.offset is None else error.offset
+            self._context.spawn(self._request_verification(follower, offset))
+        follower.fetch_failed(error)
 
-    async def _request_verification(self, partition: Partition, offset: int) -> None:
+    async def _request_verification(self, follower: Follower, offset: int) -> None:
         assert self._connection is not None
         try:
-            await self._connection.call(VERIFY_BATCH, VerifyBatchRequest(*partition.key, offset), VERIFY_TIMEOUT_S)
+            await self._connection.call(VERIFY_BATCH, VerifyBatchRequest(*follower.key, offset), VERIFY_TIMEOUT_S)
         except RayQueueError as error:
-            logger.debug("The leader of partition %s failed to verify offset %d: %s", partition, offset, error)
+            logger.debug("The leader of partition %s failed to verify offset %d: %s", follower, offset, error)
 
     def _fail(self, error: RayQueueError) -> None:
         self.close()
-        for partition in list(self._partitions.values()):
-            partition.fetch_failed(BrokerNotAvailable(str(error)))
+        for follower in list(self._followers.values()):
+            follower.fetch_failed(BrokerNotAvailable(str(error)))
 
     def close(self) -> None:
         """Closes the connection."""
@@ -165,36 +163,35 @@ class ReplicaFetcher:
 
 
 class ReplicaFetcherManager:
-    """Assigns each following partition to the fetcher for its leader."""
+    """Assigns each follower to the fetcher for its leader."""
 
     def __init__(self, context: ReplicaContext, connector: Connector) -> None:
         self._context = context
         self._connector = connector
         self._fetchers: dict[Endpoint, ReplicaFetcher] = {}
-        self._subscriptions: dict[Partition, tuple[ReplicaFetcher, int]] = {}
+        self._subscriptions: dict[Follower, tuple[ReplicaFetcher, int]] = {}
         self._session_number = 0
 
-    def subscribe(self, partition: Partition, leader: Endpoint) -> None:
-        """Starts replicating from the end of the partition's log."""
+    def subscribe(self, follower: Follower, leader: Endpoint) -> None:
+        """Starts replicating from the end of the follower's log."""
         fetcher = self._fetchers.get(leader)
         if fetcher is None or fetcher.closed:
             self._fetchers = {endpoint: other for endpoint, other in self._fetchers.items() if not other.closed}
             self._session_number += 1
             fetcher = ReplicaFetcher(self._context, self._connector, leader, self._session_number)
             self._fetchers[leader] = fetcher
-        self._subscriptions[partition] = fetcher, fetcher.subscribe(partition)
+        self._subscriptions[follower] = fetcher, fetcher.subscribe(follower)
 
-    def unsubscribe(self, partition: Partition) -> None:
+    def unsubscribe(self, follower: Follower) -> None:
         """Stops replicating. Nothing more is delivered for the old subscription."""
-        if partition in self._subscriptions:
-            fetcher, subscription = self._subscriptions.pop(partition)
+        if follower in self._subscriptions:
+            fetcher, subscription = self._subscriptions.pop(follower)
             fetcher.unsubscribe(subscription)
 
-    def acknowledge(self, partition: Partition, end_offset: int) -> None:
+    def acknowledge(self, follower: Follower, end_offset: int, start_offset: int, has_consumers: bool) -> None:
         """Reports the follower's progress to the leader."""
-        fetcher, subscription = self._subscriptions[partition]
-        assert partition.log is not None
-        fetcher.acknowledge(ReplicaAck(subscription, end_offset, partition.log.start_offset, bool(partition.consumers)))
+        fetcher, subscription = self._subscriptions[follower]
+        fetcher.acknowledge(ReplicaAck(subscription, end_offset, start_offset, has_consumers))
 
     def close(self) -> None:
         """Closes all connections."""

@@ -7,7 +7,6 @@ them.
 from __future__ import annotations
 
 import asyncio
-import enum
 import logging
 import os
 import random
@@ -54,7 +53,9 @@ from rayqueue.server.coordination.metadata import (
 from rayqueue.server.replication.context import ReplicaContext, TokenBucket
 from rayqueue.server.replication.controller_channel import CallController, ControllerChannel, PartitionKey
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
-from rayqueue.server.replication.partition import Assignment, DelayedProduce, Partition, PendingBatch, TopicMetadata
+from rayqueue.server.replication.partition import FetchIsolation, Partition
+from rayqueue.server.replication.partition_state import Assignment, TopicMetadata
+from rayqueue.server.replication.pending_appends import AppendOrigin, DelayedProduce, PendingBatch
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcherManager
 from rayqueue.server.storage.cleaner import LogCleaner, needs_cleaning
 from rayqueue.server.storage.log import Log, delete_log, marker_path
@@ -82,20 +83,6 @@ _LOG_NAME = re.compile(
 
 # A batch with its message, and with the optional columns that it should get.
 _DeferredValidation = tuple[Partition, PendingBatch, Buffer, int]
-
-
-class AppendOrigin(enum.Enum):
-    """The writer of a batch, which determines what the leader checks.
-
-    Attributes:
-        CLIENT: A producer. Its batches are hostile input.
-        CONVERTER: This process, which has converted the batch of a Kafka producer with `from_kafka_inline`.
-        MEMBER: Another process of the cluster, which may write to internal topics.
-    """
-
-    CLIENT = enum.auto()
-    CONVERTER = enum.auto()
-    MEMBER = enum.auto()
 
 
 def partition_directory(broker_directory: str, topic: str, topic_id: bytes, partition: int) -> str:
@@ -206,7 +193,7 @@ class ReplicaManager:
         timeout_ms: int,
         on_complete: Callable[[], None],
         *,
-        origin: AppendOrigin = AppendOrigin.CLIENT,
+        origin: AppendOrigin,
         on_written: Callable[[], None] | None = None,
     ) -> DelayedProduce:
         """Validates batches and queues them for their logs. The batches of one connection keep their order.
@@ -218,7 +205,7 @@ class ReplicaManager:
             acks: 0 or 1 to wait for the leader, or -1 to wait for all in-sync replicas.
             timeout_ms: The time after which a batch that is not yet acknowledged fails with `RequestTimeout`.
             on_complete: Called when every batch has a result. This can happen before `append` returns.
-            origin: The writer of the batches.
+            origin: The writer of the batches. A member counts as a coordinator where it writes to an internal topic.
             on_written: Called when `data` is no longer needed, which does not depend on followers.
 
         Returns:
@@ -254,9 +241,11 @@ class ReplicaManager:
             try:
                 key = batch.topic_id, batch.partition
                 partition = self.partitions.get(key) or self.get_partition(*key)  # This saves a call for each batch.
-                if partition.topic.name in INTERNAL_TOPICS and origin is not AppendOrigin.MEMBER:
-                    raise InvalidTopic(f"Clients cannot write to the internal topic {partition.topic.name}.")
-                pending = PendingBatch(request, index, batch, None)
+                pending = PendingBatch(request, index, batch, origin, None)
+                if partition.topic.name in INTERNAL_TOPICS:
+                    if origin not in (AppendOrigin.MEMBER, AppendOrigin.COORDINATOR):
+                        raise InvalidTopic(f"Clients cannot write to the internal topic {partition.topic.name}.")
+                    pending.origin = AppendOrigin.COORDINATOR
                 inline_bytes += len(data[index])
                 columns = partition.optional_columns(batch, len(data[index])) if batch.schema_version else 0
                 if (
@@ -313,7 +302,7 @@ class ReplicaManager:
             context.defer(context.writes, on_written)
 
     async def read(
-        self, partition: Partition, offset: int, max_bytes: int, end: int = -1, *, for_follower: bool = False
+        self, partition: Partition, offset: int, max_bytes: int, isolation: FetchIsolation, end: int = -1
     ) -> LogSlice | None:
         """Reads whole batches from the leader's log on the read pool, starting with the one that contains `offset`.
 
@@ -321,8 +310,8 @@ class ReplicaManager:
             partition: The partition to read.
             offset: The first offset that is wanted.
             max_bytes: The limit for the decompressed size. The first batch is returned even if it is larger.
+            isolation: How far the reader may read.
             end: No batch that starts at or after this offset is returned. It is -1 for no limit.
-            for_follower: Whether to include batches that are not committed.
 
         Returns:
             The batches, or None if there are none yet.
@@ -332,15 +321,15 @@ class ReplicaManager:
             CorruptRecord: The only copy of the log is corrupt at this offset.
             NotLeaderOrFollower: This replica does not lead the partition.
         """
-        high_watermark = partition.high_watermark
+        limit, for_follower = partition.read_bounds(isolation).limit, isolation is FetchIsolation.LOG_END
 
         def read(log: Log) -> LogSlice | None:
-            if for_follower:
+            if for_follower:  # The end of the log may have advanced while the read waited for a thread.
                 return log.read_for_follower(offset, max_bytes, log.end_offset)
-            if 0 <= end < high_watermark:
+            if 0 <= end < limit:
                 # If no batch ends below `end`, only the batch that contains `end` is returned.
-                return log.read(offset, max_bytes, end) or log.read(offset, 1, high_watermark)
-            return log.read(offset, max_bytes, high_watermark)
+                return log.read(offset, max_bytes, end) or log.read(offset, 1, limit)
+            return log.read(offset, max_bytes, limit)
 
         return await partition.read_log(read, for_follower=for_follower)
 
@@ -455,7 +444,7 @@ class ReplicaManager:
             assignment,
             self._on_log_failure,
         )
-        task = partition.open(self.unclean_start, self._closing.get(key))
+        task = partition.health.open(self.unclean_start, self._closing.get(key))
         self._opening[task] = None
         task.add_done_callback(self._opened)
 
@@ -546,7 +535,7 @@ class ReplicaManager:
                 for partition in step:
                     partition.run_periodic_tasks()
                 for partition in await context.loop.run_in_executor(context.read_pool, _retention_due, context, step):
-                    partition.schedule_retention()
+                    partition.retention.schedule()
             if self._cleaning is None or self._cleaning.done():
                 self._cleaning = context.spawn(self._clean_logs(partitions))
 
@@ -554,13 +543,13 @@ class ReplicaManager:
         context = self.context
         self._cleaner.set_memory(context.config.log_cleaner_dedupe_buffer_size)
         for partition in partitions:
-            log, wall_ms = partition.log, int(context.wall_clock() * 1000)
+            log, wall_ms = partition.log, context.wall_ms()
             if log is None or not partition.is_cleanable or not needs_cleaning(log, wall_ms):
                 continue
             if context.loop.time() < self._cleaner_retry_s.get(partition, 0.0):
                 continue
             self._cleaning_user_topic = partition.topic.name not in INTERNAL_TOPICS
-            producer_ids = frozenset(partition.producers.entries)
+            producer_ids = frozenset(partition.unified_log.producers.entries)
             clean = partial(
                 self._cleaner.clean,
                 log,
@@ -576,11 +565,11 @@ class ReplicaManager:
                     self._cleaner_retry_s[partition] = context.loop.time() + CLEANER_RETRY_S
                     await self._cleaning_failed(partition, log, error)
                 elif log.failed:
-                    partition.handle_disk_error(log, "compact the log", error)
+                    partition.health.handle_disk_error(log, "compact the log", error)
             partition.wake_subscribers()  # Consumers that map the log must switch to its new files.
 
     async def _cleaning_failed(self, partition: Partition, log: Log, error: RayQueueError) -> None:
-        partition.handle_disk_error(log, "compact the log", error)
+        partition.health.handle_disk_error(log, "compact the log", error)
         if isinstance(error, CorruptRecord) and error.offset is not None:
             try:
                 await partition.verify(error.offset)
@@ -663,7 +652,7 @@ def _endpoints(state: ClusterState, record: PartitionRecord) -> dict[int, Endpoi
 
 def _retention_due(context: ReplicaContext, partitions: Iterable[Partition]) -> list[Partition]:
     """Returns the partitions that may have records to delete. This runs on the read pool and changes nothing."""
-    due, wall_ms = [], int(context.wall_clock() * 1000)
+    due, wall_ms = [], context.wall_ms()
     is_disk_low = cache(context.disk_space.is_low)
     for partition in partitions:
         log = partition.log

@@ -190,7 +190,7 @@ class Broker:
         for replica in self.replicas:
             directory, partition = log_directory(replica.index), replica.partition
             is_hosted = partition in self.process.partitions
-            if source == directory and is_hosted and partition.suspect:
+            if source == directory and is_hosted and partition.health.suspect:
                 self.checker.quarantining(replica)
             elif source == directory:
                 self.checker.deleting_log(replica)

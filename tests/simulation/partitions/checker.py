@@ -29,6 +29,7 @@ from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.server.coordination.metadata import PartitionRecord, Record, ReplicaActorRecord
 from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.unified_log import UnifiedLog
 from rayqueue.server.storage.log import Log
 from tests.simulation.framework import Trace
 from tests.simulation.partitions import typed_topic
@@ -181,7 +182,7 @@ class Checker:
                 self.counts["truncations"] += 1
                 self._check_isr(record)
         was_in_isr, partition.in_isr = partition.in_isr, replica.broker_id in partition.record.isr
-        is_readable = not (replica.damaged or log.failed or partition._busy)
+        is_readable = not (replica.damaged or log.failed or partition.unified_log.busy)
         if self.compacted and partition.in_isr and not was_in_isr and is_readable:
             self.check_content(replica, log)
         if leader is None:
@@ -194,8 +195,8 @@ class Checker:
             if is_current and not replica.shortened:
                 self._check_complete(replica, "leads")
         if is_current:
-            assert leader.maximal_isr.issuperset(record.isr), (
-                f"{replica} waits for {sorted(leader.maximal_isr)}, but the ISR is {record.isr}."
+            assert leader.tracker.maximal_isr.issuperset(record.isr), (
+                f"{replica} waits for {sorted(leader.tracker.maximal_isr)}, but the ISR is {record.isr}."
             )
 
     def high_watermark_moved(self, partition: ObservedPartition, old: int, new: int) -> None:
@@ -336,7 +337,7 @@ def decode_records(entries: bytes, data: Any, schemas: SchemaHistory) -> dict[in
 
 
 class ObservedPartition(Partition):
-    """A real partition that reports its appends and its high watermarks to the checker."""
+    """A real partition that the checker knows. Its log must be an `ObservedUnifiedLog`."""
 
     def __init__(self, checker: Checker, *args: Any) -> None:
         super().__init__(*args)
@@ -344,14 +345,20 @@ class ObservedPartition(Partition):
         self.replica = checker.replicas[self._context.broker_id, self.index]
         self.replica.partition = self
         self.in_isr = False
-        self._checker = checker
+        self.checker = checker
 
-    def _append(self, log: Log, batches: list[LogBatch], wall_ms: int) -> bytes:
-        self._checker.appending(self, batches)
-        entries = super()._append(log, batches, wall_ms)
-        self._checker.observe(self)
+
+class ObservedUnifiedLog(UnifiedLog):
+    """A real log that reports its appends and its high watermarks to the checker."""
+
+    _partition: ObservedPartition
+
+    def append(self, log: Log, batches: list[LogBatch], wall_ms: int) -> bytes:
+        self._partition.checker.appending(self._partition, batches)
+        entries = super().append(log, batches, wall_ms)
+        self._partition.checker.observe(self._partition)
         return entries
 
-    def _set_high_watermark(self, offset: int) -> None:
-        self._checker.high_watermark_moved(self, self.high_watermark, offset)
-        super()._set_high_watermark(offset)
+    def set_high_watermark(self, offset: int) -> None:
+        self._partition.checker.high_watermark_moved(self._partition, self.high_watermark, offset)
+        super().set_high_watermark(offset)

@@ -17,18 +17,22 @@ from rayqueue.format.ipc import LogBatch
 from rayqueue.protocol.replica import Divergence, ReplicatePart
 from rayqueue.server.coordination import partitions
 from rayqueue.server.coordination.metadata import NO_LEADER, ClusterState, PartitionRecord
+from rayqueue.server.replication.follower import Follower
 from rayqueue.server.replication.isr import FollowerState, IsrTracker
+from rayqueue.server.replication.leader import Leader
+from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcher
 from rayqueue.server.replication.replica_manager import ReplicaManager
+from rayqueue.server.replication.unified_log import UnifiedLog
 from rayqueue.server.storage.log import Log
 from tests.simulation.framework import Mutants
 from tests.simulation.partitions.broker import ReplicaProcess
 
-_start_following = Partition._start_following
-_append_as_follower = Partition.append_as_follower
-_find_divergence = Partition._find_divergence
+_start_fetching = Follower.start_fetching
+_append_as_follower = Follower.append
+_find_divergence = Leader._find_divergence
 _check_isr_member = partitions._check_isr_member
 _reject = IsrTracker.reject
 _update_isr = IsrTracker.update
@@ -66,11 +70,11 @@ def keep_acks_across_restart(self: IsrTracker, record: PartitionRecord, incarnat
 # The follower
 
 
-def truncate_to_high_watermark(self: Partition) -> None:
-    if self._following and not self._busy and self.high_watermark < self.log.end_offset:
-        self._rewrite_log(partial(self._truncate, self.log, self.high_watermark))
+def truncate_to_high_watermark(self: Follower) -> None:
+    if self._active and not self._unified.busy and self._unified.high_watermark < self._log.end_offset:
+        self._rewrite_log(partial(self._truncate, self._log, self._unified.high_watermark))
     else:
-        _start_following(self)
+        _start_fetching(self)
 
 
 class _EndedSubscription:
@@ -79,9 +83,10 @@ class _EndedSubscription:
     def __init__(self, partition: Partition) -> None:
         self._partition = partition
 
-    def append_as_follower(self, part: ReplicatePart, batches: list[LogBatch]) -> None:
-        if self._partition._logs_match and batches:
-            self._partition.append_as_follower(replace(part, high_watermark=0), batches)
+    def append(self, part: ReplicatePart, batches: list[LogBatch]) -> None:
+        follower = self._partition.follower
+        if follower is not None and follower._logs_match and batches:
+            follower.append(replace(part, high_watermark=0), batches)
 
     def fetch_failed(self, *reason: Any) -> None:
         pass
@@ -90,28 +95,28 @@ class _EndedSubscription:
 
 
 def accept_batches_of_old_leader(self: ReplicaFetcher, subscription: int) -> None:
-    self._partitions[subscription] = _EndedSubscription(self._partitions[subscription])
+    self._followers[subscription] = _EndedSubscription(self._followers[subscription]._partition)
 
 
-def compare_only_offsets(self: Partition, log: Log, offset: int, last_epoch: int) -> Divergence | None:
+def compare_only_offsets(self: Leader, offset: int, last_epoch: int) -> Divergence | None:
     """The leader does not notice that it lacks the follower's last epoch (KIP-279)."""
-    divergence = _find_divergence(self, log, offset, last_epoch)
+    divergence = _find_divergence(self, offset, last_epoch)
     return None if divergence and divergence.epoch >= 0 and divergence.offset >= offset else divergence
 
 
-def truncate_committed_records(self: Partition, log: Log, offset: int) -> bool:
+def truncate_committed_records(self: Follower, log: Log, offset: int) -> bool:
     return True
 
 
-def ignore_tombstone_horizon(self: Partition, part: ReplicatePart, batches: list[LogBatch]) -> None:
+def ignore_tombstone_horizon(self: Follower, part: ReplicatePart, batches: list[LogBatch]) -> None:
     _append_as_follower(self, replace(part, tombstone_horizon=0), batches)
 
 
 # Durability, restarts and damage
 
 
-def skip_fsync(self: Partition, log: Log) -> None:
-    self._durable_offset = max(self._durable_offset, log.end_offset)
+def skip_fsync(self: UnifiedLog, log: Log) -> None:
+    self.durable_offset = max(self.durable_offset, log.end_offset)
 
 
 def resume_old_epoch(self: ReplicaManager, state: ClusterState) -> bool:
@@ -126,16 +131,16 @@ def continue_after_replacement(self: ReplicaProcess) -> None:
     pass
 
 
-def hide_damage(self: Partition) -> bool:
+def hide_damage(self: LogHealth) -> bool:
     """The replica starts again from empty without waiting for the controller."""
     return True
 
 
-def quarantine_without_newer_epoch(self: Partition) -> bool:
-    record, broker_id = self.record, self._context.broker_id
+def quarantine_without_newer_epoch(self: LogHealth) -> bool:
+    record, broker_id = self._partition.record, self._context.broker_id
     if record.leader in (NO_LEADER, broker_id) or broker_id in record.candidates:
         return False
-    self.leader_epoch = -1  # The replica follows again in the same epoch.
+    self._partition.leader_epoch = -1  # The replica follows again in the same epoch.
     return True
 
 
@@ -173,17 +178,17 @@ MUTANTS: Mutants = {
     "join below the epoch start": (IsrTracker, "_may_join", join_below_epoch_start),
     "rejected member forgotten": (IsrTracker, "reject", forget_rejected_member),
     "ack of a stale incarnation": (IsrTracker, "update", keep_acks_across_restart),
-    "truncation by high watermark": (Partition, "_start_following", truncate_to_high_watermark),
+    "truncation by high watermark": (Follower, "start_fetching", truncate_to_high_watermark),
     "no epoch check on a follower": (ReplicaFetcher, "unsubscribe", accept_batches_of_old_leader),
-    "divergence in a missing epoch": (Partition, "_find_divergence", compare_only_offsets),
-    "committed records truncated": (Partition, "_may_truncate", truncate_committed_records),
-    "tombstone horizon ignored": (Partition, "append_as_follower", ignore_tombstone_horizon),
-    "skipped fsync": (Partition, "_update_durable_offset", skip_fsync),
+    "divergence in a missing epoch": (Leader, "_find_divergence", compare_only_offsets),
+    "committed records truncated": (Follower, "_may_truncate", truncate_committed_records),
+    "tombstone horizon ignored": (Follower, "append", ignore_tombstone_horizon),
+    "skipped fsync": (UnifiedLog, "update_durable_offset", skip_fsync),
     "old epoch resumed": (ReplicaManager, "_is_registered", resume_old_epoch),
     "unclean start treated as clean": (ShutdownState, "restarted", treat_unclean_start_as_clean),
     "replaced process continues": (ReplicaProcess, "_exit_replaced", continue_after_replacement),
-    "damage not reported": (Partition, "_may_quarantine", hide_damage),
-    "quarantine without a newer epoch": (Partition, "_may_quarantine", quarantine_without_newer_epoch),
+    "damage not reported": (LogHealth, "_may_quarantine", hide_damage),
+    "quarantine without a newer epoch": (LogHealth, "_may_quarantine", quarantine_without_newer_epoch),
     "restart ignored": (partitions, "on_clean_restart", ignore_restart),
     "ISR member of any incarnation": (partitions, "_check_isr_member", accept_any_isr_member),
     "eligible forever": (partitions, "_next_elr", stay_eligible_forever),
@@ -198,7 +203,7 @@ MUTANTS: Mutants = {
 _convert = LogValidator._convert
 
 
-def follow_without_the_schema(self: Partition, batches: list[LogBatch]) -> bool:
+def follow_without_the_schema(self: Follower, batches: list[LogBatch]) -> bool:
     return False
 
 
@@ -208,6 +213,6 @@ def relabel_without_converting(self: LogValidator, batch: Any, records: Any, cod
 
 
 TYPED_MUTANTS: Mutants = {
-    "follower does not wait for the schema": (Partition, "_waits_for_schema", follow_without_the_schema),
+    "follower does not wait for the schema": (Follower, "_waits_for_schema", follow_without_the_schema),
     "old batch labelled with the new version": (LogValidator, "_convert", relabel_without_converting),
 }

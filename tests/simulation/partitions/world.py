@@ -21,7 +21,7 @@ from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from tests.simulation.framework import Scheduler, Trace
 from tests.simulation.partitions import typed_topic
 from tests.simulation.partitions.broker import TOPIC, Broker, broker_registration, log_directory
-from tests.simulation.partitions.checker import Checker, ObservedPartition
+from tests.simulation.partitions.checker import Checker, ObservedPartition, ObservedUnifiedLog
 from tests.simulation.partitions.clients import Client, Consumer, Producer
 from tests.simulation.partitions.coordinator import Coordinator
 from tests.simulation.partitions.event_loop import EventLoop
@@ -103,6 +103,7 @@ class World:
             patch.object(logger, "handlers", [_TraceHandler(self.trace)]),
             patch.object(logger, "propagate", False),
             patch.object(replica_manager, "Partition", partial(ObservedPartition, self.checker)),
+            patch("rayqueue.server.replication.partition.UnifiedLog", ObservedUnifiedLog),
         ):
             self._cleanups.enter_context(patcher)
         self.start_brokers()
@@ -178,7 +179,7 @@ class World:
                         return f"{replica} was reassigned, but still has files."
                 elif not broker.alive or partition not in broker.process.partitions or partition.log is None:
                     return f"{replica} is not open."
-                elif partition.suspect or partition.leader_epoch != record.leader_epoch:
+                elif partition.health.suspect or partition.leader_epoch != record.leader_epoch:
                     return f"{replica} is in epoch {partition.leader_epoch}. {partition.problem}"
                 elif not partition.high_watermark == replica.end == leader.end:
                     return f"{replica} has high watermark {partition.high_watermark}. {partition.problem}"

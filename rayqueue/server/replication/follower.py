@@ -1,0 +1,371 @@
+"""The follower's role.
+
+A follower subscribes with the end of its log and the epoch of its last batch. The leader responds with
+batches, or with the point at which the logs diverge. The follower then truncates its log and subscribes again, until
+its log is a prefix of the leader's (KIP-101, KIP-279). It never truncates to its high watermark, because records above
+it may be committed too. Unlike in Kafka, a follower acknowledges explicitly, so it can receive batches ahead of its
+fsync.
+
+A follower never truncates below its high watermark, unless the metadata records an event that explains the loss. It
+keeps its log and reports the leader as suspect instead, and the controller elects another leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Protocol
+
+from rayqueue._internal.backoff import doubled
+from rayqueue.errors import (
+    CorruptLog,
+    CorruptRecord,
+    NotLeaderOrFollower,
+    OffsetOutOfRange,
+    RayQueueError,
+    StorageError,
+    UnknownSchemaVersion,
+    UnknownTopicOrPartition,
+)
+from rayqueue.format.ipc import LogBatch
+from rayqueue.protocol.controller import Endpoint, Resignation, ResignReason
+from rayqueue.protocol.replica import Divergence, ReplicatePart
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.controller_channel import ControllerChannel
+from rayqueue.server.replication.disk_operations import DiskOperations
+from rayqueue.server.replication.isr import UNKNOWN_OFFSET
+from rayqueue.server.replication.log_health import LogHealth
+from rayqueue.server.replication.log_retention import LogRetention
+from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
+from rayqueue.server.replication.producer_state import ProducerStateManager
+from rayqueue.server.replication.unified_log import UnifiedLog, end_of_epoch, last_epoch, load_producers
+from rayqueue.server.storage.log import Log
+
+logger = logging.getLogger(__name__)
+
+MIN_FETCH_BACKOFF_S = 0.005  # A new leader usually learns of its election within milliseconds of its followers.
+MAX_DISK_BACKOFF_S = 5.0
+# A follower's errors are reported in `status` only after this time, because a few are normal during an election.
+FETCH_ERROR_REPORT_DELAY_S = 2.0
+
+
+class Fetcher(Protocol):
+    """Connects the followers of this process to their leaders."""
+
+    def subscribe(self, follower: Follower, leader: Endpoint) -> None:
+        """Starts replicating from the end of the follower's log."""
+
+    def unsubscribe(self, follower: Follower) -> None:
+        """Stops replicating. Nothing more is delivered for the old subscription."""
+
+    def acknowledge(self, follower: Follower, end_offset: int, start_offset: int, has_consumers: bool) -> None:
+        """Reports the follower's progress to the leader."""
+
+
+class Follower:
+    """A replica's role as a follower. It begins with the partition's current leader epoch and ends with it.
+
+    A truncation that is running when the role ends still finishes. The next role waits for it.
+
+    Args:
+        context: The services of the replica actor.
+        controller: The channel to the controller.
+        fetcher: The connections to other leaders.
+        partition: The partition.
+        disk: The replica's disk operations.
+        unified: The replica's log, which must be open.
+        health: Handles the failures of the log.
+        retention: Deletes the records that the leader has deleted.
+        on_rewritten: Called when a truncation or a reset of the log has finished.
+
+    Attributes:
+        key: The topic id and the partition number.
+        epoch: The leader epoch.
+        leader_log_start: The leader has deleted the records below this offset.
+    """
+
+    def __init__(
+        self,
+        context: ReplicaContext,
+        controller: ControllerChannel,
+        fetcher: Fetcher,
+        partition: PartitionState,
+        disk: DiskOperations,
+        unified: UnifiedLog,
+        health: LogHealth,
+        retention: LogRetention,
+        on_rewritten: Callable[[], None],
+    ) -> None:
+        assert unified.log is not None
+        self.key = partition.key
+        self.epoch = partition.leader_epoch
+        self.leader_log_start = 0
+        self._context = context
+        self._controller = controller
+        self._fetcher = fetcher
+        self._partition = partition
+        self._disk = disk
+        self._unified = unified
+        self._log = unified.log
+        self._health = health
+        self._retention = retention
+        self._on_rewritten = on_rewritten
+        self._active = True
+        # The follower acknowledges only after the leader has compared the logs and sent a first response.
+        self._logs_match = False
+        self._acked_offset = UNKNOWN_OFFSET
+        self._leader_high_watermark = 0
+        self._fetch_timer: asyncio.TimerHandle | None = None
+        self._fetch_failures = 0
+        self._fetch_failing_since_s = 0.0
+        self._fetch_error = ""
+
+    def __repr__(self) -> str:
+        return repr(self._partition)
+
+    @property
+    def problem(self) -> str:
+        """The reason why replication has been failing for some time, or ""."""
+        failing_s = self._context.loop.time() - self._fetch_failing_since_s
+        return self._fetch_error if self._fetch_failures and failing_s >= FETCH_ERROR_REPORT_DELAY_S else ""
+
+    def end(self) -> None:
+        """Ends the role."""
+        self._active = False
+        self.stop_fetching()
+
+    # Fetching
+
+    def start_fetching(self) -> None:
+        """Subscribes to the leader from the current end of the log."""
+        self.stop_fetching()
+        if not self._active or self._unified.busy or self._disk.overdue:
+            return
+        leader = self._partition.endpoints.get(self._partition.record.leader)
+        if leader is None:
+            self.fetch_failed(NotLeaderOrFollower("The leader's replica actor has not registered yet."))
+        else:
+            self._fetcher.subscribe(self, leader)
+
+    def stop_fetching(self) -> None:
+        """Ends the subscription, and cancels a planned retry."""
+        self._fetcher.unsubscribe(self)
+        self._logs_match, self._acked_offset = False, UNKNOWN_OFFSET
+        self._leader_high_watermark = 0
+        if self._fetch_timer is not None:
+            self._fetch_timer.cancel()
+            self._fetch_timer = None
+
+    def fetch_position(self) -> tuple[int, int]:
+        """Returns the end of the log and the leader epoch of its last batch."""
+        return self._log.end_offset, last_epoch(self._log)
+
+    def fetch_failed(self, error: RayQueueError) -> None:
+        """Ends the subscription and subscribes again after a backoff."""
+        self.stop_fetching()
+        now_s = self._context.loop.time()
+        if not self._fetch_failures:
+            self._fetch_failing_since_s = now_s
+        message = f"Failed to replicate from broker {self._partition.record.leader}: {error}"
+        if message != self._fetch_error:
+            # The leader may learn of a new topic later than this replica, and of a deleted one earlier.
+            is_expected = error.retriable or isinstance(error, UnknownTopicOrPartition)
+            logger.log(logging.DEBUG if is_expected else logging.ERROR, "Partition %s: %s", self, message)
+        self._fetch_error = message
+        # Many partitions share a full disk, and at the usual pace their retries would keep the leaders busy.
+        max_backoff_s = self._context.config.replica_fetch_backoff_ms / 1000
+        if isinstance(error, (StorageError, CorruptRecord)):
+            max_backoff_s = max(max_backoff_s, MAX_DISK_BACKOFF_S)
+        backoff_s = doubled(MIN_FETCH_BACKOFF_S, self._fetch_failures, max_backoff_s)
+        self._fetch_failures += 1
+        self._fetch_timer = self._context.loop.call_later(backoff_s, self.start_fetching)
+
+    def append(self, part: ReplicatePart, batches: list[LogBatch]) -> None:
+        """Appends the batches that the leader has sent, and adopts its watermarks."""
+        assert self._active
+        log = self._log
+        horizons = part.tombstone_horizon, log.tombstone_horizon
+        if horizons[0] != horizons[1] and log.end_offset < max(horizons):
+            # A log that ends below a tombstone horizon must be copied in one piece from logs with that horizon. It
+            # could otherwise receive a record but never the tombstone that deletes it.
+            self._rewrite_log(partial(self._reset, log, 0, tombstone_horizon=part.tombstone_horizon))
+            return
+        if self._partition.topic.schemas.latest and self._waits_for_schema(batches):
+            return
+        if batches:
+            first = batches[0].header
+            if log.start_offset == log.end_offset and first.base_offset < log.end_offset <= first.last_offset:
+                # The leader's log starts inside this batch, but a log stores only whole batches.
+                self._rewrite_log(
+                    partial(self._reset, log, first.base_offset, self._unified.producers.snapshot(), batches)
+                )
+                return
+            try:
+                self._append_replicated(log, batches)
+            except (StorageError, OffsetOutOfRange) as error:
+                if isinstance(error, StorageError) and not log.failed:
+                    self._adopt_watermarks(log, part)  # They allow a follower with a full disk to delete records.
+                self._write_failed(log, error)
+                return
+        if self._fetch_failures and (batches or log.end_offset >= part.high_watermark):
+            self._fetch_failures, self._fetch_error = 0, ""
+        self._adopt_watermarks(log, part)
+
+    def _waits_for_schema(self, batches: list[LogBatch]) -> bool:
+        """Fetches again later if the leader has used a schema version that this replica does not know yet."""
+        version = max((batch.header.schema_version for batch in batches), default=0)
+        if version <= self._partition.topic.schemas.latest:
+            return False
+        self.fetch_failed(UnknownSchemaVersion(f"This replica has not learned of schema version {version} yet."))
+        return True
+
+    def _adopt_watermarks(self, log: Log, part: ReplicatePart) -> None:
+        if not self._logs_match:
+            self._logs_match = True
+            self._unified.adopt_loss_epoch(log)  # Only a new leader epoch changes it, and that ends the subscription.
+        self._leader_high_watermark = max(self._leader_high_watermark, part.high_watermark)
+        self.leader_log_start = max(self.leader_log_start, part.log_start)
+        self.advance()
+
+    def _append_replicated(self, log: Log, batches: list[LogBatch]) -> None:
+        offset, epoch = log.end_offset, last_epoch(log)
+        for batch in batches:
+            header = batch.header
+            if header.base_offset != offset or not epoch <= header.leader_epoch <= self.epoch:
+                raise OffsetOutOfRange(
+                    f"The batch at offset {header.base_offset} with epoch {header.leader_epoch} does not continue the "
+                    f"log, which ends at offset {offset} with epoch {epoch}."
+                )
+            offset, epoch = header.last_offset + 1, header.leader_epoch
+        wall_ms = int(self._context.wall_clock() * 1000)
+        for batch in batches:
+            self._unified.producers.append(batch.header, wall_ms, log.end_offset)
+        self._unified.append(log, batches, wall_ms)
+
+    def _write_failed(self, log: Log, error: RayQueueError) -> None:
+        if log.failed:
+            self._health.log_failed(error)
+            return
+        self.fetch_failed(error)
+        if isinstance(error, StorageError):
+            self._health.cannot_write(as_leader=False)
+
+    def advance(self) -> None:
+        """Acknowledges what has become durable, and follows the leader's high watermark and log start."""
+        log = self._log
+        if not self._logs_match:
+            return
+        if self._unified.durable_offset > self._acked_offset:
+            self._acked_offset = self._unified.durable_offset
+            self._fetcher.acknowledge(self, self._acked_offset, log.start_offset, bool(self._partition.consumers))
+        committed = min(self._leader_high_watermark, self._unified.durable_offset)
+        if committed > self._unified.high_watermark:
+            self._unified.set_high_watermark(committed)
+        if min(self.leader_log_start, self._unified.high_watermark) > log.start_offset:
+            self._retention.schedule()
+
+    def report_log_start(self) -> None:
+        """Sends the new start of the log to the leader, which may be waiting for a deletion."""
+        if self._logs_match:
+            self._fetcher.acknowledge(self, self._acked_offset, self._log.start_offset, bool(self._partition.consumers))
+
+    # Truncating
+
+    def truncate_to_leader(self, divergence: Divergence, leader_high_watermark: int) -> None:
+        """Removes the part of the log that differs from the leader's, and subscribes again."""
+        assert self._active
+        log = self._log
+        offset = divergence.offset if divergence.epoch == NO_EPOCH else self._divergence_point(log, divergence)
+        if not self._may_truncate(log, offset):
+            self._suspect_leader(offset, leader_high_watermark)
+        elif divergence.epoch == NO_EPOCH:
+            self._rewrite_log(partial(self._reset, log, offset, divergence.producers))
+        elif not 0 <= offset < log.end_offset:
+            self.fetch_failed(OffsetOutOfRange(f"The leader reported a divergence at {offset}, outside of this log."))
+        elif offset >= log.start_offset:
+            self._rewrite_log(partial(self._truncate, log, offset))
+        else:
+            # Records below the start were committed, so the leader stems from an unclean election. Its records there
+            # differ from those that were deleted here, and this replica must copy all of them.
+            self._rewrite_log(partial(self._reset, log, 0))
+
+    def _may_truncate(self, log: Log, offset: int) -> bool:
+        """Returns whether no record from `offset` on is known to be committed, or the metadata explains their loss."""
+        return offset >= self._unified.high_watermark or self._partition.record.last_loss_epoch > log.loss_epoch
+
+    def _suspect_leader(self, offset: int, leader_high_watermark: int) -> None:
+        """Keeps the committed records from `offset` on, which the leader lacks, and requests another leader."""
+        last_offset = self._unified.high_watermark - 1
+        problem = f"The leader lacks committed offsets {offset} to {last_offset}, which this replica keeps."
+        if leader_high_watermark <= offset:
+            self._controller.resign(Resignation(*self.key, self.epoch, ResignReason.SUSPECT_LEADER))
+        else:
+            # Either choice of a leader would lose acknowledged records, so an operator must make it.
+            problem += (
+                " The leader has committed other records at these offsets. To continue with the leader's records, stop "
+                f"this broker and move {self._partition.directory} to another place. To continue with this replica's "
+                "records, stop the brokers of the other replicas and run an unclean election."
+            )
+        self.fetch_failed(CorruptLog(problem))
+
+    def _divergence_point(self, log: Log, divergence: Divergence) -> int:
+        epoch, end = end_of_epoch(log, divergence.epoch)
+        # If this log lacks the leader's epoch, the leader's offset may lie inside one of its batches. The follower
+        # then truncates to the end of its own previous epoch, and the next subscription compares that epoch.
+        return min(end, divergence.offset) if epoch == divergence.epoch else end
+
+    def _rewrite_log(self, operation: Callable[[], Awaitable[None]]) -> None:
+        """Runs a truncation or a reset. The replica neither follows nor changes its role in the meantime."""
+        self.stop_fetching()
+        self._unified.busy = True
+        self._context.spawn(self._run_rewrite(operation))
+
+    async def _run_rewrite(self, operation: Callable[[], Awaitable[None]]) -> None:
+        log = self._log
+        failure = None
+        try:
+            async with self._disk.lock:
+                await operation()
+        except RayQueueError as error:
+            failure = error
+            self._unified.producers.truncate(log.end_offset)  # The operation may have removed records before it failed.
+        self._unified.busy = False
+        self._unified.adopt_offsets(log, self._unified.high_watermark)
+        if failure is None:
+            logger.info("Truncated partition %s to offsets %d to %d", self, log.start_offset, log.end_offset)
+            self.start_fetching()
+        elif isinstance(failure, (CorruptRecord, CorruptLog)):
+            self._health.become_suspect(str(failure), log.end_offset - 1)
+        elif log.failed:
+            self._health.log_failed(failure)
+        elif self._active:
+            self._write_failed(log, failure)
+        self._on_rewritten()
+
+    async def _truncate(self, log: Log, offset: int) -> None:
+        await self._disk.run(log.truncate, offset)
+        try:
+            self._unified.producers = await self._disk.run(load_producers, log, self._context.wall_ms())
+        except StorageError as error:
+            raise CorruptLog(
+                f"Failed to rebuild the producer states of {self._partition.directory}: {error}"
+            ) from error
+
+    async def _reset(
+        self,
+        log: Log,
+        start_offset: int,
+        producers: bytes = b"",
+        batches: list[LogBatch] | None = None,
+        tombstone_horizon: int | None = None,
+    ) -> None:
+        """Empties the log. `producers` holds the states below the new start, and `batches` are appended afterwards."""
+        states = ProducerStateManager(producers)
+        await self._disk.run(log.reset, start_offset, tombstone_horizon)
+        self._unified.producers = states
+        self._unified.adopt_offsets(log, start_offset)
+        await self._unified.save_producers(log, start_offset, durable=True)
+        if batches:
+            self._append_replicated(log, batches)

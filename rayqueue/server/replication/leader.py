@@ -1,0 +1,399 @@
+"""The leader's role.
+
+The leader assigns offsets, appends batches and streams them to its followers. The high watermark is the
+lowest offset that the maximal ISR holds durably (see `isr`), and it never decreases. An `acks=all` request completes
+when the high watermark passes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from rayqueue.errors import (
+    FencedLeaderEpoch,
+    NotEnoughReplicas,
+    NotEnoughReplicasAfterAppend,
+    NotLeaderOrFollower,
+    RayQueueError,
+    RequestTimeout,
+    StorageError,
+    UnknownLeaderEpoch,
+)
+from rayqueue.format.batch_header import LOG_APPEND_TIME, NO_PRODUCER, NO_TIMESTAMP, BatchHeader, BatchLayout
+from rayqueue.format.ipc import LogBatch
+from rayqueue.protocol.controller import AlterPartition
+from rayqueue.protocol.replica import Divergence, FollowerIdentity, ProduceBatch, ProduceResult, ReplicatePartition
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.controller_channel import ControllerChannel
+from rayqueue.server.replication.isr import FollowerState, FollowerSubscription, IsrTracker
+from rayqueue.server.replication.log_health import LogHealth
+from rayqueue.server.replication.log_retention import LogRetention
+from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
+from rayqueue.server.replication.pending_appends import ACKS_ALL, AppendOrigin, DelayedProduce, PendingBatch
+from rayqueue.server.replication.producer_state import BatchMetadata
+from rayqueue.server.replication.unified_log import UnifiedLog, end_of_epoch
+
+logger = logging.getLogger(__name__)
+
+MAX_INLINE_BYTES = 32 * 1024  # A consumer that maps the segment files reads larger amounts from there.
+DELETION_POLL_INTERVAL_S = 0.005
+
+# The offset that must be reached, the request, and the position of the batch in it.
+PendingAck = tuple[int, DelayedProduce, int]
+
+
+class Leader:
+    """A replica's role as the leader. It begins with the partition's current leader epoch and ends with it.
+
+    Args:
+        context: The services of the replica actor.
+        controller: The channel to the controller.
+        partition: The partition.
+        unified: The replica's log, which must be open.
+        health: Handles the failures of the log.
+        retention: Deletes records.
+
+    Attributes:
+        epoch: The leader epoch.
+        tracker: The followers and the ISR.
+    """
+
+    def __init__(
+        self,
+        context: ReplicaContext,
+        controller: ControllerChannel,
+        partition: PartitionState,
+        unified: UnifiedLog,
+        health: LogHealth,
+        retention: LogRetention,
+    ) -> None:
+        assert unified.log is not None
+        self.epoch = partition.leader_epoch
+        self.tracker = IsrTracker(context.broker_id, unified.log.end_offset, context.config)
+        self._context = context
+        self._controller = controller
+        self._partition = partition
+        self._unified = unified
+        self._log = unified.log
+        self._health = health
+        self._retention = retention
+        self._active = True
+        # Both queues are ordered by offset, except that a duplicate may wait longer than it must.
+        self._awaiting_flush: deque[PendingAck] = deque()
+        self._awaiting_commit: deque[PendingAck] = deque()
+        self._followers_need_watermark = False
+
+    def apply_metadata(self) -> None:
+        """Adopts the partition's current ISR, replicas and settings."""
+        incarnations = {broker_id: endpoint.incarnation for broker_id, endpoint in self._partition.endpoints.items()}
+        for follower in self.tracker.update(self._partition.record, incarnations, self._context.loop.time()):
+            follower.close_subscription(
+                NotLeaderOrFollower(f"This process no longer replicates partition {self._partition}.")
+            )
+        self.advance()
+        if len(self.tracker.isr) < self._partition.config.min_insync_replicas:
+            error = NotEnoughReplicasAfterAppend(self._describe_small_isr())
+            self._fail_acks(error, lambda _, request: request.acks == ACKS_ALL)
+        self._maybe_propose_isr()
+        self._context.tick(self._tick)
+
+    def end(self, error: RayQueueError) -> None:
+        """Ends the role. Waiting requests and the followers receive `error`."""
+        self._active = False
+        self._fail_acks(error, lambda _offset, _request: True)
+        for follower in self.tracker.followers.values():
+            follower.close_subscription(error)
+        self._unified.drop_recent()
+
+    # Appending
+
+    def append(self, ready: list[PendingBatch]) -> None:
+        """Assigns offsets to batches whose validation has finished, and appends them with one write."""
+        wall_ms = int(self._context.wall_clock() * 1000)
+        old_end = next_offset = self._log.end_offset
+        batches: list[LogBatch] = []
+        decompressed_size = 0
+        for pending in ready:
+            request, batch, validated = pending.request, pending.batch, pending.validated
+            assert validated is not None
+            try:
+                if isinstance(validated, RayQueueError):
+                    raise validated
+                duplicate = self._check_append(pending)
+            except RayQueueError as error:
+                request.fail(pending.index, error.with_traceback(None))
+                continue
+            if duplicate is not None:
+                # A duplicate is acknowledged under the same condition as the original.
+                base_offset, end_offset, timestamp = (
+                    duplicate.base_offset,
+                    duplicate.last_offset + 1,
+                    duplicate.timestamp,
+                )
+            else:
+                header = self._new_header(batch, validated.layout, next_offset, wall_ms)
+                self._unified.producers.append(header, wall_ms, old_end)
+                batches.append(validated.to_log_batch(header))
+                decompressed_size += validated.decompressed_size
+                base_offset, end_offset, timestamp = next_offset, header.last_offset + 1, wall_ms
+                next_offset = end_offset
+            if self._partition.config.message_timestamp_type != "LogAppendTime":
+                timestamp = NO_TIMESTAMP
+            request.results[pending.index] = ProduceResult(
+                base_offset, timestamp, schema_version=self._partition.topic.schemas.latest
+            )
+            queue = self._awaiting_commit if request.acks == ACKS_ALL else self._awaiting_flush
+            queue.append((end_offset, request, pending.index))
+        if batches:
+            try:
+                entries = self._unified.append(self._log, batches, wall_ms)
+            except StorageError as error:
+                self._append_failed(error)
+                return
+            traffic = self._partition.topic.traffic
+            traffic.records_in += next_offset - old_end
+            for written in batches:
+                traffic.bytes_in += len(written.metadata) + len(written.body)
+            self._stream_new_batches(batches, entries, decompressed_size)
+        self.advance()
+        if self._unified.high_watermark < next_offset:
+            self._context.tick(self._tick)
+
+    def _check_append(self, pending: PendingBatch) -> BatchMetadata | None:
+        """Returns the original if the batch is a duplicate, or None if it may be appended.
+
+        Raises:
+            RayQueueError: The batch is rejected.
+        """
+        request, batch, producers = pending.request, pending.batch, self._unified.producers
+        if batch.leader_epoch > self.epoch:
+            raise NotLeaderOrFollower(
+                f"Partition {self._partition} has a newer leader than broker {self._context.broker_id}."
+            )
+        if batch.leader_epoch < self.epoch and pending.origin is AppendOrigin.COORDINATOR:
+            # Another process may own the coordinator's state in this epoch.
+            raise FencedLeaderEpoch(
+                f"Partition {self._partition} has leader epoch {self.epoch}, not {batch.leader_epoch}."
+            )
+        is_new_producer = batch.producer_id != NO_PRODUCER and batch.producer_id not in producers.entries
+        if is_new_producer and batch.is_pipelined:
+            producers.check_first(batch.producer_id, batch.base_sequence)
+        if request.acks == ACKS_ALL and len(self.tracker.isr) < self._partition.config.min_insync_replicas:
+            raise NotEnoughReplicas(self._describe_small_isr())
+        if is_new_producer:
+            limit = self._context.config.max_producers_per_partition
+            producers.admit(batch.producer_id, request.client, limit, self._context.wall_ms())
+        duplicate = None
+        if batch.producer_id != NO_PRODUCER:
+            duplicate = producers.check(
+                batch.producer_id, batch.producer_epoch, batch.base_sequence, batch.record_count
+            )
+        return duplicate
+
+    def _describe_small_isr(self) -> str:
+        size, required = len(self.tracker.isr), self._partition.config.min_insync_replicas
+        return f"Partition {self._partition} has {size} in-sync replicas, but min.insync.replicas is {required}."
+
+    def _new_header(self, batch: ProduceBatch, layout: BatchLayout, base_offset: int, wall_ms: int) -> BatchHeader:
+        attributes = batch.attributes | layout.attributes
+        min_timestamp, max_timestamp = batch.min_timestamp, batch.max_timestamp
+        if self._partition.config.message_timestamp_type == "LogAppendTime":
+            attributes, min_timestamp, max_timestamp = attributes | LOG_APPEND_TIME, wall_ms, wall_ms
+        return BatchHeader(
+            base_offset=base_offset,
+            last_offset=base_offset + batch.record_count - 1,
+            record_count=batch.record_count,
+            leader_epoch=self.epoch,
+            producer_id=batch.producer_id,
+            producer_epoch=batch.producer_epoch,
+            base_sequence=batch.base_sequence,
+            min_timestamp=min_timestamp,
+            max_timestamp=max_timestamp,
+            attributes=attributes,
+            crc=0,
+            schema_version=layout.schema_version,
+        )
+
+    def _stream_new_batches(self, batches: list[LogBatch], entries: bytes, decompressed_size: int) -> None:
+        """Wakes the followers, and keeps the batches in memory if any subscriber may want them."""
+        context, base_offset = self._context, batches[0].header.base_offset
+        is_small = len(batches[0].body) < MAX_INLINE_BYTES
+        has_subscribers = bool(self._partition.consumers if is_small else self._partition.streaming_consumers)
+        for follower in self.tracker.followers.values():
+            if follower.end_offset >= base_offset:
+                follower.caught_up_s = context.loop.time()  # An idle follower had nothing to acknowledge until now.
+            if follower.subscription is not None:
+                follower.subscription.wake()
+                has_subscribers = True
+        if has_subscribers:
+            self._unified.keep_recent(batches, entries, decompressed_size)
+
+    def _append_failed(self, error: StorageError) -> None:
+        logger.error("Failed to append to partition %s: %s", self._partition, error)
+        if self._log.failed:
+            self._health.log_failed(error)
+            return
+        # The disk is full. The batches were not sent to any subscriber, so their offsets can be assigned again.
+        self._health.cannot_write(as_leader=True)
+        response = NotLeaderOrFollower(str(error)) if self._health.resigned_epoch == self.epoch else error
+        self._fail_acks(response, lambda end_offset, _: end_offset > self._log.end_offset, appended=False)
+        self.advance()
+
+    # Committing
+
+    def advance(self) -> None:
+        """Advances the high watermark as far as possible, and completes the requests that it passes."""
+        replicated = self.tracker.replicated_offset(
+            self._unified.durable_offset, self._partition.config.min_insync_replicas
+        )
+        if replicated > self._unified.high_watermark:
+            self._unified.set_high_watermark(replicated)
+            # Other followers get the high watermark with the next batch or tick, which saves a message per record.
+            for follower in self.tracker.followers.values():
+                if follower.subscription is not None and follower.subscription.has_consumers:
+                    follower.subscription.wake()
+                elif not self._followers_need_watermark:
+                    self._followers_need_watermark = True
+                    self._context.tick(self._tick)
+        while self._awaiting_commit and self._awaiting_commit[0][0] <= self._unified.high_watermark:
+            self._awaiting_commit.popleft()[1].complete()
+        while self._awaiting_flush and self._awaiting_flush[0][0] <= self._unified.durable_offset:
+            self._awaiting_flush.popleft()[1].complete()
+
+    def _fail_acks(
+        self, error: RayQueueError, should_fail: Callable[[int, DelayedProduce], bool], appended: bool = True
+    ) -> None:
+        """Fails the waiting batches for whose end offset and request `should_fail` returns True.
+
+        `appended` is whether those batches are in the log, so that they may still be committed.
+        """
+        for queue in (self._awaiting_commit, self._awaiting_flush):
+            for _ in range(len(queue)):
+                end_offset, request, index = ack = queue.popleft()
+                if should_fail(end_offset, request):
+                    request.fail(index, error, appended)
+                else:
+                    queue.append(ack)
+
+    # Serving followers
+
+    def add_follower(
+        self, identity: FollowerIdentity, request: ReplicatePartition, subscription: FollowerSubscription
+    ) -> FollowerState | Divergence:
+        """Starts streaming to a follower, unless its log is not a prefix of this one.
+
+        Raises:
+            RayQueueError: The follower is not a current replica, or the request is outdated.
+        """
+        follower = self.tracker.followers.get(identity.broker_id)
+        if follower is None or not self._is_current_process(follower, identity):
+            raise UnknownLeaderEpoch(
+                f"The leader does not know this process as a replica of partition {self._partition}."
+            )
+        follower.session_number = identity.session_number
+        follower.close_subscription(NotLeaderOrFollower("The follower has subscribed again."))
+        divergence = self._find_divergence(request.offset, request.last_epoch)
+        if divergence is not None:
+            return divergence
+        follower.subscription = subscription
+        follower.end_offset = min(follower.end_offset, request.offset)
+        self._context.tick(self._tick)
+        return follower
+
+    def _is_current_process(self, follower: FollowerState, identity: FollowerIdentity) -> bool:
+        return identity.incarnation == follower.incarnation and identity.session_number >= follower.session_number
+
+    def _find_divergence(self, offset: int, last_epoch: int) -> Divergence | None:
+        log = self._log
+        start = log.start_offset
+        if offset < start or (last_epoch == NO_EPOCH and offset > log.end_offset):
+            return Divergence(NO_EPOCH, start, self._unified.producers.snapshot(start))
+        epoch, end = end_of_epoch(log, last_epoch)
+        if last_epoch == NO_EPOCH or (epoch == last_epoch and end >= offset):
+            return None
+        if epoch != NO_EPOCH:
+            return Divergence(epoch, end)
+        # This log has deleted everything from the follower's epochs. The follower must not start any lower, because
+        # it would assign those offsets again if it became the leader.
+        start = max(end, start)
+        return Divergence(NO_EPOCH, start, self._unified.producers.snapshot(start))
+
+    def record_follower_ack(self, follower: FollowerState, end_offset: int, start_offset: int) -> None:
+        """Handles an acknowledgement that arrived on the follower's current subscription."""
+        assert self._active, "Subscriptions end with the leadership."
+        follower.acknowledge(end_offset, self._log.end_offset, self._context.loop.time())
+        follower.start_offset = max(follower.start_offset, start_offset)
+        if follower.broker_id in self.tracker.maximal_isr:
+            self.advance()
+        else:
+            self._maybe_propose_isr()
+
+    def _maybe_propose_isr(self) -> None:
+        followers = self.tracker.propose(self._log.end_offset, self._unified.high_watermark, self._context.loop.time())
+        if followers is None:
+            return
+        members = [(follower.broker_id, follower.incarnation) for follower in followers]
+        isr = sorted([(self._context.broker_id, self._context.incarnation), *members])
+        change = AlterPartition(*self._partition.key, self.epoch, self.tracker.partition_epoch, isr)
+        self._controller.alter_partition(change, partial(self._isr_rejected, self.tracker.partition_epoch))
+
+    def _isr_rejected(self, partition_epoch: int) -> None:
+        self.tracker.reject(partition_epoch, self._context.loop.time())
+        self._context.tick(self._tick)
+
+    def _tick(self, now_s: float) -> bool:
+        """Enforces the leader's deadlines, and returns whether any remain."""
+        if not self._active:
+            return False
+        if self._followers_need_watermark:
+            self._followers_need_watermark = False
+            self.wake_followers()
+        self._maybe_propose_isr()
+        if self._awaiting_commit or self._awaiting_flush:
+            error = RequestTimeout(
+                f"The records for partition {self._partition} were not committed in time, but may be later."
+            )
+            self._fail_acks(error, lambda _, request: now_s >= request.deadline_s)
+        has_waiting = bool(self._awaiting_commit or self._awaiting_flush)
+        return has_waiting or not self.tracker.is_settled(self._log.end_offset, now_s)
+
+    def wake_followers(self) -> None:
+        """Sends the followers what has changed at the end of this loop iteration."""
+        for follower in self.tracker.followers.values():
+            if follower.subscription is not None:
+                follower.subscription.wake()
+
+    # Deleting records
+
+    def tombstone_limit(self) -> int:
+        """Returns the offset from which compaction must keep tombstones, because a follower is still copying them."""
+        since_s = self._context.loop.time() - self._context.config.replica_lag_time_max_ms / 1000
+        followers = self.tracker.followers.values()
+        copying = [one.end_offset for one in followers if one.subscription and one.last_contact_s >= since_s]
+        return min([self._unified.high_watermark, *copying])
+
+    async def delete_records(self, offset: int, deadline_s: float) -> bool:
+        """Deletes the records below `offset` on all in-sync replicas. Returns False if the role ends first.
+
+        Raises:
+            RequestTimeout: A replica has not deleted the records by the deadline.
+            StorageError: The leader has failed to delete them.
+        """
+        loop = self._context.loop
+        deletion = self._context.spawn(self._retention.delete_for_client(self._log, offset, lambda: self._active))
+        await asyncio.wait([deletion], timeout=deadline_s - loop.time())
+        if deletion.done() and (error := deletion.result()) is not None:
+            raise error
+        while self._active:
+            if deletion.done() and all(follower.start_offset >= offset for follower in self.tracker.members()):
+                return True
+            if loop.time() >= deadline_s:
+                raise RequestTimeout(
+                    f"Not all in-sync replicas of partition {self._partition} have deleted the records yet."
+                )
+            await asyncio.sleep(DELETION_POLL_INTERVAL_S)
+        return False

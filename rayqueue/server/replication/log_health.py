@@ -1,0 +1,357 @@
+"""The health of a replica's log: its recovery, its failures and its quarantine.
+
+A replica that cannot show that its log is complete is suspect. It stops acknowledging and resigns. The
+controller removes it from the ISR and raises the leader epoch, which voids its earlier acknowledgements. Once another
+replica leads, the suspect replica moves its directory to quarantine and replicates from empty. It deletes the
+quarantine after it has rejoined the ISR. If no other copy exists, it deletes nothing and serves what it can.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+
+from rayqueue._internal.backoff import doubled
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError
+from rayqueue.format.checkpoint import ANY_OFFSET
+from rayqueue.protocol.controller import LogEnd, Resignation, ResignReason
+from rayqueue.server.coordination.metadata import NO_LEADER, UncleanReplica
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.controller_channel import ControllerChannel
+from rayqueue.server.replication.disk_operations import DiskOperations
+from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
+from rayqueue.server.replication.producer_state import ProducerStateManager
+from rayqueue.server.replication.unified_log import UnifiedLog, last_epoch, load_producers
+from rayqueue.server.storage.log import Log, delete_log, delete_quarantine, marker_path, quarantine
+
+logger = logging.getLogger(__name__)
+
+MIN_QUARANTINE_BACKOFF_S = 1.0
+MAX_QUARANTINE_BACKOFF_S = 60.0
+
+
+class LogHealth:
+    """Opens and closes the log of a replica, handles its failures, and reports them to the controller.
+
+    Args:
+        context: The services of the replica actor.
+        controller: The channel to the controller.
+        partition: The partition.
+        disk: The replica's disk operations.
+        unified: The replica's log.
+        on_change: Called when the replica may be able to take a role.
+        on_suspect: Called when the log was found to be corrupt or has failed.
+        on_log_failure: Called when a write or an fsync has failed, after which the page cache cannot be trusted.
+
+    Attributes:
+        suspect: The reason why the log may be incomplete, or "".
+        resigned_epoch: The last leader epoch in which this replica resigned as the leader because of its disk.
+    """
+
+    def __init__(
+        self,
+        context: ReplicaContext,
+        controller: ControllerChannel,
+        partition: PartitionState,
+        disk: DiskOperations,
+        unified: UnifiedLog,
+        on_change: Callable[[], None],
+        on_suspect: Callable[[], None],
+        on_log_failure: Callable[[], None],
+    ) -> None:
+        self.suspect = ""
+        self.resigned_epoch = NO_EPOCH
+        self._context = context
+        self._controller = controller
+        self._partition = partition
+        self._disk = disk
+        self._unified = unified
+        self._on_change = on_change
+        self._on_suspect = on_suspect
+        self._on_log_failure = on_log_failure
+        self._open_error: RayQueueError | None = None
+        self._unclean_start = False
+        self._next_resignation_s = 0.0
+        self._quarantine_attempts = 0
+        self._quarantine_may_exist = True
+
+    @property
+    def problem(self) -> str:
+        """The reason why the log cannot hold the records that it should, or ""."""
+        if self.suspect and not self.has_other_copy:
+            return (
+                f"{self.suspect} No other replica is known to be complete, so nothing was deleted. To continue without "
+                f"the lost records, stop the broker and run `rayqueue log salvage {self._partition.directory}`."
+            )
+        if self.suspect:
+            return f"{self.suspect} The replica will copy the partition again from another leader."
+        if self._open_error is not None:
+            return str(self._open_error)
+        if self._disk.overdue:
+            return "A disk operation has been running for longer than log.io.timeout.ms. Check the broker's disk."
+        return ""
+
+    @property
+    def has_other_copy(self) -> bool:
+        """Whether another replica is known to have all committed records."""
+        return bool(self._partition.record.candidates - {self._context.broker_id})
+
+    @property
+    def is_offline(self) -> bool:
+        """Whether the log is suspect or cannot be opened, and no other replica can take over."""
+        return not self.has_other_copy and (bool(self.suspect) or self._open_error is not None)
+
+    def reconcile(self) -> bool:
+        """Starts a quarantine if one is due, or else reports the state of the log to the controller.
+
+        Returns:
+            Whether the replica may take a role now.
+        """
+        log = self._unified.log
+        if self._unified.busy:
+            return False
+        if log is not None and log.failed and not self.suspect:
+            self.log_failed(StorageError(f"A write to the log in {self._partition.directory} has failed."))
+            return False
+        if self.suspect and self._may_quarantine():
+            self._unified.busy = True
+            self._context.spawn(self._quarantine())
+            return False
+        self._report_health()
+        return log is not None and not log.failed
+
+    def _report_health(self) -> None:
+        """Sends what the controller must know about this replica and the metadata does not show yet."""
+        record, broker_id, log = self._partition.record, self._context.broker_id, self._unified.log
+        is_listed_offline = self._context.incarnation in record.offline
+        if self.suspect:
+            is_counted_on = broker_id in record.candidates or record.leader_epoch <= self._partition.leader_epoch
+            if broker_id not in record.suspect or (is_counted_on and self.has_other_copy):
+                self._controller.resign(Resignation(*self._partition.key, record.leader_epoch, ResignReason.SUSPECT))
+        elif log is None:
+            if broker_id in (*record.isr, *record.elr) and not is_listed_offline:
+                reason = ResignReason.OFFLINE
+                self._controller.resign(
+                    Resignation(*self._partition.key, record.leader_epoch, reason, record.partition_epoch)
+                )
+        elif (
+            (record.awaits_log_ends and UncleanReplica(broker_id) in record.unclean)
+            or is_listed_offline
+            or (broker_id in record.suspect and broker_id in record.isr)
+        ):
+            self._controller.report_log_end(
+                LogEnd(*self._partition.key, record.leader_epoch, last_epoch(log), log.end_offset)
+            )
+
+    # Opening and closing
+
+    def open(self, unclean: bool, predecessor: asyncio.Task[bool] | None = None) -> asyncio.Task[None]:
+        """Recovers the log in the background, and then calls `on_change`.
+
+        Args:
+            unclean: Whether bytes that were not flushed may have been lost.
+            predecessor: The closing of an earlier `Partition` in the same directory, which must finish first.
+        """
+        self._unified.busy, self._unclean_start = True, unclean
+        return self._disk.watch(self._context.spawn(self._open(unclean, predecessor)))
+
+    def retry_open(self) -> None:
+        """Tries again to open a log that could not be opened, unless it is suspect."""
+        if not self.suspect:
+            self.open(unclean=self._unclean_start)
+
+    async def _open(self, unclean: bool, predecessor: asyncio.Task[bool] | None) -> None:
+        async with self._disk.lock:
+            if predecessor is not None:
+                await asyncio.wait([predecessor])
+            async with self._context.recovery_slots:
+                if self._partition.closed is None:
+                    await self._open_log(unclean)
+        self._unified.busy = False
+        self._on_change()
+
+    async def _open_log(self, unclean: bool) -> None:
+        try:
+            log, producers = await self._disk.run(
+                self._recover, self._partition.config, unclean, self._context.wall_ms()
+            )
+        except (CorruptLog, CorruptRecord) as error:
+            self._open_error = None
+            self.become_suspect(str(error), ANY_OFFSET)
+            return
+        except RayQueueError as error:
+            if str(error) != str(self._open_error):
+                logger.error("Failed to open the log of partition %s: %s", self._partition, error)
+            self._open_error = error.with_traceback(None)
+            return
+        self._open_error = None
+        self._unified.attach(log, producers)
+        if log.corrupt_offset is not None:
+            self.suspect = (
+                f"The log in {self._partition.directory} was found to be corrupt at offset {log.corrupt_offset}."
+            )
+
+    def _recover(self, config: TopicConfig, unclean: bool, wall_ms: int) -> tuple[Log, ProducerStateManager]:
+        """Opens the log. This runs on the write pool."""
+        directory = self._partition.directory
+        log = Log.open(
+            self._context.files, directory, self._partition.topic.schemas, config, marker_path(directory), unclean
+        )
+        try:
+            log.max_segment_bytes = self._context.disk_space.max_segment_bytes()
+            if config.flush_messages == 1:
+                # The previous process may have died before its fsync. A retry of such a batch is acknowledged as a
+                # duplicate, so the batch must be durable first.
+                log.flush()
+            return log, load_producers(log, wall_ms)
+        except RayQueueError as error:
+            failed = log.failed
+            log.abort()
+            if failed:
+                raise CorruptLog(str(error)) from error
+            raise
+
+    async def close(self, delete: bool) -> bool:
+        """Closes or deletes the log. Returns whether it is deleted, or else whether all its records are on disk."""
+        async with self._context.deletion_slots if delete else contextlib.nullcontext(), self._disk.lock:
+            log, directory = self._unified.log, self._partition.directory
+            try:
+                if log is not None:
+                    await self._disk.run(log.abort if delete or log.failed else log.close)
+                if delete:
+                    await self._disk.run(delete_log, self._context.files, directory, marker_path(directory))
+                    logger.info("Deleted the log of partition %s", self._partition)
+            except StorageError as error:
+                logger.error(
+                    "Failed to %s the log of partition %s: %s", "delete" if delete else "close", self._partition, error
+                )
+                return False
+        return delete or (log is not None and not log.failed)
+
+    # Full and hanging disks
+
+    def cannot_write(self, as_leader: bool) -> None:
+        """Handles a full disk. The replica leaves the ISR, and frees its quarantine if two other copies are in sync."""
+        isr = self._partition.record.isr
+        if self._context.broker_id not in isr and len(isr) >= 2:
+            self._delete_quarantine()
+        if not as_leader or self._context.loop.time() >= self._next_resignation_s:
+            self._leave_isr()
+
+    def leave_isr_while_overdue(self, now_s: float) -> bool:
+        """Keeps this replica out of the ISR while a disk operation is overdue, and returns whether one is."""
+        if not self._disk.overdue or self._partition.closed is not None:
+            return False
+        if now_s >= self._next_resignation_s:
+            self._leave_isr()
+        return True
+
+    def _leave_isr(self) -> None:
+        """Resigns because the disk is full or hangs, if another in-sync replica can take over."""
+        context, isr = self._context, self._partition.record.isr
+        if context.broker_id not in isr or len(isr) == 1:
+            return
+        if self._partition.record.leader == context.broker_id:
+            logger.warning("Resigned as the leader of partition %s, because the disk is full or hangs", self._partition)
+            self.resigned_epoch = self._partition.record.leader_epoch
+            # If all disks are full, the leadership must not rotate without a pause.
+            self._next_resignation_s = context.loop.time() + context.config.replica_lag_time_max_ms / 1000
+        self._controller.resign(
+            Resignation(*self._partition.key, self._partition.record.leader_epoch, ResignReason.CANNOT_WRITE)
+        )
+
+    # Corrupt or missing data
+
+    def handle_disk_error(self, log: Log, action: str, error: RayQueueError) -> None:
+        """Logs a failed operation. If the log has failed for good, the replica becomes suspect."""
+        logger.warning("Failed to %s of partition %s: %s", action, self._partition, error)
+        if log.failed and log is self._unified.log:
+            self.log_failed(error)
+
+    def log_failed(self, error: RayQueueError) -> None:
+        """Handles a failed write or fsync. The kernel may have dropped dirty pages, so it is never retried."""
+        self._on_log_failure()
+        self.become_suspect(str(error), ANY_OFFSET)
+
+    def become_suspect(self, reason: str, offset: int) -> None:
+        """Records, also on disk, that the log is corrupt at an offset."""
+        log = self._unified.log
+        if not self.suspect:
+            logger.error("The log of partition %s is suspect: %s", self._partition, reason)
+        self.suspect = self.suspect or f"{reason.rstrip('.')}."
+        if log is not None and (log.corrupt_offset is None or offset > log.corrupt_offset or log.failed):
+            self._context.spawn(self._mark_corrupt(log, offset))
+        self._on_suspect()
+
+    async def _mark_corrupt(self, log: Log, offset: int) -> None:
+        async with self._disk.lock:
+            if log is self._unified.log and self._partition.closed is None:
+                await self._disk.run(log.mark_corrupt, offset)
+
+    def records_deleted(self, log: Log) -> None:
+        """Trusts the only copy of a log again if its corrupt records are now gone."""
+        if self.suspect and log.corrupt_offset is None and not self.has_other_copy and not log.failed:
+            logger.info("Partition %s is no longer suspect, because its corrupt records were deleted", self._partition)
+            self.suspect = ""
+            self._on_change()
+
+    # Quarantine
+
+    def _may_quarantine(self) -> bool:
+        """Returns whether another replica leads, and no leader can still count on this one's acknowledgements."""
+        record, broker_id = self._partition.record, self._context.broker_id
+        has_other_leader = record.leader not in (NO_LEADER, broker_id)
+        return (
+            has_other_leader
+            and broker_id not in record.candidates
+            and record.leader_epoch > self._partition.leader_epoch
+        )
+
+    async def _quarantine(self) -> None:
+        context, log = self._context, self._unified.log
+        if self._quarantine_attempts:  # The disk may keep failing, and each attempt costs the partition an epoch.
+            attempt = self._quarantine_attempts - 1
+            await asyncio.sleep(doubled(MIN_QUARANTINE_BACKOFF_S, attempt, MAX_QUARANTINE_BACKOFF_S))
+        async with self._disk.lock:
+            if self._may_quarantine() and self._partition.closed is None:
+                self._quarantine_attempts += 1
+                self._unified.log = None
+                try:
+                    if log is not None:
+                        await self._disk.run(log.abort)
+                    await self._disk.run(
+                        quarantine, context.files, self._partition.directory, marker_path(self._partition.directory)
+                    )
+                except StorageError as error:
+                    logger.error("Failed to quarantine partition %s: %s", self._partition, error)
+                else:
+                    logger.warning("Quarantined the log of partition %s, and will replicate it again", self._partition)
+                    self.suspect, self._quarantine_may_exist = "", True
+                    self._controller.withdraw(self._partition.key)
+                    await self._open_log(unclean=False)
+        self._unified.busy = False
+        self._on_change()
+
+    def release_quarantine(self) -> None:
+        """Deletes the quarantine if this replica has rejoined the ISR."""
+        record, broker_id = self._partition.record, self._context.broker_id
+        if not self.suspect and broker_id in record.isr and len(record.isr) > 1:
+            self._quarantine_attempts = 0
+            self._delete_quarantine()
+
+    def _delete_quarantine(self) -> None:
+        if self._quarantine_may_exist:
+            self._quarantine_may_exist = False
+            self._context.spawn(self._run_delete_quarantine())
+
+    async def _run_delete_quarantine(self) -> None:
+        async with self._disk.lock:
+            try:
+                if not self.suspect:
+                    await self._disk.run(delete_quarantine, self._context.files, self._partition.directory)
+            except StorageError as error:
+                logger.warning("Failed to delete the quarantine of partition %s: %s", self._partition, error)
+                self._quarantine_may_exist = True

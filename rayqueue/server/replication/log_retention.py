@@ -1,0 +1,125 @@
+"""Deletes the records of a replica that have expired, that the leader has deleted, or that a client wants deleted."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.disk_operations import DiskOperations
+from rayqueue.server.replication.log_health import LogHealth
+from rayqueue.server.replication.partition_state import PartitionState
+from rayqueue.server.replication.unified_log import UnifiedLog
+from rayqueue.server.storage.log import Log
+from rayqueue.server.storage.retention import Expiry, find_expired
+
+logger = logging.getLogger(__name__)
+
+
+class LogRetention:
+    """Deletes records from the start of a replica's log.
+
+    Args:
+        context: The services of the replica actor.
+        partition: The partition.
+        disk: The replica's disk operations.
+        unified: The replica's log.
+        health: Handles the failures of the log.
+        leader_log_start: Returns the start of the leader's log while this replica follows, or else 0.
+        on_deleted: Called when the start of the log has advanced.
+    """
+
+    def __init__(
+        self,
+        context: ReplicaContext,
+        partition: PartitionState,
+        disk: DiskOperations,
+        unified: UnifiedLog,
+        health: LogHealth,
+        leader_log_start: Callable[[], int],
+        on_deleted: Callable[[], None],
+    ) -> None:
+        self._context = context
+        self._partition = partition
+        self._disk = disk
+        self._unified = unified
+        self._health = health
+        self._leader_log_start = leader_log_start
+        self._on_deleted = on_deleted
+        self._queued = False
+
+    def schedule(self) -> None:
+        """Deletes the records that retention no longer allows, or that the leader has deleted, in the background."""
+        if not self._queued:
+            self._queued = True
+            self._context.spawn(self._enforce())
+
+    async def _enforce(self) -> None:
+        async with self._disk.lock:
+            self._queued = False
+            log = self._unified.log
+            if log is None or not self._unified.is_usable(log) or self._unified.busy:
+                return
+            try:
+                expiry, is_low = await self._disk.run(
+                    self._find_expired, log, self._context.wall_ms(), self._unified.high_watermark
+                )
+                leader_start = min(self._leader_log_start(), self._unified.high_watermark)
+                if leader_start > expiry.offset:
+                    await self._delete_before(log, leader_start, "the leader has deleted them")
+                else:
+                    await self._delete_before(log, expiry.offset, f"they exceeded {' and '.join(expiry.limits)}")
+                if is_low and log.starts_within_segment and not self._health.suspect:
+                    await self._trim_first_segment(log)
+            except (CorruptRecord, CorruptLog) as error:
+                self._health.become_suspect(str(error), getattr(error, "offset", None) or log.start_offset)
+            except StorageError as error:
+                self._health.handle_disk_error(log, "delete old records", error)
+
+    def _find_expired(self, log: Log, wall_ms: int, high_watermark: int) -> tuple[Expiry, bool]:
+        """Returns what retention deletes, and whether the disk is low on space. This runs on the write pool."""
+        is_low = self._context.disk_space.is_low()
+        return find_expired(log, wall_ms, high_watermark, by_batch=is_low), is_low
+
+    async def _trim_first_segment(self, log: Log) -> None:
+        """Frees the space of deleted records whose segment also has later ones."""
+        disk_space = self._context.disk_space
+
+        def trim() -> int:
+            # The deletion of whole segments may have freed enough.
+            return log.trim_first_segment(disk_space.room_for_copy()) if disk_space.is_low() else 0
+
+        async with self._context.copy_slot:
+            freed = await self._disk.run(trim)
+        if freed:
+            logger.info(
+                "Freed %d bytes of deleted records in the first segment of partition %s", freed, self._partition
+            )
+            self._context.defer(self._context.cleanups, self._unified.after_sends)
+
+    async def _delete_before(self, log: Log, offset: int, reason: str) -> None:
+        old_start = log.start_offset
+        if offset <= old_start:
+            return
+        # Without this snapshot, a retry of a deleted batch would not be recognized after a restart.
+        await self._unified.save_producers(log, offset, durable=True)
+        await self._disk.run(log.delete_before, offset)
+        logger.info(
+            "Deleted offsets %d to %d of partition %s, because %s", old_start, offset - 1, self._partition, reason
+        )
+        self._unified.update_durable_offset(log)
+        self._on_deleted()
+        self._health.records_deleted(log)
+
+    async def delete_for_client(self, log: Log, offset: int, is_leader: Callable[[], bool]) -> RayQueueError | None:
+        """Deletes the records below `offset`, unless the leadership ends first. Returns the error if that fails."""
+        async with self._context.deletion_slots, self._disk.lock:
+            try:
+                if is_leader():
+                    await self._delete_before(log, offset, f"a client called delete_records with offset {offset}")
+                    self.schedule()  # On a full disk, it also frees the deleted part of a segment.
+            except RayQueueError as error:
+                self._health.handle_disk_error(log, "delete records", error)
+                return error
+        return None

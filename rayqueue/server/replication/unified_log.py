@@ -1,0 +1,271 @@
+"""What both roles do with the log: appending, flushing, and tracking the offsets and the producers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from bisect import bisect_right
+from collections.abc import Callable
+from typing import Any
+
+from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.errors import CorruptRecord, RayQueueError, StorageError
+from rayqueue.format.batch_header import parse_entries
+from rayqueue.format.ipc import LogBatch
+from rayqueue.format.segment import NEVER_MS, LogSlice
+from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
+from rayqueue.server.replication.disk_operations import DiskOperations
+from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
+from rayqueue.server.replication.producer_state import ProducerStateManager
+from rayqueue.server.storage.log import Log
+
+logger = logging.getLogger(__name__)
+
+# The limit for the recent batches that all partitions of a process keep in memory until they are committed.
+MAX_CACHED_BYTES = 64 << 20
+
+
+class UnifiedLog:
+    """The log of a replica with its producer states and its offsets. It lasts across roles.
+
+    Args:
+        context: The services of the replica actor.
+        partition: The partition.
+        disk: The replica's disk operations.
+        on_flushed: Called after an fsync, which may have advanced `durable_offset`.
+        on_rolled: Called after a new segment has started.
+        on_error: Called with the log, the action and the error when an operation fails that has no caller to raise to.
+
+    Attributes:
+        log: The open log, or None while it is being opened or cannot be opened.
+        busy: Whether the log is being opened, truncated or replaced. This defers changes of the role.
+        high_watermark: All records below this offset are committed.
+        durable_offset: The log is as durable as the topic requires below this offset. That means written, and also
+            flushed if `flush.messages` has made a flush due.
+        recent_batches: The leader's uncommitted writes by their first offset.
+    """
+
+    def __init__(
+        self,
+        context: ReplicaContext,
+        partition: PartitionState,
+        disk: DiskOperations,
+        on_flushed: Callable[[], None],
+        on_rolled: Callable[[], None],
+        on_error: Callable[[Log, str, RayQueueError], None],
+    ) -> None:
+        self.log: Log | None = None
+        self.busy = False
+        self.producers = ProducerStateManager()
+        self.high_watermark = 0
+        self.durable_offset = 0
+        self.recent_batches: dict[int, LogSlice] = {}
+        self._context = context
+        self._partition = partition
+        self._disk = disk
+        self._on_flushed = on_flushed
+        self._on_rolled = on_rolled
+        self._on_error = on_error
+        self._required_flush_offset = 0  # `flush.messages` has made a flush due up to this offset.
+        self._flush_queued = False
+        self._flush_timer: asyncio.TimerHandle | None = None
+
+    def attach(self, log: Log, producers: ProducerStateManager) -> None:
+        """Starts to use a log that has just been opened."""
+        self.log, self.producers = log, producers
+        log.config = self._partition.config
+        self.durable_offset = self._required_flush_offset = 0
+        # Everything in the log of an only replica is committed.
+        self.adopt_offsets(log, log.end_offset if len(self._partition.record.replicas) == 1 else log.high_watermark)
+
+    def is_usable(self, log: Log) -> bool:
+        """Returns whether `log` is still the replica's log, and has neither failed nor been closed."""
+        return log is self.log and not log.failed and self._partition.closed is None
+
+    def apply_config(self) -> None:
+        """Passes changed settings of the topic to the log."""
+        if self.log is not None:
+            self.log.config = self._partition.config
+            if self._partition.config.flush_messages == 1 and self.log.flushed_offset < self.log.end_offset:
+                # The setting also protects the records that were acknowledged before it was changed.
+                self._schedule_flush()
+
+    # Offsets
+
+    def set_high_watermark(self, offset: int) -> None:
+        """Sets the high watermark and wakes the consumers."""
+        assert self.log is not None
+        self.high_watermark = self.log.high_watermark = offset
+        for consumer in self._partition.consumers:
+            consumer.wake()
+        if self.recent_batches:
+            self._context.defer(self._context.cleanups, self.after_sends)
+
+    def update_durable_offset(self, log: Log) -> None:
+        """Advances `durable_offset` after a write or an fsync."""
+        flushed = log.flushed_offset
+        durable = flushed if self._required_flush_offset > flushed else log.end_offset
+        self.durable_offset = max(self.durable_offset, durable)
+
+    def adopt_offsets(self, log: Log, high_watermark: int) -> None:
+        """Fits the offsets to a log that was opened or truncated. Only this can lower the high watermark."""
+        self._required_flush_offset = min(self._required_flush_offset, log.end_offset)
+        self.durable_offset = min(self.durable_offset, log.end_offset)
+        self.update_durable_offset(log)
+        self.set_high_watermark(max(log.start_offset, min(high_watermark, log.end_offset)))
+        if self._required_flush_offset > log.flushed_offset:
+            self._schedule_flush()
+
+    def adopt_loss_epoch(self, log: Log) -> None:
+        """Records that the log agrees with the current leader's, so that earlier events explain no further loss."""
+        if log.loss_epoch < self._partition.record.last_loss_epoch:
+            log.loss_epoch = self._partition.record.last_loss_epoch
+            if log.end_offset:
+                self._schedule_flush()
+
+    # Appending
+
+    def append(self, log: Log, batches: list[LogBatch], wall_ms: int) -> bytes:
+        """Appends batches that the producer states already include, and returns their index entries."""
+        context, config = self._context, self._partition.config
+        size = 0
+        for batch in batches:
+            size += len(batch.metadata) + len(batch.body)
+        try:
+            if self._partition.topic.name not in INTERNAL_TOPICS:
+                context.disk_space.claim(size)
+            entries = log.append(batches, wall_ms)
+        except StorageError as error:
+            self.producers.truncate(log.end_offset)
+            context.on_write_failure(size, str(error))
+            raise
+        context.defer(context.cleanups, self.after_sends)
+        if log.end_offset - log.flushed_offset >= config.flush_messages:
+            self._required_flush_offset = log.end_offset
+            self._schedule_flush()
+        elif config.flush_ms < NEVER_MS and self._flush_timer is None:
+            self._flush_timer = context.loop.call_later(config.flush_ms / 1000, self._schedule_flush)
+        self.update_durable_offset(log)
+        return entries
+
+    def keep_recent(self, batches: list[LogBatch], entries: bytes, decompressed_size: int) -> None:
+        """Keeps one copy of appended batches until they are committed, for all subscribers at the tail of the log."""
+        context, base_offset = self._context, batches[0].header.base_offset
+        if entries and context.cached_bytes < MAX_CACHED_BYTES:
+            pieces: list[Any] = []
+            for batch in batches:
+                pieces += batch.metadata, batch.body
+            data = b"".join(pieces)
+            context.cached_bytes += len(data)
+            next_offset = batches[-1].header.last_offset + 1
+            size = max(len(data), decompressed_size)
+            self.recent_batches[base_offset] = LogSlice(entries, data, base_offset, next_offset, size)
+
+    def drop_recent(self) -> None:
+        """Releases all of `recent_batches`."""
+        self._context.cached_bytes -= sum(len(recent.data) for recent in self.recent_batches.values())
+        self.recent_batches.clear()
+
+    def after_sends(self) -> None:
+        """Does the work after an append that no peer waits for."""
+        for offset, recent in list(self.recent_batches.items()):
+            if recent.next_offset > self.high_watermark:
+                break
+            self._context.cached_bytes -= len(self.recent_batches.pop(offset).data)
+        log = self.log
+        if log is not None and log.has_buffered_index:
+            self.write_index()
+        if log is not None and log.rolled and not self.busy:
+            log.rolled = False
+            self._context.spawn(self._after_roll(log))
+
+    def write_index(self) -> None:
+        """Writes the index entries of the appended batches."""
+        log = self.log
+        if log is not None and log.has_buffered_index and not (log.failed or self.busy or self._partition.closed):
+            try:
+                log.write_index()
+            except StorageError as error:
+                self._on_error(log, "write the index", error)
+
+    async def _after_roll(self, log: Log) -> None:
+        async with self._disk.lock:
+            if self.is_usable(log) and not self.busy:
+                await self.save_producers(log, log.end_offset, durable=False)
+        self._schedule_flush()
+        self._on_rolled()
+
+    async def save_producers(self, log: Log, offset: int, durable: bool) -> None:
+        """Writes a snapshot of the producer states below `offset`. The caller must hold the disk's lock."""
+        if self.producers.entries:
+            try:
+                await self._disk.run(log.write_snapshot, offset, self.producers.snapshot(offset), durable)
+            except StorageError as error:  # A full disk must not stop retention. The index is the fallback.
+                self._on_error(log, "write a producer snapshot", error)
+
+    # Flushing
+
+    def cancel_flush_timer(self) -> None:
+        """Cancels the fsync that `flush.ms` or a retry has planned."""
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+            self._flush_timer = None
+
+    def _schedule_flush(self) -> None:
+        self.cancel_flush_timer()
+        if not self._flush_queued:
+            self._flush_queued = True
+            self._context.spawn(self._flush())
+
+    async def _flush(self) -> None:
+        """Runs one fsync for all batches that were appended until it starts, which is the group commit."""
+        async with self._disk.lock:
+            self._flush_queued = False
+            log = self.log
+            if log is None or not self.is_usable(log):
+                return
+            started_s = time.perf_counter()
+            try:
+                await self._disk.run(log.flush)
+            except StorageError as error:
+                self._on_error(log, "flush the log", error)
+                if not log.failed:  # The flush could not start, for example for lack of a file descriptor.
+                    self._flush_timer = self._context.loop.call_later(TICK_INTERVAL_S, self._schedule_flush)
+                return
+            self._context.counters.flushes.observe(time.perf_counter() - started_s)
+            self.update_durable_offset(log)
+            self._on_flushed()
+
+
+def last_epoch(log: Log) -> int:
+    """Returns the leader epoch of the last batch in the log, or `NO_EPOCH`."""
+    return log.leader_epochs[-1][0] if log.leader_epochs else NO_EPOCH
+
+
+def end_of_epoch(log: Log, epoch: int) -> tuple[int, int]:
+    """Returns the latest epoch in the log that is not above `epoch`, or `NO_EPOCH`, and the offset where it ends."""
+    epochs = log.leader_epochs
+    position = bisect_right(epochs, epoch, key=lambda entry: entry[0])
+    end = epochs[position][1] if position < len(epochs) else log.end_offset
+    return (epochs[position - 1][0] if position else NO_EPOCH), end
+
+
+def load_producers(log: Log, wall_ms: int) -> ProducerStateManager:
+    """Rebuilds the producer states from the latest snapshot and the index entries after it.
+
+    A snapshot from before the log's start is not used, because it lacks the batches that were deleted since. All
+    producers count as recently active, because record timestamps do not show when a batch was appended.
+    """
+    producers, offset = ProducerStateManager(), log.start_offset
+    snapshot = log.latest_snapshot()
+    if snapshot is not None and log.start_offset <= snapshot[0] <= log.end_offset:
+        try:
+            producers, offset = ProducerStateManager(snapshot[1]), snapshot[0]
+        except CorruptRecord as error:
+            logger.warning("Ignored a producer snapshot in %s: %s", log.directory, error)
+    for entries in log.entries_from(offset):
+        for entry in parse_entries(entries.tobytes()):
+            header = entry.header()
+            producers.append(header, wall_ms, header.last_offset + 1)
+    return producers
