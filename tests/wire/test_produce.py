@@ -24,7 +24,9 @@ from rayqueue.protocol.replica import (
     ProduceRequest,
     ReplicateRequest,
 )
+from rayqueue.server.data_files import MEMBER_TOKEN_FILE, read_token
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.raw_connection import RawConnection
 from tests.wire.client import (
     TIME,
     TIMEOUT_S,
@@ -192,6 +194,26 @@ def test_client_cannot_write_to_the_offsets_topic(cluster: InProcessCluster, wir
         offsets, [b"x"], producer=(GROUP_PRODUCER_BASE + 99, 0, 0), leader_epoch=offsets.partitions[0].leader_epoch
     )
     assert error_of(produce(wire.connect(offsets), forged)) is errors.InvalidTopic
+
+
+def test_coordinator_is_fenced_by_the_leader_epoch_whatever_its_producer_id(
+    cluster: InProcessCluster, wire: WireClient, topic: TopicInfo
+):
+    with Consumer(bootstrap_servers=cluster.bootstrap_servers, group_id="group") as consumer:
+        consumer.committed([(topic.name, 0)])
+    offsets = wire.client.topic("__consumer_offsets", refresh=True)
+    leader, token = offsets.partitions[0], read_token(cluster.data_dir / MEMBER_TOKEN_FILE)
+    rows = records([b"x"])
+    keyed = pa.record_batch([pa.array([b"key"]), *rows.columns[1:]], schema=rows.schema)
+    stale = Batch(offsets.topic_id, keyed.serialize(), producer=(7, 0, 0), leader_epoch=leader.leader_epoch - 1)
+    with closing(RawConnection(leader.host, leader.port, token)) as member:
+        assert error_of(produce(member, stale)) is errors.FencedLeaderEpoch
+
+
+def test_producer_id_of_a_coordinator_does_not_make_a_client_one(wire: WireClient, topic: TopicInfo):
+    stale_epoch = topic.partitions[0].leader_epoch - 1
+    batch = batch_of(topic, [b"x"], producer=(GROUP_PRODUCER_BASE, 0, 0), leader_epoch=stale_epoch)
+    assert error_of(produce(wire.connect(topic), batch)) is None
 
 
 def test_client_cannot_delete_records_of_the_offsets_topic(cluster: InProcessCluster, topic: TopicInfo):
