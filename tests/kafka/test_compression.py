@@ -69,6 +69,14 @@ def test_codec_of_the_topic_applies_to_both_kinds_of_producer(env, codec, protoc
     assert_consumers_receive(env, topic, codec, VALUES)
 
 
+def test_consecutive_compressed_batches_are_converted_without_the_extension(env, monkeypatch):
+    monkeypatch.setattr("rayqueue.format.codec.json_converter", lambda layout: None)
+    topic, producer = env.topic(schema=pa.schema({"text": pa.string()})), env.producer(compression_type="zstd")
+    for texts in (TEXTS[:1], TEXTS[1:3], TEXTS[3:6]):
+        producer.produce_batch(topic, pa.table({"text": texts})).result(TIMEOUT)
+    assert_consumers_receive(env, topic, "zstd", VALUES[:6])
+
+
 def test_uncompressed_records_stay_uncompressed(env):
     topic = env.topic()
     env.connect_to_leader(topic).produce(topic, build_batch(VALUES))

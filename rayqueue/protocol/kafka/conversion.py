@@ -269,6 +269,7 @@ class StoredRecords:
         batches = self._decode(start, stop, check_crc=False)
         header = self._entry(start).header()
         header.last_offset = self._entry(stop - 1).last_offset
+        header.record_count = sum(batch.num_rows for batch in batches)
         header.attributes &= LAYOUT_ATTRIBUTES | LOG_APPEND_TIME
         return batches[0] if len(batches) == 1 else pa.concat_batches(batches), header
 
