@@ -336,6 +336,16 @@ def test_max_request_size() -> None:
     assert all(sum(map(len, messages)) <= (4000 if len(messages) > 1 else 5000) for _, messages in cluster.requests)
 
 
+@pytest.mark.parametrize("record_count", [8, 300], ids=["small batch", "large batch"])
+def test_max_request_size_limits_a_larger_batch_size(record_count: int) -> None:
+    cluster, producer = connected(linger_ms=60_000, batch_size=1 << 20, max_request_size=4000)
+    for _ in range(record_count):
+        producer.produce(b"x" * 900)
+    producer.flush()
+    assert sum(record_counts(cluster)) == record_count
+    assert max(record_counts(cluster)) in (4, 5)  # A table is split into slices of about the limit.
+
+
 @pytest.mark.parametrize("limit", [1, 3])
 def test_max_in_flight(limit: int) -> None:
     cluster, producer = connected(max_in_flight=limit, batch_size=200)

@@ -370,12 +370,13 @@ class TopicBatch:
         """
         topic, source, config = self.topic, self.source, self.topic.config
         topic_id, partition_count = topic.info.topic_id, topic.partition_count
+        batch_size = min(config.batch_size, config.max_request_size)  # A request has at least one whole batch.
         # The codec encodes a few records of the default schema much faster than Arrow does.
-        small_size = min(config.batch_size, SMALL_BATCH_BYTES) if not topic.typed and topic.codec == "none" else 0
+        small_size = min(batch_size, SMALL_BATCH_BYTES) if not topic.typed and topic.codec == "none" else 0
         if type(source) is not list:
             slices = self._slice_table(source, self.destination, config.max_request_size)
         elif self.size > small_size or self.count > SMALL_BATCH_RECORDS:
-            slices = self._slice_table(*self._records_to_table(), config.batch_size)
+            slices = self._slice_table(*self._records_to_table(), batch_size)
         elif partition_count == 1 and self.options is None:
             slices = [BatchSlice(self, 0, range(self.count), source, self.size, small_size)]
         else:
