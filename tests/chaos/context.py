@@ -10,7 +10,7 @@ import rayqueue
 from rayqueue.client.admin.descriptions import ClusterDescription, TopicDescription
 from rayqueue.health.status import ProcessStatus
 from tests.chaos.clients import Workload
-from tests.chaos.faults.outcome import FaultSkipped
+from tests.chaos.faults.outcome import TargetUnavailable
 from tests.chaos.proxy import Proxy
 from tests.chaos.ray_cluster import ChaosCluster
 from tests.chaos.waiting import wait_for
@@ -72,24 +72,24 @@ class FaultContext:
         """Returns the replica actors of the given brokers.
 
         Raises:
-            FaultSkipped: None of these replica actors responds.
+            TargetUnavailable: None of these replica actors responds.
         """
         actors = [process for process in self.processes("replica") if process.broker_id in broker_ids]
         if not actors:
-            raise FaultSkipped(f"no replica actor of brokers {sorted(broker_ids)} responds")
+            raise TargetUnavailable(f"no replica actor of brokers {sorted(broker_ids)} responds")
         return actors
 
     def choose_leader(self) -> tuple[int, int]:
         """Chooses a random partition that has a leader. Returns the partition and the leader's broker id.
 
         Raises:
-            FaultSkipped: No partition has a leader.
+            TargetUnavailable: No partition has a leader.
         """
         candidates = [
             (partition, leader.broker_id) for partition, leader in self.leaders().items() if leader.broker_id >= 0
         ]
         if not candidates:
-            raise FaultSkipped("no partition has a leader")
+            raise TargetUnavailable("no partition has a leader")
         return self.random.choice(sorted(candidates))
 
     def choose_follower(self) -> ProcessStatus:
@@ -101,7 +101,7 @@ class FaultContext:
         """Returns the coordinator whose address the brokers report as the active one.
 
         Raises:
-            FaultSkipped: That coordinator does not respond.
+            TargetUnavailable: That coordinator does not respond.
         """
         coordinators = self.processes("coordinator")
         if len(coordinators) == 1:
@@ -110,7 +110,7 @@ class FaultContext:
         for coordinator in coordinators:
             if coordinator.endpoint == address:
                 return coordinator
-        raise FaultSkipped(f"the active coordinator at {address!r} does not respond")
+        raise TargetUnavailable(f"the active coordinator at {address!r} does not respond")
 
     def coordinator_epoch(self) -> int:
         """Returns the coordinator epoch in the metadata of one of the brokers."""

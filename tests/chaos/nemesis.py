@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 
-from tests.chaos.context import FaultContext
+from tests.chaos.context import RESPONSE_TIMEOUT_S, FaultContext
 from tests.chaos.faults import files, network, nodes, processes
 from tests.chaos.faults.outcome import FaultSkipped, Outcome, TargetUnavailable
 from tests.chaos.waiting import pause
@@ -21,7 +21,8 @@ Fault = Callable[[FaultContext], Outcome]
 NO_FAULT_PROBABILITY = 0.25
 MAX_PAUSE_S = 3.0
 MAX_CONCURRENT_FAULTS = 2
-MAX_ATTEMPTS = 5  # The number of targets that a fault tries before it is skipped.
+# The number of targets that a fault tries before it is skipped. The attempts outlast a restart of all processes.
+MAX_ATTEMPTS = round(RESPONSE_TIMEOUT_S / MAX_PAUSE_S)
 
 FAULTS: dict[str, Fault] = {
     "kill-leader": processes.kill_leader,

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from random import Random
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
 from tests.chaos import nemesis
-from tests.chaos.context import FaultContext
+from tests.chaos.context import FaultContext, Leader
 from tests.chaos.faults.outcome import Outcome, TargetUnavailable
 from tests.chaos.nemesis import EXCLUSIVE_FAULTS, FAULTS, MAX_ATTEMPTS, Round, Schedule, may_overlap
 
@@ -53,6 +54,25 @@ def test_fault_is_retried_while_its_target_is_unavailable(
     current = Round("stop-leader", start_s=0.0, start_ns=0)
     nemesis.inject(cast(FaultContext, None), current)
     assert (current.evidence, current.skip_reason, current.error) == (evidence, skip_reason, "")
+
+
+def test_fault_waits_for_the_processes_that_another_fault_has_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After `kill-everything`, the brokers respond before the partitions have leaders and the leaders respond."""
+    other, target = (Mock(role="replica", broker_id=number, pid=7 + number) for number in range(2))
+    context = FaultContext(Mock(), Mock(), Mock(), Random(0))
+    monkeypatch.setattr(context, "leaders", Mock(side_effect=[{0: Leader(number, 1)} for number in (-1, 1, 1)]))
+    monkeypatch.setattr(context, "processes", Mock(side_effect=[[other], [other, target]]))
+
+    def stop_leader(context: FaultContext) -> Outcome:
+        _, leader = context.choose_leader()
+        (actor,) = context.replica_actors({leader})
+        return Outcome(f"replica {leader}", f"stopped {actor.pid}")
+
+    monkeypatch.setitem(FAULTS, "stop-leader", stop_leader)
+    monkeypatch.setattr(nemesis, "MAX_PAUSE_S", 0.0)
+    current = Round("stop-leader", start_s=0.0, start_ns=0)
+    nemesis.inject(context, current)
+    assert (current.evidence, current.skip_reason, current.error) == ("stopped 8", "", "")
 
 
 def test_at_most_two_faults_overlap() -> None:

@@ -58,7 +58,7 @@ def test_faults_on_a_real_cluster_cause_no_anomaly(clients: str, tmp_path: Path)
     assert result.returncode == 0, result.stdout
     assert set(report["anomalies"].values()) == {0} and report["problems"] == []
     assert {fault["fault"] for fault in report["faults"]} == set(FAULTS)
-    assert all(fault["evidence"] for fault in report["faults"])
+    assert [fault for fault in report["faults"] if not fault["evidence"]] == [], result.stdout
     assert report["operations"]["ack"] > 1000
     assert report["operations"]["committed"] and report["operations"]["processed"] and report["compactions"]
     assert report["operations"]["records read"] > 3 * report["operations"]["ack"]

@@ -22,4 +22,4 @@ class FaultSkipped(Exception):
 
 
 class TargetUnavailable(FaultSkipped):
-    """The chosen target has exited or has no connections yet. The nemesis retries the fault with a new target."""
+    """The target has exited, or is not ready after another fault. The nemesis retries the fault with a new target."""

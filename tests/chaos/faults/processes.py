@@ -15,7 +15,7 @@ from tests.chaos.faults.evidence import (
     wait_for_new_coordinator,
     wait_for_new_leaders,
 )
-from tests.chaos.faults.outcome import FaultSkipped, Outcome, TargetUnavailable
+from tests.chaos.faults.outcome import Outcome, TargetUnavailable
 from tests.chaos.faults.signals import kill, stopped
 from tests.chaos.group_member import SESSION_TIMEOUT_MS
 from tests.chaos.processes import STOPPED, is_running, process_state
@@ -214,16 +214,16 @@ def _group_coordinator(context: FaultContext, group: str) -> ProcessStatus:
     """Returns the process that coordinates a group.
 
     Raises:
-        FaultSkipped: The coordinator does not respond.
+        TargetUnavailable: The coordinator does not respond.
     """
     try:
         broker_id = context.admin.describe_group(group).coordinator
     except RayQueueError as error:
-        raise FaultSkipped(f"group {group} has no coordinator: {error}") from error
+        raise TargetUnavailable(f"group {group} has no coordinator: {error}") from error
     for process in context.cluster.processes("groups"):
         if process.broker_id == broker_id:
             return process
-    raise FaultSkipped(f"the group coordinator of broker {broker_id} does not respond")
+    raise TargetUnavailable(f"the group coordinator of broker {broker_id} does not respond")
 
 
 def _wait_for_new_group_coordinator(context: FaultContext, group: str, old: ProcessStatus) -> str:
@@ -232,7 +232,7 @@ def _wait_for_new_group_coordinator(context: FaultContext, group: str, old: Proc
     def new_coordinator() -> ProcessStatus | None:
         try:
             coordinator = _group_coordinator(context, group)
-        except FaultSkipped:
+        except TargetUnavailable:
             return None
         return coordinator if coordinator.pid != old.pid else None
 
