@@ -1,7 +1,8 @@
-"""The `GroupCoordinator` actor, which serves the consumer groups of the shards that its broker leads.
+"""The `GroupCoordinator` actor, which serves the groups of the shards that its broker leads.
 
-The actor stores all its state in the offsets topic. A `CoordinatorRuntime` loads each shard from one partition of it.
-The actor passes requests and metadata to the shard's state machine (`rayqueue.server.groups.coordinator`).
+The actor stores all its state in two internal topics. A `CoordinatorRuntime` for each topic loads every shard from one
+partition. `server.groups.coordinator` is the state machine for the members of all groups and for committed offsets.
+`server.share.coordinator` is the one for the progress of share groups.
 """
 
 from __future__ import annotations
@@ -13,15 +14,22 @@ from typing import Any
 from rayqueue._internal.clock import boot_ms
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.errors import NotGroupCoordinator, ProtocolError
+from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC
+from rayqueue.errors import InvalidGroup, NotGroupCoordinator, ProtocolError
 from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import groups as rpc
-from rayqueue.protocol import kafka_groups
-from rayqueue.protocol.controller import REGISTER_GROUP_ACTOR, RegisterGroupActor
+from rayqueue.protocol import kafka_groups, share
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import (
+    ALTER_GROUP_CONFIG,
+    REGISTER_GROUP_ACTOR,
+    AlterGroupConfigRequest,
+    RegisterGroupActor,
+)
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
+from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
 from rayqueue.server.coordination.metadata import (
     ClusterState,
     PartitionRecord,
@@ -34,9 +42,12 @@ from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import TopicMetadata, Topics
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
 from rayqueue.server.options import BrokerOptions
+from rayqueue.server.peers import PeerConnections
 from rayqueue.server.runtime.log import max_write_bytes
 from rayqueue.server.runtime.runtime import CoordinatorRuntime, Shard
 from rayqueue.server.runtime.shard import NO_EPOCH, Request
+from rayqueue.server.share.coordinator import ShareCoordinatorShard, TopicsDeleted
+from rayqueue.server.share.persister import Persister
 
 log = logging.getLogger(__name__)
 
@@ -69,6 +80,8 @@ class GroupCoordinator(BrokerActor):
     def __init__(self, options: BrokerOptions, **keywords: Any) -> None:
         super().__init__("groups", options, **keywords)
         self._groups = CoordinatorRuntime(self, GROUPS_TOPIC, self._new_group_shard, self._push)
+        self._shares = CoordinatorRuntime(self, SHARE_STATE_TOPIC, ShareCoordinatorShard)
+        self._persister = Persister(self, ClusterService(self), PeerConnections(self))
         self._group_config = GroupCoordinatorConfig()  # It is replaced when the offsets topic exists.
         self._streams: dict[int, HeartbeatStream] = {}  # By connection number.
         self._topics: Topics = {}
@@ -76,7 +89,7 @@ class GroupCoordinator(BrokerActor):
         self.server.register(rpc.OFFSET_COMMIT, self._handle_group_request)
         self.server.register(rpc.OFFSET_FETCH, self._handle_group_request)
         self.server.register(rpc.DESCRIBE_GROUP, self._handle_group_request)
-        self.server.register(rpc.DELETE_GROUP, self._handle_group_request)
+        self.server.register(rpc.DELETE_GROUP, self._delete_group)
         self.server.register(rpc.LIST_GROUPS, self._handle_list_groups)
         self.server.register(kafka_groups.JOIN_GROUP, self._handle_group_request)
         self.server.register(kafka_groups.SYNC_GROUP, self._handle_group_request)
@@ -84,6 +97,13 @@ class GroupCoordinator(BrokerActor):
         self.server.register(kafka_groups.LEAVE_GROUP, self._handle_group_request)
         self.server.register(kafka_groups.KAFKA_HEARTBEAT, self._handle_group_request)
         self.server.register(kafka_groups.KAFKA_COMMIT, self._handle_group_request)
+        self.server.register(share.SHARE_HEARTBEAT, self._handle_share_heartbeat)
+        self.server.register(share.DESCRIBE_SHARE_OFFSETS, self._describe_share_offsets)
+        self.server.register(share.ALTER_SHARE_OFFSETS, self._alter_share_offsets)
+        self.server.register(share.LOAD_SHARE_STATE, self._handle_share_state_request)
+        self.server.register(share.WRITE_SHARE_STATE, self._handle_share_state_request)
+        self.server.register(share.READ_SHARE_STATE, self._handle_share_state_request)
+        self.server.register(share.ALTER_SHARE_STATE, self._handle_share_state_request)
         self.start()
 
     async def run(self) -> None:
@@ -96,10 +116,11 @@ class GroupCoordinator(BrokerActor):
 
     async def close(self) -> None:
         self._groups.close()
+        self._shares.close()
 
     def report(self) -> ProcessReport:
         report = super().report()
-        problems = self._groups.problems()
+        problems = self._groups.problems() + self._shares.problems()
         if report.state == "running" and problems:
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem, report.error = f"{problems[0]}{others}", problems[0].code
@@ -110,6 +131,10 @@ class GroupCoordinator(BrokerActor):
             if shard.machine.is_loaded:
                 metrics.shards[number] = shard.machine.describe_groups(boot_ms())
                 await asyncio.sleep(0)  # Heartbeats and commits wait for at most one shard.
+        for number, share_shard in enumerate(self._shares.shards):
+            if share_shard.machine.is_loaded:
+                metrics.share_shards[number] = share_shard.machine.describe_groups()
+                await asyncio.sleep(0)
 
     # Metadata
 
@@ -118,6 +143,7 @@ class GroupCoordinator(BrokerActor):
         return record.incarnation if record else None
 
     def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
+        self._update_share_shards(state, records, is_snapshot)
         topics = self._updated_topics(state, records, is_snapshot)
         topics_changed, self._topics = topics is not self._topics, topics
         offsets_topic = state.topics.get(GROUPS_TOPIC)
@@ -131,6 +157,14 @@ class GroupCoordinator(BrokerActor):
         if topics_changed:
             for shard in self._groups.shards:
                 shard.step(groups.TopicsChanged(topics))
+
+    def _update_share_shards(self, state: ClusterState, records: list[Record], is_snapshot: bool) -> None:
+        had_shards = bool(self._shares.shards)
+        self._shares.on_metadata(state)
+        if not had_shards or is_snapshot or any(isinstance(record, RemoveTopicRecord) for record in records):
+            deleted = TopicsDeleted(frozenset(state.deleted))
+            for shard in self._shares.shards:
+                shard.step(deleted)
 
     def _new_group_shard(self) -> GroupCoordinatorShard:
         return GroupCoordinatorShard(self.options.broker_id, self._group_config)
@@ -155,6 +189,37 @@ class GroupCoordinator(BrokerActor):
 
     def _handle_group_request(self, request: Any) -> asyncio.Future[Any]:
         return self._groups.shard_for(request.group_id).call(request)
+
+    def _handle_share_state_request(self, request: Any) -> asyncio.Future[Any]:
+        return self._shares.shard_for(request.group_id).call(request)
+
+    def _handle_share_heartbeat(self, request: share.ShareHeartbeatRequest) -> asyncio.Future[Any]:
+        config = self.metadata.state.group_config(request.group_id)
+        heartbeat = groups.ShareHeartbeat(request, config.share_session_timeout_ms, config.share_heartbeat_interval_ms)
+        return self._groups.shard_for(request.group_id).call(heartbeat)
+
+    async def _describe_share_offsets(self, request: share.ShareStateRequest) -> share.ShareGroupState:
+        return await self._persister.call(share.READ_SHARE_STATE, request)
+
+    async def _alter_share_offsets(self, request: share.AlterShareOffsetsRequest) -> Empty:
+        """Changes the progress of a share group, once the group's shard has confirmed that it has no members."""
+        if self.metadata.state.is_queue(request.group_id):
+            raise InvalidGroup(
+                f"Group {request.group_id!r} belongs to a queue, which deletes the items that it finishes."
+            )
+        await self._handle_group_request(request)
+        return await self._persister.call(share.ALTER_SHARE_STATE, request)
+
+    async def _delete_group(self, request: rpc.DeleteGroupRequest) -> Any:
+        """Deletes a group. A share group loses its progress and its settings first, so that a retry finds the group."""
+        group_id, state = request.group_id, self.metadata.state
+        is_share_group = group_id in self._groups.shard_for(group_id).machine.state.share_groups
+        if is_share_group and request.partitions is None and not state.is_queue(group_id):
+            await self._alter_share_offsets(share.AlterShareOffsetsRequest(group_id, deleted_topics=None))
+            if overrides := state.group_overrides.get(group_id):
+                removal = AlterGroupConfigRequest(group_id, dict.fromkeys(overrides))
+                await self.coordinator.call(ALTER_GROUP_CONFIG, removal, COORDINATOR_TIMEOUT_S)
+        return await self._handle_group_request(request)
 
     def _handle_list_groups(self, request: rpc.ListGroupsRequest) -> asyncio.Future[Any]:
         if not 0 <= request.shard < len(self._groups.shards):

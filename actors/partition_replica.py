@@ -23,11 +23,11 @@ from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.errors import BrokerNotAvailable, StorageError
 from rayqueue.net.addresses import nonce_path
-from rayqueue.protocol.controller import REGISTER_REPLICA_ACTOR, RegisterReplicaActor
+from rayqueue.protocol.controller import DELETE_TOPICS, REGISTER_REPLICA_ACTOR, RegisterReplicaActor
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.replica import DataDirectory
-from rayqueue.server.cluster_service import ClusterService
+from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
 from rayqueue.server.coordination.metadata import ClusterState, Record
 from rayqueue.server.data_files import open_private, read_json, write_json
 from rayqueue.server.kafka.fetch import FetchApi
@@ -36,9 +36,16 @@ from rayqueue.server.kafka.log_apis import LogApis
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.produce import ProduceApi
 from rayqueue.server.options import BrokerOptions
+from rayqueue.server.peers import PeerConnections
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.replica_manager import ReplicaManager, stored_logs
+from rayqueue.server.share.active_partition import ShareServices
+from rayqueue.server.share.apis import ShareApis
+from rayqueue.server.share.dead_letters import DeadLetterWriter
+from rayqueue.server.share.manager import SharePartitionManager
+from rayqueue.server.share.persister import Persister
+from rayqueue.server.share.reader import ShareReader
 
 log = logging.getLogger(__name__)
 
@@ -90,12 +97,14 @@ class PartitionReplica(BrokerActor):
     Attributes:
         slot: The slot that this process holds, or -1.
         manager: The hosted partitions, once the process holds a slot.
+        share_manager: The share groups and the queues of those partitions.
     """
 
     def __init__(self, options: BrokerOptions, number: int, files: FileSystem | None = None, **keywords: Any) -> None:
         super().__init__("replica", options, applies_in_background=True, allocate=pa.allocate_buffer, **keywords)
         self.slot = -1
         self.manager: ReplicaManager | None = None
+        self.share_manager: SharePartitionManager | None = None
         self._number = number
         self._files = files or OsFiles()
         self._shutdown_state = ShutdownState()
@@ -127,7 +136,9 @@ class PartitionReplica(BrokerActor):
         self.probe_disk(self._files, f"probe-{self.slot}", context.disk_space.check_room)
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
-        self._serve_kafka_clients(manager)
+        cluster = ClusterService(self)
+        self._serve_share_groups(manager, cluster)
+        self._serve_kafka_clients(manager, cluster)
         await self.listen(f"replica-{self.slot}", options.replica_port(self.slot))
 
         logs = await self.retry(lambda: self.run_blocking(partial(stored_logs, self._files, str(options.directory))))
@@ -148,8 +159,18 @@ class PartitionReplica(BrokerActor):
         self._serving = True
         self.on_metadata(self.metadata.state, [], self.metadata.index, True)
 
-    def _serve_kafka_clients(self, manager: ReplicaManager) -> None:
-        server, partitions = serve_kafka_clients(self, ClusterService(self)), LocalPartitions(manager, self.metadata)
+    def _serve_share_groups(self, manager: ReplicaManager, cluster: ClusterService) -> None:
+        context, peers, reader = manager.context, PeerConnections(self), ShareReader(manager.context)
+        dead_letters = DeadLetterWriter(self, context, peers, reader)
+        services = ShareServices(
+            context, Persister(self, cluster, peers), dead_letters.write, partial(secrets.token_hex, 8)
+        )
+        delete_topics = partial(self.coordinator.call, DELETE_TOPICS, timeout_s=COORDINATOR_TIMEOUT_S)
+        self.share_manager = SharePartitionManager(manager, services, reader, delete_topics)
+        ShareApis(self.share_manager, self.server)
+
+    def _serve_kafka_clients(self, manager: ReplicaManager, cluster: ClusterService) -> None:
+        server, partitions = serve_kafka_clients(self, cluster), LocalPartitions(manager, self.metadata)
         ProduceApi(server, partitions)
         FetchApi(server, partitions)
         LogApis(server, partitions)
@@ -161,7 +182,8 @@ class PartitionReplica(BrokerActor):
         return actor.incarnation
 
     def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
-        if self.manager is not None and self._serving:
+        if self.manager is not None and self.share_manager is not None and self._serving:
+            self.share_manager.apply_metadata(state, records, is_snapshot)
             self.manager.apply_metadata(state, records, is_snapshot)
             self.manager.when_opened(partial(self._metadata_applied, self.manager, index))
 

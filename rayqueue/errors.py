@@ -309,6 +309,28 @@ class NotGroupCoordinator(RayQueueError):
     retriable = True
 
 
+class InvalidRecordState(RayQueueError):
+    """A share consumer does not hold the lock of a record that it has acknowledged. Nothing was changed (KIP-932).
+
+    The record was acknowledged before, or its lock has ended. In the second case, the group delivers it again.
+    """
+
+    code = 121
+
+
+class FencedStateEpoch(RayQueueError):
+    """The state of a share partition has another owner. This error is internal to the cluster."""
+
+    code = 124
+
+
+class QueueFull(RayQueueError):
+    """The records would exceed the queue's `queue.max.size`, and none of them was written. Retriable."""
+
+    code = 1050
+    retriable = True
+
+
 class OutOfOrderSequence(RayQueueError):
     """A batch's sequence number does not follow that of the producer's previous batch (KIP-98)."""
 

@@ -23,7 +23,7 @@ from rayqueue.config.settings import (
     to_text,
     token,
 )
-from rayqueue.config.topic import TopicConfig
+from rayqueue.config.topic import QUEUE_SETTINGS, TopicConfig
 from rayqueue.errors import ConfigError
 
 # The largest replication factor that applies by default. With three replicas, a partition can lose any one broker and
@@ -257,12 +257,13 @@ class BrokerConfig(Config, kind="broker"):
     offsets_topic_num_partitions: int = setting(
         16,
         integer(1, 1000),
-        "Number of partitions of `__consumer_offsets`, the topic that stores groups and their offsets.",
+        "Number of partitions of `__consumer_offsets` and `__share_group_state`, the topics that store the groups.",
     )
     offsets_topic_replication_factor: int | None = setting(
         None,
         optional(integer(1, 1000)),
-        "Replication factor of `__consumer_offsets`. If it is not set, it follows `default.replication.factor`.",
+        "Replication factor of `__consumer_offsets` and `__share_group_state`. If it is not set, it follows "
+        "`default.replication.factor`.",
     )
     offsets_retention_minutes: int = setting(
         7 * 24 * 60, integer(1), "Time that the offsets of a group without members are kept, in minutes."
@@ -272,7 +273,7 @@ class BrokerConfig(Config, kind="broker"):
         byte_size(0),
         "Maximum length of the metadata string in an offset commit. As in Kafka, it counts characters.",
     )
-    group_max_size: int = setting(INT32_MAX, integer(1, INT32_MAX), "Maximum number of members in a consumer group.")
+    group_max_size: int = setting(INT32_MAX, integer(1, INT32_MAX), "Maximum number of members in a group.")
     group_disconnect_grace_ms: int = setting(
         3_000,
         milliseconds(-1),
@@ -340,12 +341,17 @@ class BrokerConfig(Config, kind="broker"):
         topic = {key: value for key, value in mapping.items() if TopicConfig.find(str(key))}
         broker = {key: value for key, value in mapping.items() if key not in topic}
         TopicConfig.parse(topic)
-        return cls(**cls.defaults() | cls.normalize(broker), topic_defaults=TopicConfig.to_texts(topic))
+        defaults = TopicConfig.to_texts(topic)
+        for name in sorted(QUEUE_SETTINGS & defaults.keys()):
+            raise ConfigError(f"{name} cannot be a default for all topics. Set it on one queue instead.")
+        return cls(**cls.defaults() | cls.normalize(broker), topic_defaults=defaults)
 
     @classmethod
     def all_settings(cls) -> dict[str, Setting]:
         """Returns the declarations of the broker settings and the topic defaults, by dotted name."""
-        return cls.settings() | TopicConfig.settings()
+        return cls.settings() | {
+            name: one for name, one in TopicConfig.settings().items() if name not in QUEUE_SETTINGS
+        }
 
     @classmethod
     def find_any(cls, key: str) -> Setting | None:

@@ -108,7 +108,7 @@ def _zero_as_unlimited(value: Any) -> Any:
     return INT32_MAX if str(value) == "0" else value
 
 
-def _offset_reset(value: Any) -> str:
+def offset_reset(value: Any) -> str:
     """Returns `earliest`, `latest`, `none` or `by_duration:<milliseconds>`."""
     if isinstance(value, timedelta):
         duration_ms = value // timedelta(milliseconds=1)
@@ -373,7 +373,7 @@ class ConsumerConfig(CommonConfig, kind="consumer"):
 
     auto_offset_reset: str = setting(
         "latest",
-        _offset_reset,
+        offset_reset,
         "Where to start if there is no committed offset or the offset is out of range. `earliest` is the start of the "
         "log, `latest` is its end, and `none` raises an error. `by_duration:PT1H` or a `timedelta` starts that far in "
         "the past (KIP-1106).",
@@ -512,3 +512,57 @@ class ConsumerConfig(CommonConfig, kind="consumer"):
                 f"{config.session_timeout_ms}. Set it to at most {longest_interval_ms}, a third of the session timeout."
             )
         return replace(config, heartbeat_interval_ms=longest_interval_ms)
+
+
+@dataclass(frozen=True)
+class ShareConsumerConfig(CommonConfig, kind="share consumer"):
+    """The settings of a share consumer. The locks, the retries and the start offsets are settings of its group."""
+
+    group_id: str = setting(None, _group_id, "The share group to join. This setting is required.")
+    max_poll_records: int = setting(
+        500, integer(1, INT32_MAX), "Maximum number of records that `consume` and `consume_arrow` return by default."
+    )
+    fetch_max_bytes: int = setting(
+        8 << 20,
+        byte_size(1, INT32_MAX),
+        "Size of the records at which one call stops acquiring more, in bytes. A call returns at least one record.",
+    )
+    enable_auto_renew: bool = setting(
+        False,
+        boolean,
+        "Whether a background thread renews the lock of every record until you acknowledge it. A record then stays "
+        "locked for as long as the process runs, even if the application hangs.",
+    )
+    value_deserializer: Any = setting(
+        None, unchecked, "Converts values from bytes. It is `json`, `utf-8`, `numpy`, or a function that takes bytes."
+    )
+    key_deserializer: Any = setting(
+        None, unchecked, "Converts keys from bytes. It is `json`, `utf-8`, `numpy`, or a function that takes bytes."
+    )
+    allow_pickle: bool = setting(
+        False,
+        boolean,
+        "Whether to unpickle the Python objects in a typed topic. Unpickling can run any code, so enable it only if "
+        "you trust every client that can write to the topic. If it is false, the consumer returns the pickled bytes.",
+    )
+
+    @classmethod
+    def parse(cls, given: Mapping[str, Any]) -> ShareConsumerConfig:
+        """Validates the settings and adds the defaults.
+
+        Raises:
+            ConfigError: A name is unknown, a value is invalid, or `group.id` is missing.
+        """
+        values = cls.normalize(given)
+        if "group_id" not in values:
+            raise ConfigError("A share consumer needs a group. Pass group_id, as in group_id='workers'.")
+        return cls(**cls.defaults() | values)
+
+    @classmethod
+    def _advice(cls, name: str) -> str:
+        if name == "auto.offset.reset" or name.startswith(("share.", "errors.")):
+            return (
+                "All members of a share group use the group's settings. Change them with "
+                "AdminClient().alter_group_config(group_id, {'share.auto.offset.reset': 'earliest'})."
+            )
+        return super()._advice(name)

@@ -9,10 +9,17 @@ from rayqueue.errors import InvalidTopic
 MAX_NAME_LENGTH = 249
 # Stores the members and the offsets of consumer groups. Each partition is the log of one shard of the groups.
 GROUPS_TOPIC = "__consumer_offsets"
+# Stores the delivery state of share groups. Each partition is the log of one shard of the share coordinator.
+SHARE_STATE_TOPIC = "__share_group_state"
 # Only the cluster's own processes may create these topics or write to them.
-INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, "__transaction_state"})
+INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, SHARE_STATE_TOPIC, "__transaction_state"})
 
 _NAME = re.compile(rf"[a-zA-Z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
+
+
+def dead_letter_queue_name(queue: str) -> str:
+    """Returns the name of the queue that receives the dead letters of a queue. The prefix is Kafka's (KIP-1191)."""
+    return f"dlq.{queue}"
 
 
 def is_topic_name(name: str) -> bool:

@@ -29,8 +29,10 @@ PARTITIONERS = ("default", "round_robin", "hash", "sticky")
 BY_HASH = ("default", "hash")
 # The highest value of `max.message.bytes`.
 MAX_RECORD_BYTES = 512 << 20
+# The settings that only a queue has. They cannot be defaults for the cluster.
+QUEUE_SETTINGS = frozenset({"queue.enable", "queue.max.size", "queue.expiration.ms"})
 # The topic settings that Kafka does not have.
-NATIVE_SETTINGS = frozenset({"retention.records", "partitioner", "partition.by", "schema.validation"})
+NATIVE_SETTINGS = frozenset({"retention.records", "partitioner", "partition.by", "schema.validation", *QUEUE_SETTINGS})
 # The codec in which each of Kafka's codecs is stored. Arrow has only lz4 and zstd, so each other codec is replaced by
 # the one with a similar speed and ratio.
 STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}
@@ -196,6 +198,26 @@ class TopicConfig(Config, kind="topic"):
         "What a typed topic does with a value from a Kafka client that does not fit its schema. `strict` rejects the "
         "record's batch. `lenient` stores the fields that fit, together with the original bytes and the reason.",
     )
+    errors_deadletterqueue_group_enable: bool = setting(
+        False, boolean, "Whether share groups may write their dead letters to this topic (KIP-1191)."
+    )
+    queue_enable: bool = setting(
+        False,
+        boolean,
+        "Whether the topic is a queue. `rayqueue.Queue` sets it, and it cannot be changed. The leader of a queue deletes "
+        "the records that the share group with the topic's name has finished. Retention and compaction do not apply.",
+    )
+    queue_max_size: int = setting(
+        0,
+        integer(0),
+        "Number of waiting items at which a queue rejects further ones. 0 means no limit. It applies only to a queue.",
+    )
+    queue_expiration_ms: int = setting(
+        -1,
+        milliseconds(-1),
+        "Time without any use after which a queue is deleted with its items and its dead letters, in milliseconds. "
+        "-1 means never. It applies only to a queue.",
+    )
     remote_storage_enable: bool = setting(
         False, _remote_storage, f"Accepted for compatibility with Kafka. It must be false, because {_NO_TIERS}."
     )
@@ -217,12 +239,12 @@ class TopicConfig(Config, kind="topic"):
     @property
     def compacted(self) -> bool:
         """Whether compaction applies to the topic."""
-        return "compact" in self.cleanup_policy
+        return "compact" in self.cleanup_policy and not self.queue_enable
 
     @property
     def deleted(self) -> bool:
         """Whether the retention limits apply to the topic."""
-        return "delete" in self.cleanup_policy
+        return "delete" in self.cleanup_policy and not self.queue_enable
 
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> TopicConfig:

@@ -205,9 +205,10 @@ class TopicsResponse(ChangeResponse):
     results: list[NamedError]
 
 
-class CreateGroupsTopic(ApiMessage):
-    """Creates the offsets topic from the cluster's settings. It succeeds if the topic already exists."""
+class CreateInternalTopic(ApiMessage):
+    """Creates the topic of a coordinator from the cluster's settings. It succeeds if the topic already exists."""
 
+    name: Name
     timeout_ms: int = 30_000
 
 
@@ -244,6 +245,43 @@ class AlterConfigRequest(ApiMessage):
     configs: Annotated[dict[Name, Name | None], _AT_MOST_100]
     timeout_ms: int = 30_000
     validate_only: bool = False
+
+
+class DescribeGroupConfigRequest(ApiMessage):
+    """Reads the settings of a share group, which need not exist."""
+
+    group_id: Name
+
+
+class AlterGroupConfigRequest(ApiMessage):
+    """Changes settings of a share group, which need not exist. A value of `None` removes the override."""
+
+    group_id: Name
+    configs: Annotated[dict[Name, Name | None], _AT_MOST_100]
+    validate_only: bool = False
+
+
+class GroupConfigResponse(ChangeResponse):
+    """The settings that have been set for a group, as text by dotted name."""
+
+    overrides: dict[str, str]
+
+
+MAX_QUEUE_ITEM_BYTES = 64 << 20
+
+
+class OpenQueueRequest(ApiMessage):
+    """Creates a queue unless it exists, and applies the given settings to its topic and its share group.
+
+    Attributes:
+        create: Whether a missing queue is created. Otherwise the error is `UnknownTopicOrPartition`.
+    """
+
+    name: Name
+    topic_configs: Annotated[dict[Name, Name], _AT_MOST_100] = {}
+    group_configs: Annotated[dict[Name, Name], _AT_MOST_100] = {}
+    create: bool = True
+    timeout_ms: int = 30_000
 
 
 class AlterSchemaRequest(ApiMessage):
@@ -560,7 +598,7 @@ CREATE_PARTITIONS = Api(10_204, "CreatePartitions", CreatePartitionsRequest, Top
 ALTER_CONFIG = Api(10_205, "AlterConfig", AlterConfigRequest, TopicsResponse)
 ELECT_LEADERS = Api(10_206, "ElectLeaders", ElectLeadersRequest, ElectLeadersResponse)
 REASSIGN_PARTITIONS = Api(10_207, "ReassignPartitions", ReassignPartitionsRequest, ReassignPartitionsResponse)
-CREATE_GROUPS_TOPIC = Api(10_208, "CreateGroupsTopic", CreateGroupsTopic, TopicsResponse, members_only=True)
+CREATE_INTERNAL_TOPIC = Api(10_208, "CreateInternalTopic", CreateInternalTopic, TopicsResponse, members_only=True)
 ALTER_PARTITIONS = Api(10_209, "AlterPartitions", AlterPartitionsRequest, AlterPartitionsResponse, members_only=True)
 RESIGN = Api(10_210, "Resign", ResignRequest, Empty, members_only=True)
 REPORT_LOG_ENDS = Api(10_211, "ReportLogEnds", ReportLogEnds, Empty, members_only=True)
@@ -575,6 +613,9 @@ ALLOCATE_PRODUCER_IDS = Api(10_217, "AllocateProducerIds", AllocateProducerIds, 
 REGISTER_CONSOLE = Api(10_218, "RegisterConsole", RegisterConsole, Registered, members_only=True)
 DESCRIBE_CLUSTER_CONFIG = Api(10_230, "DescribeClusterConfig", DescribeClusterConfigRequest, ClusterConfigResponse)
 ALTER_SCHEMA = Api(10_240, "AlterSchema", AlterSchemaRequest, TopicsResponse, max_bytes=1 << 20)
+DESCRIBE_GROUP_CONFIG = Api(10_241, "DescribeGroupConfig", DescribeGroupConfigRequest, GroupConfigResponse)
+ALTER_GROUP_CONFIG = Api(10_242, "AlterGroupConfig", AlterGroupConfigRequest, GroupConfigResponse)
+OPEN_QUEUE = Api(10_243, "OpenQueue", OpenQueueRequest, TopicsResponse)
 ALTER_CLUSTER_CONFIG = Api(10_231, "AlterClusterConfig", AlterClusterConfigRequest, ClusterConfigResponse)
 
 

@@ -20,6 +20,7 @@ NO_OFFSET = -1
 # The types of groups, as in Kafka. A group that has only ever had offsets has the type "".
 CONSUMER_GROUP = "consumer"  # KIP-848, for native consumers and Kafka clients.
 CLASSIC_GROUP = "classic"  # JoinGroup and SyncGroup, for Kafka clients.
+SHARE_GROUP = "share"  # KIP-932. `protocol.share` has its RPCs.
 
 
 class GroupPartition(FrozenApiMessage, frozen=True, order=True, gc=False):
@@ -313,7 +314,7 @@ class DescribeGroupResponse(ApiMessage):
         group_epoch: The group epoch, or the generation of a classic group.
         assignor: The assignor, or the selected protocol of a classic group.
         coordinator: The id of the broker that serves the group.
-        group_type: `CONSUMER_GROUP`, `CLASSIC_GROUP` or "".
+        group_type: `CONSUMER_GROUP`, `CLASSIC_GROUP`, `SHARE_GROUP` or "".
         protocol_type: The kind of the members, such as "consumer" or "connect", or "" if there never were any.
         assignment_epoch: The group epoch of the target assignment.
     """

@@ -13,6 +13,7 @@ from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.groups import DescribeGroupResponse
 from rayqueue.protocol.health import ProcessHealth
 from rayqueue.protocol.replica import LogDescription
+from rayqueue.protocol.share import ShareGroupState
 from rayqueue.protocol.versions import ApiMessage
 
 # The inclusive upper bounds of the buckets of every histogram, in seconds.
@@ -99,6 +100,7 @@ class ProcessMetrics(ApiMessage):
         replica: Only for a replica actor.
         disk: Only for a broker whose disk has responded.
         shards: For a group coordinator, the groups of each shard that it has loaded.
+        share_shards: For a group coordinator, the progress of the share groups in each loaded shard of the share state.
     """
 
     health: ProcessHealth
@@ -110,6 +112,7 @@ class ProcessMetrics(ApiMessage):
     shards: dict[int, list[DescribeGroupResponse]] = {}
     client_bytes: dict[str, int] = {}
     evictions: int = 0
+    share_shards: dict[int, list[ShareGroupState]] = {}
 
 
 METRICS = Api(10_500, "Metrics", Empty, ProcessMetrics, members_only=True)

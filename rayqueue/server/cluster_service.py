@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC
 from rayqueue.errors import GroupCoordinatorNotAvailable, TopicAlreadyExists
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST
@@ -25,7 +26,7 @@ COORDINATOR_TIMEOUT_S = 10.0
 # The maximum wait for a metadata index that a client or the coordinator has already seen.
 METADATA_WAIT_S = 2.0
 AUTO_CREATE_TIMEOUT_MS = 10_000
-CREATE_GROUPS_TOPIC_TIMEOUT_MS = 5_000
+CREATE_INTERNAL_TOPIC_TIMEOUT_MS = 5_000
 # The maximum wait for a newer group coordinator than the one that has rejected the client.
 GROUP_COORDINATOR_WAIT_S = 0.2
 
@@ -60,7 +61,9 @@ class ClusterService:
         self._coordinator = actor.coordinator
         self._producer_ids = range(0)
         self._allocation = _SharedCall(self.allocate_producer_ids)
-        self._groups_topic_creation = _SharedCall(self._create_groups_topic)
+        self._topic_creations = {
+            name: _SharedCall(partial(self._create_internal_topic, name)) for name in (GROUPS_TOPIC, SHARE_STATE_TOPIC)
+        }
 
     # Topics
 
@@ -95,45 +98,49 @@ class ClusterService:
 
     # Group coordinators
 
-    async def find_group_coordinator(self, request: FindGroupCoordinatorRequest) -> GroupCoordinatorAddress:
-        """Returns a group's coordinator. It creates a missing offsets topic, and waits briefly for a failover."""
-        if GROUPS_TOPIC not in self._metadata.state.topics:
-            await self._groups_topic_creation.run()
+    async def find_group_coordinator(
+        self, request: FindGroupCoordinatorRequest, topic: str = GROUPS_TOPIC
+    ) -> GroupCoordinatorAddress:
+        """Returns a group's coordinator for an internal topic. It creates the topic, and waits briefly for a failover."""
+        if topic not in self._metadata.state.topics:
+            await self._topic_creations[topic].run()
         try:
-            address = find_group_coordinator(self._metadata.state, request)
+            address = find_group_coordinator(self._metadata.state, request, topic)
             if address.leader_epoch > request.failed_epoch:
                 return address
         except GroupCoordinatorNotAvailable as error:
             log.debug("Waiting for a group coordinator: %s", error)
         # A failover is probably in progress. Waiting for it here is faster than the client's backoff.
         await self._metadata.wait_for(self._metadata.index + 1, GROUP_COORDINATOR_WAIT_S)
-        return find_group_coordinator(self._metadata.state, request)
+        return find_group_coordinator(self._metadata.state, request, topic)
 
-    async def _create_groups_topic(self) -> None:
-        request = rpc.CreateGroupsTopic(CREATE_GROUPS_TOPIC_TIMEOUT_MS)
-        response = await self._coordinator.call(rpc.CREATE_GROUPS_TOPIC, request, request.timeout_ms / 1000 + 1)
+    async def _create_internal_topic(self, name: str) -> None:
+        request = rpc.CreateInternalTopic(name, CREATE_INTERNAL_TOPIC_TIMEOUT_MS)
+        response = await self._coordinator.call(rpc.CREATE_INTERNAL_TOPIC, request, request.timeout_ms / 1000 + 1)
         for result in response.results:
             if result.error:
                 raise GroupCoordinatorNotAvailable(f"Failed to create the topic {result.name!r}: {result.message}")
         await self._metadata.wait_for(response.index, METADATA_WAIT_S)
 
 
-def find_group_coordinator(state: ClusterState, request: FindGroupCoordinatorRequest) -> GroupCoordinatorAddress:
-    """Returns the group coordinator of the broker that leads the group's partition of the offsets topic.
+def find_group_coordinator(
+    state: ClusterState, request: FindGroupCoordinatorRequest, name: str = GROUPS_TOPIC
+) -> GroupCoordinatorAddress:
+    """Returns the group coordinator of the broker that leads the group's partition of an internal topic.
 
     Raises:
         GroupCoordinatorNotAvailable: No process serves the group at the moment.
     """
-    topic = state.topics.get(GROUPS_TOPIC)
+    topic = state.topics.get(name)
     if topic is None:
-        raise GroupCoordinatorNotAvailable(f"The topic {GROUPS_TOPIC!r} is being created. Retry later.")
+        raise GroupCoordinatorNotAvailable(f"The topic {name!r} is being created. Retry later.")
     count = len(topic.partitions)
     number = shard_of(request.group_id, count) if request.shard < 0 else request.shard
     if number >= count:
-        raise GroupCoordinatorNotAvailable(f"The topic {GROUPS_TOPIC!r} has no partition {number}.")
+        raise GroupCoordinatorNotAvailable(f"The topic {name!r} has no partition {number}.")
     partition = topic.partitions[number]
     if state.leader_actor(partition) is None:
-        raise GroupCoordinatorNotAvailable(f"{GROUPS_TOPIC}-{number} has no leader. See 'rayqueue status'.")
+        raise GroupCoordinatorNotAvailable(f"{name}-{number} has no leader. See 'rayqueue status'.")
     actor = state.group_actors.get(partition.leader)
     if actor is None:
         raise GroupCoordinatorNotAvailable(f"The group coordinator of broker {partition.leader} is starting.")

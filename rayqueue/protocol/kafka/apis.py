@@ -13,6 +13,7 @@ from rayqueue.errors import (
     CorruptLog,
     InvalidRecord,
     NotEnoughReplicas,
+    QueueFull,
     RayQueueError,
     SchemaMismatch,
     StorageError,
@@ -192,8 +193,9 @@ _FIRST_NATIVE_CODE = 1000
 _EQUIVALENT_CODES = {
     SchemaMismatch.code: InvalidRecord.code,
     CorruptLog.code: StorageError.code,
-    # Every Kafka producer retries after this error, and knows that its batch was not written.
+    # Every Kafka producer retries after these errors, and knows that its batch was not written.
     TooManyProducers.code: NotEnoughReplicas.code,
+    QueueFull.code: NotEnoughReplicas.code,
 }
 
 

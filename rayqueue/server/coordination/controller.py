@@ -36,7 +36,7 @@ from rayqueue.errors import (
 from rayqueue.protocol import controller as messages
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import ChangeResponse, MetadataRequest
-from rayqueue.server.coordination import brokers, drains, features, partitions, recovery, settings, topics
+from rayqueue.server.coordination import brokers, drains, features, partitions, queues, recovery, settings, topics
 from rayqueue.server.coordination.metadata import (
     ActorKey,
     BrokerDrainRecord,
@@ -185,11 +185,14 @@ def _with_image(handler: Callable[[MetadataImage, Any], ControllerResult]) -> _H
 # The handler for each request type. A handler raises a `RayQueueError` to reject the request.
 COMMANDS: dict[type, _Handler] = {
     messages.CreateTopicsRequest: _with_context(topics.create_topics),
-    messages.CreateGroupsTopic: _with_context(topics.create_groups_topic),
+    messages.CreateInternalTopic: _with_context(topics.create_internal_topic),
     messages.CreatePartitionsRequest: _with_state(topics.create_partitions),
     messages.AlterSchemaRequest: _with_context(topics.alter_schema),
     messages.AlterConfigRequest: _with_context(topics.alter_config),
     messages.DeleteTopicsRequest: _with_state(topics.delete_topics),
+    messages.DescribeGroupConfigRequest: _with_state(queues.describe_group_config),
+    messages.AlterGroupConfigRequest: _with_state(queues.alter_group_config),
+    messages.OpenQueueRequest: _with_context(queues.open_queue),
     messages.DescribeClusterConfigRequest: _with_state(settings.describe_cluster_config),
     messages.AlterClusterConfigRequest: _with_state(settings.alter_cluster_config),
     settings.StartSettings: _with_state(settings.start_running_cluster),

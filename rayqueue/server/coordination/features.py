@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.group import GroupConfig
 from rayqueue.errors import UnsupportedVersion
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.features import Release
@@ -21,6 +22,7 @@ from rayqueue.server.coordination.metadata import (
     ClusterState,
     ConfigRecord,
     ControllerResult,
+    GroupConfigRecord,
     Record,
     SettingsRecord,
 )
@@ -97,3 +99,6 @@ def _required_levels(record: Record) -> Iterator[tuple[str, int]]:
         for name in record.values if isinstance(record, SettingsRecord) else [record.name]:
             if declared := BrokerConfig.find_any(name):
                 yield f"The setting {name}", declared.level
+    elif isinstance(record, GroupConfigRecord):
+        for name in record.overrides:
+            yield f"The setting {name}", GroupConfig.lookup(name).level

@@ -19,6 +19,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.group import GroupConfig
 from rayqueue.config.settings import to_text
 from rayqueue.config.topic import BY_HASH, TopicConfig
 from rayqueue.errors import ConfigError, CorruptRecord, UnknownTopicOrPartition, UnsupportedVersion
@@ -237,6 +238,13 @@ class ConfigRecord(_Record, frozen=True, tag=7):
     value: str | None
 
 
+class GroupConfigRecord(_Record, frozen=True, tag=31):
+    """Replaces the settings that have been set for a share group. They are text by dotted name."""
+
+    group_id: str
+    overrides: dict[str, str]
+
+
 class RemoveTopicRecord(_Record, frozen=True, tag=8):
     """Deletes a topic with its partitions and settings."""
 
@@ -398,6 +406,7 @@ Record = (
     | SchemaRecord
     | PartitionRecord
     | ConfigRecord
+    | GroupConfigRecord
     | RemoveTopicRecord
     | ProducerIdsRecord
     | ActorFencingRecord
@@ -517,6 +526,11 @@ def _parse_topic_config(texts: tuple[tuple[str, str], ...]) -> TopicConfig:
     return TopicConfig.parse(dict(texts))
 
 
+@lru_cache(maxsize=1024)
+def _parse_group_config(texts: tuple[tuple[str, str], ...]) -> GroupConfig:
+    return GroupConfig.parse(dict(texts))
+
+
 class ClusterState:
     """The result of replaying the metadata log.
 
@@ -537,6 +551,7 @@ class ClusterState:
         console: The console that registered last, or None.
         deleted: The ids of the most recently deleted topics. A replica actor keeps the data of an unknown topic that
             is not listed here, because the metadata may have been restored from a backup.
+        group_overrides: The settings of each share group that has any, as in `GroupConfigRecord`.
         lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
         reassigning: The topic id and number of each partition that is being reassigned.
         leaderless: The partitions that have no leader, or whose leader is unregistered or cannot open its log.
@@ -565,6 +580,7 @@ class ClusterState:
         self.topics: dict[str, Topic] = {}
         self.topics_by_id: dict[bytes, Topic] = {}
         self.deleted: dict[bytes, None] = {}
+        self.group_overrides: dict[str, dict[str, str]] = {}
         self.lowered_min_isr: dict[bytes, LoweredMinIsrRecord] = {}
         self.reassigning: set[tuple[bytes, int]] = set()
         self.leaderless: set[tuple[bytes, int]] = set()
@@ -636,6 +652,10 @@ class ClusterState:
                     overrides[record.name] = record.value
                 if record.name == MIN_INSYNC_REPLICAS:
                     self.lowered_min_isr.pop(record.topic_id, None)
+            case GroupConfigRecord():
+                self.group_overrides.pop(record.group_id, None)
+                if record.overrides:
+                    self.group_overrides[record.group_id] = record.overrides
             case LoweredMinIsrRecord():
                 self.lowered_min_isr[record.topic_id] = record
             case RemoveTopicRecord():
@@ -741,6 +761,7 @@ class ClusterState:
             records.append(TopicRecord(topic.name, topic.topic_id, topic.schema))
             records += [ConfigRecord(topic.topic_id, name, value) for name, value in topic.overrides.items()]
             records += topic.partitions
+        records += [GroupConfigRecord(*group) for group in self.group_overrides.items()]
         records += self.lowered_min_isr.values()
         if self.size:
             records.append(ClusterSizeRecord(self.size))
@@ -764,6 +785,14 @@ class ClusterState:
     def topic_config(self, topic: Topic) -> TopicConfig:
         """Returns the parsed effective settings of a topic."""
         return _parse_topic_config(tuple(self.configs(topic).items()))
+
+    def group_config(self, group_id: str) -> GroupConfig:
+        """Returns the parsed effective settings of a share group."""
+        return _parse_group_config(tuple(self.group_overrides.get(group_id, {}).items()))
+
+    def is_queue(self, name: str) -> bool:
+        """Returns whether a topic with this name exists and is a queue. Its share group has the same name."""
+        return name in self.topics and self.topics[name].overrides.get("queue.enable") == "true"
 
     def min_insync_replicas(self, topic_id: bytes) -> int:
         """Returns the effective `min.insync.replicas` of a topic."""

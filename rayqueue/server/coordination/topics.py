@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
-from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, check_topic_name
+from rayqueue.config.names import INTERNAL_TOPICS, check_topic_name
 from rayqueue.config.settings import INT64_MAX
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
@@ -42,7 +42,7 @@ from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
     AlterSchemaRequest,
-    CreateGroupsTopic,
+    CreateInternalTopic,
     CreatePartitionsRequest,
     CreateTopicsRequest,
     DeleteTopicsRequest,
@@ -59,6 +59,7 @@ from rayqueue.server.coordination.metadata import (
     ClusterState,
     ConfigRecord,
     ControllerResult,
+    GroupConfigRecord,
     PartitionRecord,
     Record,
     RemoveTopicRecord,
@@ -72,9 +73,9 @@ from rayqueue.server.coordination.partitions import check_min_insync, clear_elrs
 from rayqueue.server.coordination.placement import ReplicaPlacer
 
 TOPIC_ID_BYTES = 16
-# The offsets topic ignores the cluster's topic defaults. It is always read in full, so it is compacted. Its segments
+# An internal topic ignores the cluster's topic defaults. It is always read in full, so it is compacted. Its segments
 # are small, because the active segment is never compacted.
-GROUPS_TOPIC_SETTINGS = {
+INTERNAL_TOPIC_SETTINGS = {
     "cleanup.policy": "compact",
     "segment.bytes": str(16 << 20),
     "retention.ms": "-1",
@@ -98,8 +99,8 @@ INTERNAL_TOPIC_ALTERABLE_SETTINGS = (
     "segment.ms",
     "unclean.leader.election.enable",
 )
-# The largest record in the offsets topic is a member's assignment, which takes about ten bytes per partition.
-GROUPS_RECORD_BYTES_MAX = 8 * 1024 * 1024
+# The largest records are a member's assignment, with about ten bytes per partition, and the state of a share partition.
+INTERNAL_RECORD_BYTES_MAX = 8 * 1024 * 1024
 
 # For each topic name, a function that returns the replica actors that must apply the change.
 _Waits = Mapping[str, Callable[[], frozenset[ActorKey]]]
@@ -156,24 +157,24 @@ def create_topics(state: ClusterState, request: CreateTopicsRequest, context: Co
             results.append(NamedError(spec.name, error.code, str(error)))
     if request.validate_only:
         return _validated(results)
-    return _await_leaders(creator.records, results, creator.waits, request.timeout_ms)
+    return await_leaders(creator.records, results, creator.waits, request.timeout_ms)
 
 
-def create_groups_topic(
-    state: ClusterState, request: CreateGroupsTopic, context: ControllerContext
+def create_internal_topic(
+    state: ClusterState, request: CreateInternalTopic, context: ControllerContext
 ) -> ControllerResult:
-    """Creates the offsets topic unless it exists. The response waits until its leaders are serving."""
-    if topic := state.topics.get(GROUPS_TOPIC):
+    """Creates the topic of a coordinator unless it exists. The response waits until its leaders are serving."""
+    if topic := state.topics.get(request.name):
         return _unchanged(state, topic, request.timeout_ms)
     config = state.config
     factor = config.offsets_topic_replication_factor or -1
-    settings = {**GROUPS_TOPIC_SETTINGS, "max.message.bytes": str(GROUPS_RECORD_BYTES_MAX)}
+    settings = {**INTERNAL_TOPIC_SETTINGS, "max.message.bytes": str(INTERNAL_RECORD_BYTES_MAX)}
     creator = TopicCreator(state, context)
     try:
-        creator.create(TopicSpec(GROUPS_TOPIC, config.offsets_topic_num_partitions, factor, settings, b"", ""))
+        creator.create(TopicSpec(request.name, config.offsets_topic_num_partitions, factor, settings, b"", ""))
     except RayQueueError as error:
-        return _failed(GROUPS_TOPIC, error)
-    return _await_leaders(creator.records, [NamedError(GROUPS_TOPIC)], creator.waits, request.timeout_ms)
+        return _failed(request.name, error)
+    return await_leaders(creator.records, [NamedError(request.name)], creator.waits, request.timeout_ms)
 
 
 class TopicCreator:
@@ -221,6 +222,8 @@ class TopicCreator:
         if not spec.assignments:
             self._placer.check(factor)
         overrides = normalize_overrides(spec.configs, request_limit(spec.name, config))
+        if overrides.get("queue.enable") == "true" and (count != 1 or spec.schema):
+            raise ConfigError("A queue has one partition and no schema. Create it with rayqueue.Queue instead.")
         configs = {**config.topic_defaults, **overrides}
         check_min_insync(configs.get(MIN_INSYNC_REPLICAS), factor, f"topic {spec.name!r}")
         if self._schema_bytes + len(spec.schema) > MAX_SCHEMA_BYTES:
@@ -282,6 +285,8 @@ def create_partitions(state: ClusterState, request: CreatePartitionsRequest) -> 
         topic = _find_topic(state, request.name)
         if topic.name in INTERNAL_TOPICS:
             raise InvalidTopic(f"Cannot add partitions to the internal topic {topic.name!r}. Its groups would move.")
+        if state.is_queue(topic.name):
+            raise InvalidPartitions(f"Cannot add partitions to the queue {topic.name!r}, which must keep its order.")
         current = len(topic.partitions)
         if request.partitions == current:
             return _unchanged(state, topic, request.timeout_ms)
@@ -300,7 +305,7 @@ def create_partitions(state: ClusterState, request: CreatePartitionsRequest) -> 
     if request.validate_only:
         return _validated([NamedError(topic.name)])
     waits = {topic.name: partial(_leader_actors, state, topic.topic_id, first=current)}
-    return _await_leaders(records, [NamedError(topic.name)], waits, request.timeout_ms)
+    return await_leaders(records, [NamedError(topic.name)], waits, request.timeout_ms)
 
 
 def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> ControllerResult:
@@ -314,7 +319,7 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
             if request.topic_ids.get(name, topic.topic_id) != topic.topic_id:
                 raise UnknownTopicOrPartition(f"Topic {name!r} has been deleted and created again.")
             if name in INTERNAL_TOPICS:
-                raise InvalidTopic(f"Cannot delete the internal topic {name!r}, which stores all group offsets.")
+                raise InvalidTopic(f"Cannot delete the internal topic {name!r}, which stores the progress of groups.")
             if name in waits:
                 raise UnknownTopicOrPartition(f"Topic {name!r} is listed twice.")
         except RayQueueError as error:
@@ -322,6 +327,8 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
             continue
         waits[name] = _hosting_actors(state, topic).copy
         records.append(RemoveTopicRecord(topic.topic_id))
+        if state.is_queue(name):
+            records.append(GroupConfigRecord(name, {}))
         results.append(NamedError(name))
     progress = "The topic was deleted from the metadata, but its replicas have not all been removed yet."
     return _await_actors(records, results, waits, request.timeout_ms, progress, await_disconnected=False)
@@ -330,35 +337,43 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
 def alter_config(state: ClusterState, request: AlterConfigRequest, context: ControllerContext) -> ControllerResult:
     """Sets and removes overrides of a topic atomically. The response waits for the connected replica actors."""
     try:
-        topic = _find_topic(state, request.name)
-        changes = {TopicConfig.lookup(key).name: value for key, value in request.configs.items()}
-        if len(changes) < len(request.configs):
-            raise ConfigError("A setting is given twice, with different spellings. Remove one of them.")
-        protected = sorted(changes.keys() - INTERNAL_TOPIC_ALTERABLE_SETTINGS)
-        if topic.name in INTERNAL_TOPICS and protected:
-            raise InvalidTopic(
-                f"Cannot change {', '.join(protected)} of the internal topic {topic.name!r}. The settings that can be "
-                f"changed are {', '.join(INTERNAL_TOPIC_ALTERABLE_SETTINGS)}."
-            )
-        merged = {name: value for name, value in {**topic.overrides, **changes}.items() if value is not None}
-        overrides = normalize_overrides(merged, request_limit(topic.name, state.config))
-        configs = {**state.topic_defaults, **overrides}
-        if MIN_INSYNC_REPLICAS in changes:
-            check_min_insync(configs.get(MIN_INSYNC_REPLICAS), topic.smallest_factor, f"topic {topic.name!r}")
-        _check_keys(context.schemas, topic.schema, configs)
-        check_effective_settings(overrides, state.topic_defaults)
+        records = config_records(state, request, context)
     except RayQueueError as error:
         return _failed(request.name, error)
     if request.validate_only:
-        return _validated([NamedError(topic.name)])
+        return _validated([NamedError(request.name)])
+    waits = {request.name: _hosting_actors(state, state.topics[request.name]).copy}
+    progress = "The settings were changed, but they are not in effect on every replica yet."
+    return _await_actors(records, [NamedError(request.name)], waits, request.timeout_ms, progress, False)
+
+
+def config_records(state: ClusterState, request: AlterConfigRequest, context: ControllerContext) -> list[Record]:
+    """Validates a change of a topic's settings, and returns its records."""
+    topic = _find_topic(state, request.name)
+    changes = {TopicConfig.lookup(key).name: value for key, value in request.configs.items()}
+    if len(changes) < len(request.configs):
+        raise ConfigError("A setting is given twice, with different spellings. Remove one of them.")
+    protected = sorted(changes.keys() - INTERNAL_TOPIC_ALTERABLE_SETTINGS)
+    if topic.name in INTERNAL_TOPICS and protected:
+        raise InvalidTopic(
+            f"Cannot change {', '.join(protected)} of the internal topic {topic.name!r}. The settings that can be "
+            f"changed are {', '.join(INTERNAL_TOPIC_ALTERABLE_SETTINGS)}."
+        )
+    merged = {name: value for name, value in {**topic.overrides, **changes}.items() if value is not None}
+    overrides = normalize_overrides(merged, request_limit(topic.name, state.config))
+    if (overrides.get("queue.enable") == "true") != state.is_queue(topic.name):
+        raise ConfigError(f"Cannot change queue.enable of topic {topic.name!r}. Create another topic or queue instead.")
+    configs = {**state.topic_defaults, **overrides}
+    if MIN_INSYNC_REPLICAS in changes:
+        check_min_insync(configs.get(MIN_INSYNC_REPLICAS), topic.smallest_factor, f"topic {topic.name!r}")
+    _check_keys(context.schemas, topic.schema, configs)
+    check_effective_settings(overrides, state.topic_defaults)
     changed = [name for name in sorted(changes) if overrides.get(name) != topic.overrides.get(name)]
     records: list[Record] = [ConfigRecord(topic.topic_id, name, overrides.get(name)) for name in changed]
     if MIN_INSYNC_REPLICAS in changed:
         effective = effective_configs(overrides, state.topic_defaults, topic.smallest_factor)
         records += clear_elrs(topic.partitions, int(effective[MIN_INSYNC_REPLICAS]))
-    waits = {topic.name: _hosting_actors(state, topic).copy}
-    progress = "The settings were changed, but they are not in effect on every replica yet."
-    return _await_actors(records, [NamedError(topic.name)], waits, request.timeout_ms, progress, False)
+    return records
 
 
 def alter_schema(state: ClusterState, request: AlterSchemaRequest, context: ControllerContext) -> ControllerResult:
@@ -457,13 +472,16 @@ def _validated(results: list[NamedError]) -> ControllerResult:
 
 
 def _unchanged(state: ClusterState, topic: Topic, timeout_ms: int) -> ControllerResult:
-    waits = {topic.name: partial(_leader_actors, state, topic.topic_id, include_fenced=False)}
-    return _await_leaders([], [NamedError(topic.name)], waits, timeout_ms)
+    return await_leaders([], [NamedError(topic.name)], {topic.name: leader_waits(state, topic)}, timeout_ms)
 
 
-def _await_leaders(
-    records: list[Record], results: list[NamedError], waits: _Waits, timeout_ms: int
-) -> ControllerResult:
+def leader_waits(state: ClusterState, topic: Topic) -> Callable[[], frozenset[ActorKey]]:
+    """Returns the function with which a result waits for the unfenced leaders of an existing topic."""
+    return partial(_leader_actors, state, topic.topic_id, include_fenced=False)
+
+
+def await_leaders(records: list[Record], results: list[NamedError], waits: _Waits, timeout_ms: int) -> ControllerResult:
+    """Builds a result that waits until the leaders serve their partitions."""
     progress = "The partitions were created, but they are not all being served yet."
     return _await_actors(records, results, waits, timeout_ms, progress, await_disconnected=True)
 
@@ -524,7 +542,7 @@ def _leader_actors(
 
 def request_limit(topic: str, config: BrokerConfig) -> int:
     """Returns the size limit of a write to a topic, in bytes. The limit for clients does not bind internal topics."""
-    return GROUPS_RECORD_BYTES_MAX if topic in INTERNAL_TOPICS else config.socket_request_max_bytes
+    return INTERNAL_RECORD_BYTES_MAX if topic in INTERNAL_TOPICS else config.socket_request_max_bytes
 
 
 def normalize_overrides(given: Mapping[str, str], max_request_bytes: int) -> dict[str, str]:

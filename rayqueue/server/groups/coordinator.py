@@ -22,7 +22,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from rayqueue.errors import (
+    GroupNotEmpty,
     GroupNotFound,
+    InconsistentGroupProtocol,
     InvalidGroup,
     ProtocolError,
     RayQueueError,
@@ -35,6 +37,7 @@ from rayqueue.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     LEAVE_STATIC_EPOCH,
+    SHARE_GROUP,
     AssignedTopic,
     DeleteGroupRequest,
     DescribeGroupRequest,
@@ -59,20 +62,23 @@ from rayqueue.protocol.kafka_groups import (
     LeaveGroupRequest,
     SyncGroupRequest,
 )
+from rayqueue.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse
 from rayqueue.server.groups import consumer_protocol, offsets
 from rayqueue.server.groups.assignors import Topics
 from rayqueue.server.groups.classic_group import STABLE, ClassicGroup, ShardContext
-from rayqueue.server.groups.group import ConsumerGroup, ShardState, fenced_instance_error
+from rayqueue.server.groups.group import ConsumerGroup, ShardState, check_id, fenced_instance_error
 from rayqueue.server.groups.records import (
     CurrentAssignmentKey,
     GroupKey,
     KafkaSubscription,
     MemberMetadata,
     Record,
+    ShareGroupKey,
     by_topic,
     decode_record,
     encode_record,
 )
+from rayqueue.server.groups.share_group import ShareGroup
 from rayqueue.server.runtime.records import encoded_size
 from rayqueue.server.runtime.shard import NO_EPOCH, CoordinatorShard, Request
 from rayqueue.server.runtime.timers import TimerKey
@@ -167,6 +173,16 @@ class StreamClosed:
 
 GroupEvent = TopicsChanged | ConfigChanged | StreamOpened | StreamClosed
 
+
+@dataclass(frozen=True, slots=True)
+class ShareHeartbeat:
+    """The message of a `Request` for the heartbeat of a share group, with the group's current settings."""
+
+    request: ShareHeartbeatRequest
+    session_timeout_ms: int
+    heartbeat_interval_ms: int
+
+
 # Effects in addition to those of the runtime
 
 
@@ -246,6 +262,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         self._sessions: dict[GroupMember, Session] = {}
         self._classic_groups: dict[str, ClassicGroup] = {}  # The classic groups that have members.
         self._next_assignment_ms: dict[str, int] = {}  # By group id.
+        self._share_heartbeats_ms: dict[GroupMember, int] = {}  # The time of each share member's last heartbeat.
         # The remaining attributes describe the current step.
         self._reassigned: dict[GroupMember, None] = {}
         self._freed: dict[str, list[GroupPartition]] = {}  # By group id.
@@ -292,6 +309,9 @@ class GroupCoordinatorShard(CoordinatorShard):
                 with self._classic_group(group.group_id) as classic:
                     classic.resume()
             topic_ids.update(partition.topic_id for partition in group.offsets)
+        for share_group in self.state.share_groups.values():
+            for member_id in share_group.members:
+                self._renew_share_session(share_group, member_id)
         for topic_id in sorted(topic_ids - self._topic_names.keys()):
             self._timers.set(("deleted topic", topic_id), self._now_ms + config.unknown_topic_grace_ms)
         self._timers.set(("retention",), self._now_ms + config.retention_check_interval_ms)
@@ -299,6 +319,7 @@ class GroupCoordinatorShard(CoordinatorShard):
     def _reset(self) -> None:
         self.state = ShardState()
         self._sessions.clear()
+        self._share_heartbeats_ms.clear()
         self._next_assignment_ms.clear()
         for classic in self._classic_groups.values():
             for call in classic.waiting_calls:
@@ -361,7 +382,14 @@ class GroupCoordinatorShard(CoordinatorShard):
         return None
 
     def _handle_request(self, request: Request) -> None:
+        share_group = self.state.share_groups.get(getattr(request.message, "group_id", ""))
         match message := request.message:
+            case ShareHeartbeat():
+                self._respond(request.call, self._share_heartbeat(message))
+            case AlterShareOffsetsRequest():
+                self._respond(request.call, self._prepare_share_offsets(message))
+            case _ if share_group is not None:
+                self._respond(request.call, self._dispatch_to_share_group(share_group, message))
             case JoinGroupRequest():
                 with self._classic_group(message.group_id) as classic:
                     classic.join(request.call, message)
@@ -400,7 +428,11 @@ class GroupCoordinatorShard(CoordinatorShard):
             case DescribeGroupRequest():
                 return self._describe_group(self._existing_group(request.group_id))
             case ListGroupsRequest():
-                return ListGroupsResponse([_listing(group) for _, group in sorted(self.state.groups.items())])
+                listings = [
+                    *map(_listing, self.state.groups.values()),
+                    *map(_share_listing, self.state.share_groups.values()),
+                ]
+                return ListGroupsResponse(sorted(listings, key=lambda listing: listing.group_id))
             case DeleteGroupRequest():
                 group = self._existing_group(request.group_id)
                 if request.partitions is None:
@@ -434,6 +466,104 @@ class GroupCoordinatorShard(CoordinatorShard):
             if not self._classic_groups[group_id].stored.members:
                 del self._classic_groups[group_id]
 
+    # Share groups
+
+    def _share_group_or_empty(self, group_id: str) -> ShareGroup:
+        """Returns a share group. If it does not exist, returns an empty group that is not part of the state."""
+        check_id("group id", group_id)
+        if group_id in self.state.groups:
+            raise GroupNotFound(
+                f"Group {group_id!r} is a consumer group, not a share group. Choose another group id, or delete the group."
+            )
+        return self.state.share_groups.get(group_id) or ShareGroup(group_id)
+
+    def _share_heartbeat(self, heartbeat: ShareHeartbeat) -> ShareHeartbeatResponse:
+        request, timeout_ms = heartbeat.request, heartbeat.session_timeout_ms
+        group, member_id = self._share_group_or_empty(request.group_id), request.member_id
+        check_id("member id", member_id)
+        interval_ms = min(heartbeat.heartbeat_interval_ms, max(timeout_ms // 3, 1))
+        if request.member_epoch == LEAVE_EPOCH:
+            if member_id in group.members:
+                self._remove_share_member((group.group_id, member_id))
+            return ShareHeartbeatResponse(LEAVE_EPOCH, interval_ms)
+        self._write_if_small(
+            group.heartbeat(request, timeout_ms, self._topics, self._config.max_group_size), InvalidGroup
+        )
+        group = self.state.share_groups[group.group_id]  # The records may have created it.
+        self._renew_share_session(group, member_id)
+        response = ShareHeartbeatResponse(group.members[member_id].member_epoch, interval_ms)
+        if request.topics is not None or request.member_epoch != response.member_epoch:
+            response.assignment = group.assignment(member_id, self._topic_names)
+        return response
+
+    def _renew_share_session(self, group: ShareGroup, member_id: str) -> None:
+        member = group.group_id, member_id
+        self._share_heartbeats_ms[member] = self._now_ms
+        self._timers.set(("share session", member), self._now_ms + group.members[member_id].session_timeout_ms)
+
+    def _remove_share_member(self, member: GroupMember) -> None:
+        group_id, member_id = member
+        self._write(self.state.share_groups[group_id].remove_member(member_id))
+        del self._share_heartbeats_ms[member]
+        self._timers.cancel(("share session", member))
+
+    def _prepare_share_offsets(self, request: AlterShareOffsetsRequest) -> Empty:
+        """Checks that a share group has no members. New offsets create a group that does not exist."""
+        group = self._share_group_or_empty(request.group_id)
+        _check_empty(group)
+        if group.metadata is None:
+            if not request.offsets:
+                raise GroupNotFound(f"Share group {group.group_id!r} does not exist. Run `rayqueue group list`.")
+            self._write([group.bump_epoch()])
+        return Empty()
+
+    def _dispatch_to_share_group(self, group: ShareGroup, request: Any) -> Any:
+        """Handles a request of the consumer group protocols whose group id belongs to a share group."""
+        if isinstance(request, DescribeGroupRequest):
+            return self._describe_share_group(group)
+        if isinstance(request, DeleteGroupRequest) and request.partitions is None:
+            _check_empty(group)
+            self._write([(ShareGroupKey(group.group_id), None)])
+            return Empty()
+        joins = isinstance(request, GroupHeartbeatRequest | JoinGroupRequest)
+        raise (InconsistentGroupProtocol if joins else GroupNotFound)(
+            f"Group {group.group_id!r} is a share group, not a consumer group. Use a ShareConsumer, or another group id."
+        )
+
+    def _describe_share_group(self, group: ShareGroup) -> DescribeGroupResponse:
+        members = []
+        for member_id, member in sorted(group.members.items()):
+            assigned = group.assignment(member_id, self._topic_names)
+            description = MemberDescription(
+                member_id=member_id,
+                instance_id="",
+                host=member.host,
+                client_id=member.client_id,
+                member_epoch=member.member_epoch,
+                topics=member.topics,
+                assigned=assigned,
+                revoking=[],
+                target=assigned,
+                since_heartbeat_ms=self._now_ms - self._share_heartbeats_ms[group.group_id, member_id],
+                revoking_ms=0,
+                session_timeout_ms=member.session_timeout_ms,
+                ray_process=member.ray_process,
+            )
+            members.append(description)
+        return DescribeGroupResponse(
+            group_id=group.group_id,
+            state=group.state,
+            group_epoch=group.epoch,
+            assignor="simple",
+            coordinator=self._broker_id,
+            coordinator_epoch=self.epoch,
+            members=members,
+            offsets=[],
+            group_type=SHARE_GROUP,
+            protocol_type=SHARE_GROUP,
+            assignment_epoch=group.epoch,
+        )
+
     # Commits
 
     def _commit(
@@ -463,7 +593,10 @@ class GroupCoordinatorShard(CoordinatorShard):
     def describe_groups(self, now_ms: int) -> list[DescribeGroupResponse]:
         """Describes all groups for monitoring. Unlike a response, the result may include uncommitted changes."""
         self._now_ms = now_ms
-        return [self._describe_group(group) for group in self.state.groups.values()]
+        return [
+            *map(self._describe_group, self.state.groups.values()),
+            *map(self._describe_share_group, self.state.share_groups.values()),
+        ]
 
     def _existing_group(self, group_id: str) -> ConsumerGroup:
         if group_id not in self.state.groups:
@@ -700,6 +833,9 @@ class GroupCoordinatorShard(CoordinatorShard):
             self._timers.set(key, max(self._timers.deadlines[key], self._now_ms + grace_ms))
         for classic in self._classic_groups.values():
             classic.extend_sessions(self._config.recovery_grace_ms)
+        for member in self._share_heartbeats_ms:
+            key = "share session", member
+            self._timers.set(key, max(self._timers.deadlines[key], self._now_ms + self._config.recovery_grace_ms))
 
     def _end_session(self, member: GroupMember) -> None:
         del self._sessions[member]
@@ -736,6 +872,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         match key:
             case ("session", member):
                 self._evict(member, "its session expired")
+            case ("share session", member):
+                self._remove_share_member(member)
             case ("rebalance", member):
                 self._rebalance_timed_out(member)
             case ("assignment", group_id):
@@ -821,6 +959,18 @@ def _listing(group: ConsumerGroup) -> GroupListing:
     else:
         epoch, protocol_type = group.metadata.epoch, consumer_protocol.PROTOCOL_TYPE if group.group_type else ""
     return GroupListing(group.group_id, group.state, group.size, epoch, group.group_type, protocol_type)
+
+
+def _share_listing(group: ShareGroup) -> GroupListing:
+    return GroupListing(group.group_id, group.state, len(group.members), group.epoch, SHARE_GROUP, SHARE_GROUP)
+
+
+def _check_empty(group: ShareGroup) -> None:
+    if group.members:
+        raise GroupNotEmpty(
+            f"Share group {group.group_id!r} has active members. Stop its consumers first. A consumer that was killed "
+            "counts until share.session.timeout.ms has passed."
+        )
 
 
 def heartbeat_error(group_id: str, member_id: str, epoch: int, error: RayQueueError) -> GroupHeartbeatResponse:

@@ -61,6 +61,8 @@ from rayqueue.server.groups.records import (
     OffsetAndMetadata,
     OffsetKey,
     Record,
+    ShareGroupKey,
+    ShareMemberKey,
     SubscriptionKey,
     TargetAssignment,
     TargetAssignmentKey,
@@ -68,6 +70,7 @@ from rayqueue.server.groups.records import (
     target_record,
     unpack_epochs,
 )
+from rayqueue.server.groups.share_group import ShareGroup
 
 MAX_ID_LENGTH = 249
 
@@ -515,10 +518,11 @@ class ConsumerGroup:
 
 
 class ShardState:
-    """The result of replaying a shard's log."""
+    """The result of replaying a shard's log. A group id is in at most one of `groups` and `share_groups`."""
 
     def __init__(self) -> None:
         self.groups: dict[str, ConsumerGroup] = {}
+        self.share_groups: dict[str, ShareGroup] = {}
 
     def group_or_empty(self, group_id: str) -> ConsumerGroup:
         """Returns a group. If it does not exist, returns an empty group that is not part of the state."""
@@ -528,6 +532,9 @@ class ShardState:
         """Applies one record."""
         value: Any
         key, value = record
+        if isinstance(key, ShareGroupKey | ShareMemberKey):
+            self._replay_share_group(key, value)
+            return
         group = self.groups[key.group_id] = self.group_or_empty(key.group_id)
         match key:
             case OffsetKey() if value is None:
@@ -559,14 +566,26 @@ class ShardState:
         if value is None and not group.exists:
             del self.groups[key.group_id]
 
+    def _replay_share_group(self, key: ShareGroupKey | ShareMemberKey, value: Any) -> None:
+        group = self.share_groups.setdefault(key.group_id, ShareGroup(key.group_id))
+        if isinstance(key, ShareGroupKey):
+            group.metadata = value
+        elif value is None:
+            group.members.pop(key.member_id, None)
+        else:
+            group.members[key.member_id] = value
+        if group.metadata is None and not group.members:
+            del self.share_groups[key.group_id]
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ShardState) and self._content() == other._content()
 
     def _content(self) -> dict[str, Any]:
-        return {group_id: vars(group) for group_id, group in self.groups.items()}
+        return {group_id: vars(group) for group_id, group in (self.groups | self.share_groups).items()}
 
     def validate(self) -> None:
         """Asserts the invariants of all groups."""
+        assert self.groups.keys().isdisjoint(self.share_groups)
         for group_id, group in self.groups.items():
             assert group_id == group.group_id and group.exists
             group.validate()

@@ -12,6 +12,8 @@
     ["classic", group id]                        ClassicGroupMetadata
     ["classic member", group id, member id]      ClassicMember
     ["classic assignment", group id, member id]  ClassicAssignment
+    ["share", group id]                          ShareGroupMetadata
+    ["share member", group id, member id]        ShareMember
 
 The topic is compacted, so the state is the last value of each key. The order of different keys does not matter.
 """
@@ -71,6 +73,15 @@ class ClassicMemberKey(StoredStruct, tag="classic member", frozen=True):
 
 
 class ClassicAssignmentKey(StoredStruct, tag="classic assignment", frozen=True):
+    group_id: str
+    member_id: str
+
+
+class ShareGroupKey(StoredStruct, tag="share", frozen=True):
+    group_id: str
+
+
+class ShareMemberKey(StoredStruct, tag="share member", frozen=True):
     group_id: str
     member_id: str
 
@@ -245,6 +256,30 @@ class ClassicAssignment(StoredStruct, tag=VERSION, frozen=True):
     data: bytes
 
 
+class ShareGroupMetadata(StoredStruct, tag=VERSION, frozen=True):
+    """Marks a group id as a share group. `epoch` increases with every change of the members or their assignments."""
+
+    epoch: int
+
+
+class ShareMember(StoredStruct, tag=VERSION, frozen=True):
+    """A member of a share group.
+
+    Attributes:
+        member_epoch: The group epoch of the member's last change.
+        topics: The subscribed topic names, sorted.
+        partition_counts: The member's assignment, as the number of partitions by topic id.
+    """
+
+    member_epoch: int
+    host: str
+    client_id: str
+    session_timeout_ms: int
+    topics: list[str]
+    partition_counts: dict[bytes, int]
+    ray_process: RayProcess
+
+
 Key = (
     GroupKey
     | MemberKey
@@ -255,6 +290,8 @@ Key = (
     | ClassicGroupKey
     | ClassicMemberKey
     | ClassicAssignmentKey
+    | ShareGroupKey
+    | ShareMemberKey
 )
 Value = (
     GroupMetadata
@@ -266,6 +303,8 @@ Value = (
     | ClassicGroupMetadata
     | ClassicMember
     | ClassicAssignment
+    | ShareGroupMetadata
+    | ShareMember
 )
 Record = tuple[Key, Value | None]
 
@@ -283,6 +322,8 @@ _CODEC = RecordCodec(
         ClassicGroupKey: ClassicGroupMetadata,
         ClassicMemberKey: ClassicMember,
         ClassicAssignmentKey: ClassicAssignment,
+        ShareGroupKey: ShareGroupMetadata,
+        ShareMemberKey: ShareMember,
     },
 )
 encode_record = _CODEC.encode

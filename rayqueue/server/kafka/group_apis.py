@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import (
     BrokerNotAvailable,
-    ClusterMismatch,
     GroupCoordinatorNotAvailable,
     GroupNotFound,
     NotGroupCoordinator,
@@ -31,7 +30,6 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_code,
 )
-from rayqueue.net.connection import ClientConnection
 from rayqueue.net.scheduler import map_in_steps
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol import kafka_groups
@@ -45,9 +43,9 @@ from rayqueue.server.groups.group import MAX_ID_LENGTH, check_id
 from rayqueue.server.groups.records import by_topic
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.kafka.topic_matcher import TopicMatcher
+from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 
-CONNECT_TIMEOUT_S = 5.0
 REQUEST_TIMEOUT_S = 20.0
 # A rebalance takes up to the longest rebalance timeout of all members, which only the group coordinator knows. A member
 # waits at least for Kafka's default timeout. If the rebalance takes even longer, the member joins again.
@@ -86,9 +84,7 @@ class LocalGroupCoordinator:
 
     def __init__(self, actor: ServerProcess) -> None:
         self._actor = actor
-        self._connection: ClientConnection | None = None
-        self._connecting = asyncio.Lock()
-        actor.spawn(self._close_when_stopped())
+        self._peers = PeerConnections(actor)
 
     def led_shards(self) -> list[int]:
         """Returns the partitions of the offsets topic that this process leads."""
@@ -122,20 +118,10 @@ class LocalGroupCoordinator:
                 if not self._leads(shard):
                     raise _not_coordinator_error()
             return call.result()
-        except (BrokerNotAvailable, ClusterMismatch, RequestTimeout) as error:
+        except (BrokerNotAvailable, RequestTimeout) as error:
             raise GroupCoordinatorNotAvailable(f"Failed to reach the group coordinator: {error}") from error
         finally:
             call.cancel()
-
-    async def _close_when_stopped(self) -> None:
-        try:
-            await asyncio.Event().wait()
-        finally:
-            self._close()
-
-    def _close(self) -> None:
-        if self._connection is not None:
-            self._connection.close()
 
     def _leads(self, shard: int) -> bool:
         state = self._actor.metadata.state
@@ -143,27 +129,11 @@ class LocalGroupCoordinator:
         return leader is not None and leader.incarnation == self._actor.incarnation
 
     async def _send(self, api: Api[Request, Response], request: Request, timeout_s: float) -> Response:
-        return await (await self._connect()).call(api, request, timeout_s)
-
-    async def _connect(self) -> ClientConnection:
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S), self._connecting:
-                broker_id, connection = self._actor.options.broker_id, self._connection
-                peer = self._actor.metadata.state.group_actors.get(broker_id)
-                if peer is None:
-                    raise BrokerNotAvailable(f"The group coordinator of broker {broker_id} is starting.")
-                if (
-                    connection is None
-                    or connection.closed
-                    or connection.handshake.identity.incarnation != peer.incarnation
-                ):
-                    self._close()
-                    connection = self._connection = await self._actor.connector.connect(
-                        peer.host, peer.port, CONNECT_TIMEOUT_S, broker_id=broker_id, incarnation=peer.incarnation
-                    )
-                return connection
-        except TimeoutError:
-            raise RequestTimeout(f"Failed to connect in {CONNECT_TIMEOUT_S:g} s.") from None
+        broker_id = self._actor.options.broker_id
+        peer = self._actor.metadata.state.group_actors.get(broker_id)
+        if peer is None:
+            raise BrokerNotAvailable(f"The group coordinator of broker {broker_id} is starting.")
+        return await self._peers.call(peer, api, request, timeout_s)
 
 
 class GroupApis:

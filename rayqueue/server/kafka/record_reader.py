@@ -17,32 +17,23 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
-from typing import Generic, TypeVar
 
 from rayqueue.errors import CorruptRecord, RecordTooLarge
 from rayqueue.format import codec
-from rayqueue.format.segment import LogSlice
 from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.conversion import StoredRecords, to_kafka_inline
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.partition import FetchIsolation, Partition
+from rayqueue.server.replication.read_cache import ExpiringCache, RecentWrites, content_of
 from rayqueue.server.storage.log import Log
 
-V = TypeVar("V")
-
 MAX_SHARED_BYTES = 32 << 20
-MAX_WRITES_BYTES = 16 << 20
-TAIL_LIFETIME_S = 2.0  # For shared conversions and for writes.
+SHARED_LIFETIME_S = 2.0
 MAX_REMAINDER_BYTES = 256 << 20
 REMAINDER_LIFETIME_S = 10.0
-# A partition keeps its small writes for this time after a Kafka consumer has last read up to its end.
-SUBSCRIPTION_LIFETIME_S = 30.0
-MAX_SUBSCRIPTIONS_BYTES = 16 << 20
-ENTRY_BYTES = 512  # The memory that an entry of a cache takes in addition to its records.
 
 # The loop converts stored batches of this size itself, because a thread switch would cost more than the work.
 MAX_INLINE_INPUT_BYTES = 128 << 10 if codec.NAME == "compiled" else 8 << 10
@@ -70,94 +61,13 @@ class Converted:
     next_offset: int
 
 
-def _content_of(partition: Partition) -> Hashable:
-    """Returns a value that identifies a partition for as long as its committed records stay the same."""
-    return partition, partition.leader_epoch, None if partition.log is None else partition.log.compaction_count
-
-
-class _ExpiringCache(Generic[V]):
-    """Keeps values for a fixed time. If their sizes exceed a limit, the oldest ones are removed earlier."""
-
-    def __init__(
-        self, context: ReplicaContext, max_bytes: int, lifetime_s: float, on_expiry: Callable[[V], None] | None = None
-    ) -> None:
-        self._context = context
-        self._max_bytes = max_bytes
-        self._lifetime_s = lifetime_s
-        self._on_expiry = on_expiry
-        self._entries: OrderedDict[Hashable, tuple[V, int, float]] = OrderedDict()  # With the size and the deadline.
-        self._size = 0
-
-    def get(self, key: Hashable) -> V | None:
-        entry = self._entries.get(key)
-        return None if entry is None else entry[0]
-
-    def take(self, key: Hashable) -> V | None:
-        """Removes and returns a value."""
-        if key not in self._entries:
-            return None
-        value, size, _ = self._entries.pop(key)
-        self._size -= size
-        return value
-
-    def put(self, key: Hashable, value: V, size: int) -> None:
-        self.take(key)
-        size += ENTRY_BYTES
-        while self._entries and self._size + size > self._max_bytes:
-            self._expire_oldest()
-        self._entries[key] = value, size, self._context.loop.time() + self._lifetime_s
-        self._size += size
-        self._context.tick(self._tick)
-
-    def _tick(self, now_s: float) -> bool:
-        while self._entries and next(iter(self._entries.values()))[2] <= now_s:
-            self._expire_oldest()
-        return bool(self._entries)
-
-    def _expire_oldest(self) -> None:
-        _, (value, size, _) = self._entries.popitem(last=False)
-        self._size -= size
-        if self._on_expiry is not None:
-            self._on_expiry(value)
-
-
-class _TailSubscription:
-    """Adds the small writes of a partition to a cache when they are committed.
-
-    The partition itself keeps its recent batches only until they are committed, which is too short for a consumer that
-    is between two fetches.
-    """
-
-    mapped = True  # The partition need not keep large batches in memory for this subscriber.
-
-    def __init__(self, partition: Partition, writes: _ExpiringCache[LogSlice]) -> None:
-        self._partition = partition
-        self._writes = writes
-        partition.add_consumer(self)
-
-    def wake(self) -> None:
-        partition = self._partition
-        for offset, batches in partition.recent_batches.items():
-            if batches.next_offset > partition.high_watermark:
-                break
-            if batches.decompressed_size <= MAX_INLINE_INPUT_BYTES:
-                size = len(batches.data) + len(batches.entries)
-                self._writes.put((_content_of(partition), offset), batches, size)
-
-    def close(self) -> None:
-        self._partition.remove_consumer(self)
-
-
 class RecordReader:
     """Reads the partitions of one replica actor for its Kafka consumers."""
 
     def __init__(self, context: ReplicaContext) -> None:
-        self._shared = _ExpiringCache[Converted](context, MAX_SHARED_BYTES, TAIL_LIFETIME_S)
-        self._writes = _ExpiringCache[LogSlice](context, MAX_WRITES_BYTES, TAIL_LIFETIME_S)
-        self._remainders = _ExpiringCache[StoredRecords](context, MAX_REMAINDER_BYTES, REMAINDER_LIFETIME_S)
-        self._subscriptions = _ExpiringCache[_TailSubscription](
-            context, MAX_SUBSCRIPTIONS_BYTES, SUBSCRIPTION_LIFETIME_S, _TailSubscription.close
-        )
+        self._shared = ExpiringCache[Converted](context, MAX_SHARED_BYTES, SHARED_LIFETIME_S)
+        self._writes = RecentWrites(context, MAX_INLINE_INPUT_BYTES)
+        self._remainders = ExpiringCache[StoredRecords](context, MAX_REMAINDER_BYTES, REMAINDER_LIFETIME_S)
         self._loop = context.loop
         # The reads from disk that are in progress. The result is None if the read has failed.
         self._reading: dict[Hashable, asyncio.Future[Converted | None]] = {}
@@ -176,7 +86,7 @@ class RecordReader:
         """
         end = partition.read_bounds(FetchIsolation.HIGH_WATERMARK).limit
         # Consumers can share a conversion if they agree in these values and in the offset.
-        variant = _content_of(partition), partition.topic.schemas.latest, allows_zstd
+        variant = content_of(partition), partition.topic.schemas.latest, allows_zstd
         found: list[Converted] = []
         while offset < end and len(found) < MAX_SHARED_PER_READ and (shared := self._shared.get((variant, offset))):
             if shared.size > limit:
@@ -194,15 +104,14 @@ class RecordReader:
             converted = await self._read_once(key, read, limit)
         if converted.next_offset >= end and converted.size <= MAX_SHARED_BYTES:  # The consumer is at the tail.
             self._shared.put(key, converted, converted.size)
-            subscription = self._subscriptions.get(partition) or _TailSubscription(partition, self._writes)
-            self._subscriptions.put(partition, subscription, 0)  # This also renews its lifetime.
+            self._writes.watch(partition)
         return found if found and converted.size > limit else [*found, converted]
 
     def _convert_writes(self, partition: Partition, offset: int, end: int, limit: int) -> Converted | None:
         """Converts the records from `offset` to `end` if they are in memory and the work is small."""
         writes, size, next_offset = [], 0, offset
         while next_offset < end:
-            batches = self._writes.get((_content_of(partition), next_offset))
+            batches = self._writes.get(partition, next_offset)
             if batches is None or (size := size + len(batches.data)) > MAX_INLINE_INPUT_BYTES:
                 return None
             writes.append(batches)
@@ -226,7 +135,7 @@ class RecordReader:
         return converted
 
     async def _read_log(self, partition: Partition, offset: int, end: int, limit: int, allows_zstd: bool) -> Converted:
-        content = _content_of(partition)
+        content = content_of(partition)
         stored = self._remainders.take((content, offset))
         converted, remainder = await partition.read_log(partial(_convert, stored, offset, end, limit, allows_zstd))
         if remainder is not None:

@@ -95,6 +95,9 @@ class ReplicaContext:
         throttle: The limit for replicas that a reassignment is adding, or None.
         cached_bytes: The size of the recent batches that the partitions keep in memory.
         counters: The metrics that all partitions share.
+        check_queue_room: Raises an error if a queue must reject a batch. It receives the topic id, the offset of the
+            batch and its number of records. The manager of the share partitions sets it.
+        on_queue_leadership: Called with the topic id of a queue when this process becomes its leader.
     """
 
     def __init__(
@@ -120,6 +123,8 @@ class ReplicaContext:
         self.throttle: TokenBucket | None = None
         self.cached_bytes = 0
         self.counters = ReplicationCounters()
+        self.check_queue_room: Callable[[bytes, int, int], None] = lambda topic_id, offset, count: None
+        self.on_queue_leadership: Callable[[bytes], None] = lambda topic_id: None
         self.writes: Callbacks = {}
         self.sends: Callbacks = {}
         self.responses: Callbacks = {}

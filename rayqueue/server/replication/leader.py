@@ -123,7 +123,7 @@ class Leader:
             try:
                 if isinstance(validated, RayQueueError):
                     raise validated
-                duplicate = self._check_append(pending)
+                duplicate = self._check_append(pending, next_offset)
             except RayQueueError as error:
                 request.fail(pending.index, error.with_traceback(None))
                 continue
@@ -163,8 +163,8 @@ class Leader:
         if self._unified.high_watermark < next_offset:
             self._context.tick(self._tick)
 
-    def _check_append(self, pending: PendingBatch) -> BatchMetadata | None:
-        """Returns the original if the batch is a duplicate, or None if it may be appended.
+    def _check_append(self, pending: PendingBatch, offset: int) -> BatchMetadata | None:
+        """Returns the original if the batch is a duplicate, or None if it may be appended at `offset`.
 
         Raises:
             RayQueueError: The batch is rejected.
@@ -192,6 +192,8 @@ class Leader:
             duplicate = producers.check(
                 batch.producer_id, batch.producer_epoch, batch.base_sequence, batch.record_count
             )
+        if duplicate is None and self._partition.config.queue_enable:
+            self._context.check_queue_room(batch.topic_id, offset, batch.record_count)
         return duplicate
 
     def _describe_small_isr(self) -> str:

@@ -105,9 +105,9 @@ class LogRetention:
         # Without this snapshot, a retry of a deleted batch would not be recognized after a restart.
         await self._unified.save_producers(log, offset, durable=True)
         await self._disk.run(log.delete_before, offset)
-        logger.info(
-            "Deleted offsets %d to %d of partition %s, because %s", old_start, offset - 1, self._partition, reason
-        )
+        level = logging.DEBUG if log.config.queue_enable else logging.INFO  # A busy queue deletes every few seconds.
+        message = "Deleted offsets %d to %d of partition %s, because %s"
+        logger.log(level, message, old_start, offset - 1, self._partition, reason)
         self._unified.update_durable_offset(log)
         self._on_deleted()
         self._health.records_deleted(log)

@@ -474,6 +474,8 @@ class Partition:
         assert self.log is not None
         self.leader = Leader(self._context, self._controller, self, self.unified_log, self.health, self.retention)
         self.unified_log.adopt_loss_epoch(self.log)
+        if self.config.queue_enable:
+            self._context.on_queue_leadership(self.topic.topic_id)
 
     def _become_follower(self) -> None:
         self.follower = Follower(

@@ -21,7 +21,7 @@ from rayqueue.errors import (
 )
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
-    CreateGroupsTopic,
+    CreateInternalTopic,
     CreatePartitionsRequest,
     DeleteTopicsRequest,
     MetadataRequest,
@@ -409,26 +409,26 @@ def test_offsets_topic_is_created_once_with_its_own_settings() -> None:
     cluster = Harness({"offsets.topic.num.partitions": 4, "retention.ms": 1000, "max.message.bytes": 2000})
     for broker_id in range(3):
         cluster.broker(broker_id)
-    assert errors(cluster.change(CreateGroupsTopic())) == [OK]
+    assert errors(cluster.change(CreateInternalTopic("__consumer_offsets"))) == [OK]
     topic, end = cluster.state.topics[GROUPS_TOPIC], len(cluster.log)
     assert (len(topic.partitions), topic.replication_factor) == (4, 3)
     configs = cluster.state.configs(topic)
     assert (configs["retention.ms"], configs["max.message.bytes"]) == ("-1", "8388608")
-    assert errors(cluster.change(CreateGroupsTopic())) == [OK] and len(cluster.log) == end
+    assert errors(cluster.change(CreateInternalTopic("__consumer_offsets"))) == [OK] and len(cluster.log) == end
 
 
 def test_offsets_topic_needs_enough_brokers() -> None:
     cluster = Harness({"offsets.topic.replication.factor": 2})
     cluster.broker(0)
-    assert errors(cluster.change(CreateGroupsTopic())) == [InvalidReplicationFactor.code]
+    assert errors(cluster.change(CreateInternalTopic("__consumer_offsets"))) == [InvalidReplicationFactor.code]
     cluster.broker(1)
-    assert errors(cluster.change(CreateGroupsTopic())) == [OK]
+    assert errors(cluster.change(CreateInternalTopic("__consumer_offsets"))) == [OK]
     assert cluster.state.topics[GROUPS_TOPIC].replication_factor == 2
 
 
 def test_offsets_topic_cannot_be_created_deleted_or_extended_by_users(cluster: Harness) -> None:
     assert errors(cluster.call(create(spec(GROUPS_TOPIC)))) == [InvalidTopic.code]
-    cluster.change(CreateGroupsTopic())
+    cluster.change(CreateInternalTopic("__consumer_offsets"))
     end = len(cluster.log)
     assert errors(cluster.call(DeleteTopicsRequest([GROUPS_TOPIC]))) == [InvalidTopic.code]
     assert errors(cluster.call(CreatePartitionsRequest(GROUPS_TOPIC, 8))) == [InvalidTopic.code]
@@ -470,7 +470,7 @@ def test_group_coordinator_session_does_not_affect_partitions(cluster: Harness) 
 def test_snapshot_includes_group_coordinators(cluster: Harness) -> None:
     cluster.call(register(0, "g0.0"))
     cluster.call(register(0, "g0.1"))
-    cluster.change(CreateGroupsTopic())
+    cluster.change(CreateInternalTopic("__consumer_offsets"))
     image = MetadataImage.load(cluster.controller.image.dump())
     assert dump(image.state) == dump(cluster.state)
     assert image.is_superseded((0, GROUPS), "g0.0") and not image.is_superseded((0, -1), "g0.0")

@@ -1,0 +1,122 @@
+"""The settings of a share group (KIP-932, KIP-1191)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from rayqueue.config.clients import offset_reset
+from rayqueue.config.names import is_topic_name
+from rayqueue.config.settings import INT32_MAX, Config, boolean, integer, milliseconds, one_of, setting, text, to_text
+from rayqueue.errors import ConfigError
+
+# The highest value of `share.partition.max.record.locks`.
+MAX_RECORD_LOCKS = 10_000
+# Kafka's protocol has 16 bits for a delivery count.
+MAX_DELIVERY_COUNT = 2**15 - 1
+
+
+def _start_position(value: Any) -> str:
+    position = offset_reset(value)
+    if position == "none":
+        raise ValueError("earliest, latest, or by_duration:P1DT2H30M")
+    return position
+
+
+def _topic_name_or_empty(value: Any) -> str:
+    if text(value) and not is_topic_name(value):
+        raise ValueError("the name of a topic, or empty")
+    return text(value)
+
+
+@dataclass(frozen=True)
+class GroupConfig(Config, kind="group"):
+    """The effective settings of a share group."""
+
+    share_auto_offset_reset: str = setting(
+        "latest",
+        _start_position,
+        "Where the group starts in a topic that it reads for the first time. `earliest` is the start of the log, and "
+        "`latest` is its end. `by_duration:PT1H` starts that far in the past. A partition that is added to the topic "
+        "later is always read from its start.",
+    )
+    share_record_lock_duration_ms: int = setting(
+        30_000,
+        milliseconds(100, INT32_MAX),
+        "Time that a member has to acknowledge a record or to renew its lock, in milliseconds. After this time, the "
+        "record is delivered again.",
+    )
+    share_renew_acknowledge_enable: bool = setting(True, boolean, "Whether members can renew their locks (KIP-1222).")
+    share_delivery_count_limit: int = setting(
+        5,
+        integer(1, MAX_DELIVERY_COUNT),
+        "Number of failed deliveries after which the group gives up a record. The record then goes to the dead-letter "
+        "topic, if the group has one.",
+    )
+    share_retry_backoff_ms: int = setting(
+        0,
+        milliseconds(0, INT32_MAX),
+        "Time between the first failed delivery of a record and its next delivery, in milliseconds. The time doubles "
+        "with each further failure.",
+    )
+    share_retry_backoff_max_ms: int = setting(
+        300_000,
+        milliseconds(0, INT32_MAX),
+        "Time at which the delay between deliveries stops growing, in milliseconds. It does not shorten the first "
+        "delay.",
+    )
+    share_partition_max_record_locks: int = setting(
+        2_000,
+        integer(1, MAX_RECORD_LOCKS),
+        "Maximum number of records in one partition that have been delivered and are not finished. At this limit, the "
+        "group receives no new records from the partition.",
+    )
+    share_session_timeout_ms: int = setting(
+        45_000,
+        milliseconds(100, INT32_MAX),
+        "Time without a heartbeat after which the group removes a member, in milliseconds. It does not affect the "
+        "member's locks.",
+    )
+    share_heartbeat_interval_ms: int = setting(
+        5_000,
+        milliseconds(10, INT32_MAX),
+        "Interval between the heartbeats of a member, in milliseconds. At most a third of `share.session.timeout.ms` "
+        "is used.",
+    )
+    share_isolation_level: str = setting(
+        "read_uncommitted",
+        one_of("read_uncommitted", "read_committed"),
+        "Accepted for compatibility with Kafka. It has no effect, because rayqueue has no transactions.",
+    )
+    errors_deadletterqueue_topic_name: str = setting(
+        "",
+        _topic_name_or_empty,
+        "Topic that receives the records that a member has rejected or that have reached the delivery limit. It must "
+        "be untyped and have `errors.deadletterqueue.group.enable=true`. If the name is empty, the group skips such "
+        "records.",
+    )
+    errors_deadletterqueue_copy_record_enable: bool = setting(
+        True,
+        boolean,
+        "Whether a dead letter has the key, the value and the headers of the record. If it is false, a dead letter "
+        "has only the headers that name its source and its last error.",
+    )
+
+    @classmethod
+    def parse(cls, given: Mapping[str, Any]) -> GroupConfig:
+        """Validates the settings and adds the defaults, or raises `ConfigError`."""
+        return cls(**cls.defaults() | cls.normalize(given))
+
+    @classmethod
+    def to_changes(cls, given: Mapping[str, Any]) -> dict[str, str | None]:
+        """Validates changes, and returns canonical text by dotted name. `None` restores the default.
+
+        Raises:
+            ConfigError: A name is unknown or is given twice, or a value is invalid.
+        """
+        changes: dict[str, str | None] = {cls.lookup(key).name: None for key in given}
+        if len(changes) < len(given):
+            raise ConfigError("A setting is given twice, with different spellings. Remove one of them.")
+        values = cls.normalize({key: value for key, value in given.items() if value is not None})
+        return changes | {attribute.replace("_", "."): to_text(value) for attribute, value in values.items()}

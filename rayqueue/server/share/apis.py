@@ -1,0 +1,89 @@
+"""The handlers for the native RPCs of share consumers and queues at a replica actor."""
+
+from __future__ import annotations
+
+from time import perf_counter
+
+from rayqueue.errors import ProtocolError
+from rayqueue.format.segment import LogSlice
+from rayqueue.net.framing import Buffer
+from rayqueue.net.server import Server, ServerConnection
+from rayqueue.protocol import share as rpc
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.share.manager import MAX_WAIT_S, Encoded, FetchParams, SharePartitionManager, ShareSession
+
+
+class ShareApis:
+    """Registers the RPCs with the server of a replica actor."""
+
+    def __init__(self, manager: SharePartitionManager, server: Server) -> None:
+        self._manager = manager
+        self._fetch_durations = server.request_durations[rpc.SHARE_FETCH.name]
+        server.register_callback(rpc.SHARE_FETCH, self._start_fetch)
+        server.register_callback(rpc.CANCEL_SHARE_FETCH, self._cancel_fetch)
+        server.register_with_caller(rpc.SHARE_ACKNOWLEDGE, self._acknowledge)
+        server.register(rpc.QUEUE_SIZE, self._queue_size)
+
+    def _start_fetch(
+        self, connection: ServerConnection, correlation_id: int, request: rpc.ShareFetchRequest, _: list[Buffer]
+    ) -> None:
+        if request.min_records < 1 or (request.min_records > 1 and not request.provisional):
+            raise ProtocolError("min_records must be 1, or more for a provisional fetch.")
+        session = self._manager.open_session(connection, request.group_id, request.member_id)
+        connection.request_started()
+        connection.start_handler(self._fetch(session, correlation_id, request), connection.request_bytes)
+
+    async def _fetch(self, session: ShareSession, correlation_id: int, request: rpc.ShareFetchRequest) -> None:
+        connection, started_s = session.connection, perf_counter()
+        params = FetchParams(
+            max_records=request.max_records,
+            max_bytes=request.max_bytes,
+            max_wait_s=request.max_wait_ms / 1000,
+            min_records=request.min_records,
+            provisional=request.provisional,
+            single_topic=True,
+            number=request.number,
+            held=None if request.held is None else {one.partition: one.ranges for one in request.held},
+        )
+        try:
+            result = await self._manager.fetch(session, request.partitions, params, _as_stored)
+        finally:
+            connection.request_finished()
+        parts = [
+            rpc.SharePart(share.key, batches.entries, batches.decompressed_size, records.delivery_count)
+            for share, records, batches in result.deliveries
+        ]
+        errors = [rpc.PartitionError(key, error.code, str(error)) for key, error in result.errors.items()]
+        lock_duration_ms = self._manager.lock_duration_ms(request.group_id)
+        response = rpc.ShareFetchResponse(parts, errors, result.has_records, lock_duration_ms)
+        connection.respond(rpc.SHARE_FETCH, correlation_id, response, [one.data.data for one in result.deliveries])
+        self._fetch_durations.observe(perf_counter() - started_s)
+
+    def _cancel_fetch(
+        self, connection: ServerConnection, _: int, request: rpc.CancelShareFetchRequest, __: list[Buffer]
+    ) -> None:
+        session = self._manager.find_session(request.group_id, request.member_id)
+        if session is not None and session.connection is connection and request.number in session.waiting:
+            session.waiting[request.number].cancel()
+
+    async def _acknowledge(
+        self, connection: ServerConnection, request: rpc.ShareAcknowledgeRequest
+    ) -> rpc.ShareAcknowledgeResponse:
+        if sum(map(len, request.calls)) > rpc.MAX_ACKNOWLEDGEMENTS:
+            raise ProtocolError(f"One request can acknowledge at most {rpc.MAX_ACKNOWLEDGEMENTS} ranges.")
+        session = self._manager.open_session(connection, request.group_id, request.member_id)
+        errors = await self._manager.acknowledge(session, request.partition, request.calls, request.sequence)
+        return rpc.ShareAcknowledgeResponse(
+            [0 if error is None else error.code for error in errors],
+            ["" if error is None else str(error) for error in errors],
+            self._manager.lock_duration_ms(request.group_id),
+        )
+
+    async def _queue_size(self, request: rpc.QueueSizeRequest) -> rpc.QueueSizeResponse:
+        return await self._manager.queue(request.topic_id).size(
+            request.room, min(request.max_wait_ms / 1000, MAX_WAIT_S)
+        )
+
+
+async def _as_stored(_: Partition, batches: LogSlice, __: int) -> Encoded[LogSlice]:
+    return Encoded(batches, batches.decompressed_size, batches.next_offset)

@@ -1,0 +1,339 @@
+"""The share coordinator, which stores the state of share partitions in `__share_group_state` (KIP-932).
+
+It is a state machine on the coordinator runtime. All partitions of one group are in the same shard.
+
+A share partition has one *owner*, which is the last leader that has loaded it. Only the owner can write. A leader
+therefore knows from a successful write that no successor has delivered or finished a record yet.
+
+The topic has these records:
+
+    key                                                  value
+    ["snapshot", group id, topic id, partition]          Snapshot
+    ["update", group id, topic id, partition, position]  Update
+    ["topic", group id, topic id]                        InitialPartitionCount
+
+The state of a partition is its snapshot with the updates that follow it. Their positions start again after each
+snapshot, so a partition has few keys, and compaction keeps its records small. An update names its snapshot, because
+compaction also keeps the updates of older snapshots.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container
+from dataclasses import dataclass, field
+from typing import Any
+
+from rayqueue.config.names import SHARE_STATE_TOPIC
+from rayqueue.errors import FencedLeaderEpoch, FencedStateEpoch, ProtocolError, UnknownTopicOrPartition
+from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, Empty
+from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.share import (
+    AlterShareOffsetsRequest,
+    LoadShareStateRequest,
+    Receipt,
+    RecordState,
+    ShareGroupState,
+    SharePartitionSummary,
+    ShareState,
+    ShareStateRequest,
+    StateBatch,
+    WriteShareStateRequest,
+)
+from rayqueue.server.runtime.records import RecordCodec, StoredStruct
+from rayqueue.server.runtime.shard import CoordinatorShard
+from rayqueue.server.share.share_partition import add_receipt
+
+VERSION = 0
+MAX_UPDATES = 64
+# A state with at most this many batches and receipts is written as a snapshot, because an update would save little.
+SMALL_STATE_ITEMS = 8
+# The records of one step must fit into one batch of the log, so a large deletion is divided into several appends.
+MAX_TOMBSTONES_PER_STEP = 5_000
+
+
+class SnapshotKey(StoredStruct, tag="snapshot", frozen=True):
+    group_id: str
+    topic_id: bytes
+    partition: int
+
+
+class UpdateKey(StoredStruct, tag="update", frozen=True):
+    group_id: str
+    topic_id: bytes
+    partition: int
+    position: int
+
+
+class TopicKey(StoredStruct, tag="topic", frozen=True):
+    group_id: str
+    topic_id: bytes
+
+
+class Snapshot(StoredStruct, tag=VERSION, frozen=True):
+    """The whole state of a share partition.
+
+    Attributes:
+        owner: The id with which the owner has loaded the state, or "" if there is none.
+        owner_epoch: The highest leader epoch that has loaded the state, or -1.
+        sequence: The number of the owner's last write. Together with `owner`, it identifies the snapshot.
+        update_keys: The number of update keys that the partition has ever used. A deletion needs their tombstones.
+    """
+
+    owner: str
+    owner_epoch: int
+    sequence: int
+    update_keys: int
+    state: ShareState
+
+
+class Update(StoredStruct, tag=VERSION, frozen=True):
+    """The change from an owner's write. It applies only to the state after the owner's previous write."""
+
+    owner: str
+    sequence: int
+    change: ShareState
+
+
+class InitialPartitionCount(StoredStruct, tag=VERSION, frozen=True):
+    """The number of partitions that a topic had when the group first read it. Later ones are read from their start."""
+
+    count: int
+
+
+_CODEC = RecordCodec(SHARE_STATE_TOPIC, {SnapshotKey: Snapshot, UpdateKey: Update, TopicKey: InitialPartitionCount})
+
+
+@dataclass(frozen=True, slots=True)
+class TopicsDeleted:
+    """The event with the ids of the recently deleted topics. The collection must not be modified."""
+
+    topic_ids: Collection[bytes]
+
+
+class StoredSharePartition:
+    """The result of replaying the records of one share partition.
+
+    Attributes:
+        update_count: The number of updates since the snapshot.
+    """
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self.owner, self.owner_epoch, self.sequence = snapshot.owner, snapshot.owner_epoch, snapshot.sequence
+        self.update_keys, self.update_count = snapshot.update_keys, 0
+        self.batches: dict[int, StateBatch] = {}
+        self.receipts: dict[str, Receipt] = {}
+        self.apply(snapshot.state)
+
+    def apply(self, change: ShareState) -> None:
+        """Applies a change, or the content of a snapshot."""
+        self.next_offset, self.leader_epoch, self.dead_count = (
+            change.next_offset,
+            change.leader_epoch,
+            change.dead_count,
+        )
+        for offset in change.removed:
+            self.batches.pop(offset, None)
+        for batch in change.batches:
+            self.batches[batch.first_offset] = batch
+        for receipt in change.receipts:
+            add_receipt(self.receipts, receipt)
+
+    def count_update(self) -> None:
+        """Records that the log has one more update after the snapshot."""
+        self.update_count += 1
+        self.update_keys = max(self.update_keys, self.update_count)
+
+    def state(self) -> ShareState:
+        batches, receipts = list(self.batches.values()), list(self.receipts.values())
+        return ShareState(self.next_offset, self.leader_epoch, self.dead_count, batches, receipts)
+
+    def snapshot(self) -> Snapshot:
+        return Snapshot(self.owner, self.owner_epoch, self.sequence, self.update_keys, self.state())
+
+    def summary(self, partition: GroupPartition) -> SharePartitionSummary:
+        available = in_flight = 0
+        for batch in self.batches.values():
+            if batch.state is RecordState.AVAILABLE:
+                available += batch.end_offset - batch.first_offset
+            else:
+                in_flight += batch.end_offset - batch.first_offset
+        start = min(self.batches, default=self.next_offset)
+        return SharePartitionSummary(
+            partition, start, self.next_offset, available, in_flight, self.dead_count, self.owner_epoch
+        )
+
+
+@dataclass
+class StoredShareGroup:
+    """The share partitions of a group, and its `InitialPartitionCount` for each topic id."""
+
+    partitions: dict[GroupPartition, StoredSharePartition] = field(default_factory=dict)
+    initial_counts: dict[bytes, int] = field(default_factory=dict)
+
+
+class ShareCoordinatorShard(CoordinatorShard):
+    """Stores the state of the share groups of one shard.
+
+    Attributes:
+        groups: The replayed log by group id, including the appends that are not committed yet.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.groups: dict[str, StoredShareGroup] = {}
+        self._deleted_topics: Collection[bytes] = ()
+        self._unused_update_keys: list[UpdateKey] = []  # Their tombstones have not been written yet.
+
+    def describe_groups(self) -> list[ShareGroupState]:
+        """Summarizes all groups for monitoring. Unlike a response, the result may include uncommitted changes."""
+        return [self._describe(group_id) for group_id in self.groups]
+
+    # Loading
+
+    def _reset(self) -> None:
+        self.groups, self._unused_update_keys = {}, []
+
+    def _replay(self, key: bytes, value: bytes | None) -> None:
+        decoded_key, decoded = _CODEC.decode(key, value)
+        group = self.groups.setdefault(decoded_key.group_id, StoredShareGroup())
+        if isinstance(decoded_key, TopicKey):
+            group.initial_counts.pop(decoded_key.topic_id, None)
+            if decoded is not None:
+                group.initial_counts[decoded_key.topic_id] = decoded.count
+        else:
+            partition = GroupPartition(decoded_key.topic_id, decoded_key.partition)
+            stored = group.partitions.get(partition)
+            if isinstance(decoded, Snapshot):
+                group.partitions[partition] = StoredSharePartition(decoded)
+            elif isinstance(decoded_key, SnapshotKey):
+                group.partitions.pop(partition, None)
+            elif decoded and stored and (decoded.owner, decoded.sequence) == (stored.owner, stored.sequence + 1):
+                stored.sequence = decoded.sequence
+                stored.apply(decoded.change)
+                stored.count_update()
+        self._forget_if_empty(decoded_key.group_id)
+
+    def _start_serving(self) -> None:
+        self._delete_state_of_deleted_topics()
+
+    def _handle_event(self, event: TopicsDeleted) -> None:
+        self._deleted_topics = event.topic_ids
+        if self.is_loaded:
+            self._delete_state_of_deleted_topics()
+
+    # Requests
+
+    def _dispatch(self, request: Any) -> Any:
+        match request:
+            case WriteShareStateRequest():
+                self._write(request)
+            case LoadShareStateRequest():
+                return self._load(request)
+            case ShareStateRequest():
+                return self._describe(request.group_id)
+            case AlterShareOffsetsRequest():
+                self._alter(request)
+            case _:
+                raise ProtocolError(f"A share coordinator does not accept a {type(request).__name__}.")
+        return Empty()
+
+    def _load(self, request: LoadShareStateRequest) -> ShareState:
+        group_id, partition = request.group_id, request.partition
+        if partition.topic_id in self._deleted_topics:
+            raise UnknownTopicOrPartition("The topic was deleted.")
+        stored = self._find(group_id, partition) or self._initialize(request)
+        if request.leader_epoch < stored.owner_epoch:
+            raise FencedLeaderEpoch(f"The leader of epoch {stored.owner_epoch} has loaded the share partition.")
+        stored.owner, stored.owner_epoch, stored.sequence = request.owner, request.leader_epoch, 0
+        self._write_snapshot(group_id, partition, stored)
+        return stored.state()
+
+    def _initialize(self, request: LoadShareStateRequest) -> StoredSharePartition:
+        group, topic_id = self.groups.setdefault(request.group_id, StoredShareGroup()), request.partition.topic_id
+        if topic_id not in group.initial_counts:
+            group.initial_counts[topic_id] = request.partition_count
+            record = TopicKey(request.group_id, topic_id), InitialPartitionCount(request.partition_count)
+            self._append([_CODEC.encode(record)])
+        is_new = request.partition.partition >= group.initial_counts[topic_id]
+        state = ShareState(0 if is_new else request.start_offset, request.leader_epoch)
+        stored = group.partitions[request.partition] = StoredSharePartition(Snapshot("", -1, 0, 0, state))
+        return stored
+
+    def _write(self, request: WriteShareStateRequest) -> None:
+        group_id, partition = request.group_id, request.partition
+        stored = self._find(group_id, partition)
+        if stored is None or stored.owner != request.owner or request.sequence > stored.sequence + 1:
+            raise FencedStateEpoch(f"The state of group {group_id!r} has been loaded again, reset or deleted.")
+        if request.change is None or request.sequence <= stored.sequence:
+            return
+        stored.sequence = request.sequence
+        stored.apply(request.change)
+        if stored.update_count >= MAX_UPDATES or len(stored.batches) + len(stored.receipts) <= SMALL_STATE_ITEMS:
+            self._write_snapshot(group_id, partition, stored)
+            return
+        key = UpdateKey(group_id, partition.topic_id, partition.partition, stored.update_count)
+        self._append([_CODEC.encode((key, Update(request.owner, request.sequence, request.change)))])
+        stored.count_update()
+
+    def _write_snapshot(self, group_id: str, partition: GroupPartition, stored: StoredSharePartition) -> None:
+        stored.update_count = 0
+        self._append(
+            [_CODEC.encode((SnapshotKey(group_id, partition.topic_id, partition.partition), stored.snapshot()))]
+        )
+
+    def _describe(self, group_id: str) -> ShareGroupState:
+        partitions = self.groups[group_id].partitions if group_id in self.groups else {}
+        return ShareGroupState(group_id, [partitions[key].summary(key) for key in sorted(partitions)])
+
+    def _alter(self, request: AlterShareOffsetsRequest) -> None:
+        group_id = request.group_id
+        if len(request.offsets) > MAX_CHANGED_PARTITIONS:
+            raise ProtocolError(f"One request can reset at most {MAX_CHANGED_PARTITIONS} partitions.")
+        if group_id in self.groups:
+            self._delete(group_id, None if request.deleted_topics is None else set(request.deleted_topics))
+        for start in request.offsets:
+            snapshot = Snapshot("", -1, 0, 0, ShareState(start.offset))
+            if (old := self._find(group_id, start.partition)) is not None:
+                state = ShareState(start.offset, dead_count=old.dead_count)
+                snapshot = Snapshot("", old.owner_epoch, 0, old.update_keys, state)
+            stored = StoredSharePartition(snapshot)
+            self.groups.setdefault(group_id, StoredShareGroup()).partitions[start.partition] = stored
+            self._write_snapshot(group_id, start.partition, stored)
+
+    def _find(self, group_id: str, partition: GroupPartition) -> StoredSharePartition | None:
+        return self.groups[group_id].partitions.get(partition) if group_id in self.groups else None
+
+    # Deleting
+
+    def _delete_state_of_deleted_topics(self) -> None:
+        for group_id in list(self.groups):
+            self._delete(group_id, self._deleted_topics)
+
+    def _delete(self, group_id: str, topic_ids: Container[bytes] | None) -> None:
+        """Deletes a group's state for some topics, or for all of them."""
+        group, keys = self.groups[group_id], list[StoredStruct]()
+        for partition in [key for key in group.partitions if topic_ids is None or key.topic_id in topic_ids]:
+            stored, name = group.partitions.pop(partition), (group_id, partition.topic_id, partition.partition)
+            keys.append(SnapshotKey(*name))
+            self._unused_update_keys += [UpdateKey(*name, position) for position in range(stored.update_keys)]
+        for topic_id in [key for key in group.initial_counts if topic_ids is None or key in topic_ids]:
+            del group.initial_counts[topic_id]
+            keys.append(TopicKey(group_id, topic_id))
+        self._append([_CODEC.encode((key, None)) for key in keys])
+        self._forget_if_empty(group_id)
+
+    def _finish_step(self) -> None:
+        """Deletes some updates of deleted partitions. The commit of their tombstones causes the next step.
+
+        An update has no effect without its snapshot, so a failover in between only leaves some records in the log.
+        """
+        keys = self._unused_update_keys[-MAX_TOMBSTONES_PER_STEP:]
+        del self._unused_update_keys[-MAX_TOMBSTONES_PER_STEP:]
+        for key in keys:
+            if self._find(key.group_id, GroupPartition(key.topic_id, key.partition)) is None:
+                self._append([_CODEC.encode((key, None))])
+
+    def _forget_if_empty(self, group_id: str) -> None:
+        group = self.groups[group_id]
+        if not group.partitions and not group.initial_counts:
+            del self.groups[group_id]

@@ -1,0 +1,170 @@
+"""Writes the records that a share group has given up to its dead-letter topic (KIP-1191).
+
+A dead letter has the key, the value and the headers that a Kafka consumer would receive. The value of a typed record
+is therefore JSON. Further headers name the source and the last error.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from rayqueue.errors import NotLeaderOrFollower, RecordTooLarge, from_code
+from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH
+from rayqueue.format.batches import decode, first_layout, unpack_entries
+from rayqueue.format.codec import write_message
+from rayqueue.format.log_schema import SchemaHistory
+from rayqueue.format.segment import LogSlice
+from rayqueue.protocol import replica as rpc
+from rayqueue.protocol import share
+from rayqueue.protocol.kafka.json_records import JsonCodec
+from rayqueue.protocol.share import StateBatch
+from rayqueue.server.coordination.queues import check_dead_letter_topic
+from rayqueue.server.peers import PeerConnections
+from rayqueue.server.process import ServerProcess
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.share.reader import ShareReader
+from rayqueue.server.share.share_partition import last_error
+
+TIMEOUT_S = 10.0
+# Building the dead letters holds the GIL, so one write has a limited number of them.
+MAX_RECORDS_PER_WRITE = 200
+MAX_BYTES_PER_WRITE = 1 << 20
+
+Headers = list[tuple[str, bytes | None]]
+
+
+class _Record(NamedTuple):
+    key: bytes | None
+    value: bytes | None
+    headers: Headers
+
+
+class DeadLetterWriter:
+    """Copies records from the partitions of this process to the leaders of dead-letter topics."""
+
+    def __init__(
+        self, process: ServerProcess, context: ReplicaContext, peers: PeerConnections, reader: ShareReader
+    ) -> None:
+        self._metadata = process.metadata
+        self._context = context
+        self._peers = peers
+        self._reader = reader
+
+    async def write(self, group_id: str, partition: Partition, batch: StateBatch) -> int:
+        """Commits the dead letters for the first records of a batch, and returns the offset after those records.
+
+        A record that the dead-letter topic cannot hold is written without its content. It remains in its own topic.
+
+        Raises:
+            RayQueueError: The write failed. It may still be committed, so a retry can repeat the dead letters.
+        """
+        end = min(batch.end_offset, batch.first_offset + MAX_RECORDS_PER_WRITE)
+        while True:
+            try:
+                return await self._write(group_id, partition, batch, end, omission="")
+            except RecordTooLarge as error:
+                if end > batch.first_offset + 1:
+                    end = batch.first_offset + (end - batch.first_offset) // 2
+                elif partition.config.queue_enable:
+                    raise  # A queue deletes its finished records, so the dead letter would be the only copy.
+                else:
+                    return await self._write(group_id, partition, batch, end, omission=str(error))
+
+    async def _write(self, group_id: str, partition: Partition, batch: StateBatch, end: int, omission: str) -> int:
+        config, context = self._metadata.state.group_config(group_id), self._context
+        target = config.errors_deadletterqueue_topic_name
+        if not target:
+            return batch.end_offset
+        if not config.errors_deadletterqueue_copy_record_enable:
+            omission = "errors.deadletterqueue.copy.record.enable is false."
+        piece = await self._reader.read(partition, batch.first_offset, end, MAX_BYTES_PER_WRITE)
+        if piece.batches is None:
+            return min(piece.end_offset, batch.end_offset)
+        wall_ms = context.wall_ms()
+        keeps_source = target == partition.topic.name
+        build = partial(_build, piece.batches, partition, group_id, batch, omission, keeps_source, wall_ms)
+        count, message, crc = await context.loop.run_in_executor(context.conversion_pool, build)
+        await self._produce(target, partition.index, count, wall_ms, message, crc)
+        return batch.first_offset + count
+
+    async def _produce(self, name: str, source_index: int, count: int, wall_ms: int, message: bytes, crc: int) -> None:
+        state = self._metadata.state
+        check_dead_letter_topic(state, name)
+        topic = state.topics[name]
+        target = topic.partitions[source_index % len(topic.partitions)]
+        leader = state.leader_actor(target)
+        if leader is None:
+            raise NotLeaderOrFollower(f"Partition {name}-{target.partition} has no leader. Run `rayqueue status`.")
+        batch = rpc.ProduceBatch(
+            topic.topic_id, target.partition, target.leader_epoch, NO_PRODUCER, -1, -1, count, wall_ms, wall_ms, 0, crc
+        )
+        request = rpc.ProduceRequest(-1, int(TIMEOUT_S * 1000), [batch])
+        (result,) = (await self._peers.call(leader, rpc.PRODUCE, request, TIMEOUT_S, [message])).results
+        if result.error:
+            raise from_code(result.error, result.message)
+
+
+def _build(
+    stored: LogSlice,
+    partition: Partition,
+    group_id: str,
+    batch: StateBatch,
+    omission: str,
+    keeps_source: bool,
+    wall_ms: int,
+) -> tuple[int, bytes, int]:
+    """Returns the number of dead letters for the first stored records, their message and its CRC.
+
+    Args:
+        stored: Records without gaps between their offsets.
+        partition: Their partition.
+        group_id: The group that has given them up.
+        batch: Their state.
+        omission: The reason why the dead letters lack the content of the records, or "".
+        keeps_source: Whether the records are dead letters that move to the end of their topic with their headers.
+        wall_ms: The timestamp of the dead letters.
+    """
+    if omission:
+        omitted: Headers = [(share.DEAD_LETTER_RECORD_OMITTED, omission.encode())]
+        records = [_Record(None, None, omitted)] * (stored.next_offset - stored.base_offset)
+    else:
+        records = _read_records(stored, partition.topic.schemas)
+    headers = []
+    for offset, record in enumerate(records, stored.base_offset):
+        source = {
+            share.DEAD_LETTER_TOPIC: partition.topic.name,
+            share.DEAD_LETTER_PARTITION: partition.index,
+            share.DEAD_LETTER_OFFSET: offset,
+            share.DEAD_LETTER_GROUP: group_id,
+            share.DEAD_LETTER_DELIVERY_COUNT: batch.delivery_count,
+            share.DEAD_LETTER_MESSAGE: last_error(batch),
+        }
+        own = [header for header in record.headers if header[0] not in source]
+        has_source = keeps_source and len(own) < len(record.headers)
+        headers.append(
+            record.headers if has_source else [*own, *((name, str(one).encode()) for name, one in source.items())]
+        )
+    keys, values = [record.key for record in records], [record.value for record in records]
+    return len(records), *write_message(keys, values, headers, [wall_ms] * len(records))
+
+
+def _read_records(stored: LogSlice, schemas: SchemaHistory) -> list[_Record]:
+    """Returns at least one of the stored records, from the first one on.
+
+    Raises:
+        RecordTooLarge: The first record is too large to convert to JSON.
+    """
+    entries = unpack_entries(stored.entries)
+    layout = first_layout(entries)
+    schema = schemas.version(layout.schema_version)
+    rows = pa.concat_batches(decode(pa.py_buffer(stored.data), entries, schema, check_crc=False))
+    if layout.attributes & SPARSE_BATCH:
+        rows = rows.remove_column(rows.num_columns - 1)
+    if schema.typed:
+        rows = schemas.current.conversion(JsonCodec).to_records(rows, schema, MAX_BYTES_PER_WRITE)
+    columns = (rows.column(name).to_pylist() for name in ("key", "value", "headers"))
+    return [_Record(key, value, headers or []) for key, value, headers in zip(*columns, strict=True)]

@@ -1,0 +1,626 @@
+"""The share partitions and the share sessions of one replica actor, for native and for Kafka clients.
+
+A fetch acquires records, reads them, stores the locks and only then responds. Storing the locks has three effects. A
+leader that has been replaced cannot deliver a record that its successor has finished. Delivery counts survive a
+failover. A member keeps its locks across a failover, so a long task does not run twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from rayqueue.config.group import MAX_RECORD_LOCKS
+from rayqueue.config.names import dead_letter_queue_name
+from rayqueue.errors import (
+    InvalidGroup,
+    InvalidTopic,
+    NotLeaderOrFollower,
+    ProtocolError,
+    RayQueueError,
+    RecordTooLarge,
+    UnknownTopicOrPartition,
+)
+from rayqueue.format.segment import LogSlice
+from rayqueue.net.scheduler import ITEMS_PER_STEP
+from rayqueue.net.server import ServerConnection
+from rayqueue.protocol.controller import DeleteTopicsRequest
+from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.share import (
+    MAX_ERROR_CHARACTERS,
+    MAX_MEMBER_ID_CHARACTERS,
+    NO_SEQUENCE,
+    Acknowledgement,
+    AcknowledgeType,
+)
+from rayqueue.server.coordination.metadata import ClusterState, GroupConfigRecord, Record
+from rayqueue.server.groups.group import check_id
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.replica_manager import ReplicaManager
+from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSharePartition, ShareServices
+from rayqueue.server.share.queue_leader import QueueLeader
+from rayqueue.server.share.reader import ShareReader
+from rayqueue.server.share.share_partition import AcquiredRecords
+
+T = TypeVar("T")
+
+MAX_SESSIONS_PER_CONNECTION = 16
+MAX_SHARE_PARTITIONS = 100_000
+MAX_WAIT_S = 30.0
+# A share partition that was fenced is loaded again after this time, so that two leaders do not take turns quickly.
+QUEUE_RELOAD_DELAY_S = 0.1
+
+
+class ShareSession:
+    """The use of this process by one member. Its locks end when the session closes.
+
+    Attributes:
+        connection: The connection on which the member sends its requests.
+        shares: The share partitions that the member has used.
+        waiting: The fetches that wait for records, by the number that the member has given them.
+        epoch: The number of the next request, for a Kafka client.
+        partitions: The partitions that a Kafka client fetches. Its requests list only the changes.
+        turn: Rotates the partitions, so that each of them comes first in some fetch.
+    """
+
+    def __init__(self, group_id: str, member_id: str, connection: ServerConnection) -> None:
+        self.group_id = group_id
+        self.member_id = member_id
+        self.connection = connection
+        self.closed = False
+        self.shares: dict[GroupPartition, ActiveSharePartition] = {}
+        self.waiting: dict[int, DelayedShareFetch] = {}
+        self.epoch = 0
+        self.partitions: dict[GroupPartition, None] = {}
+        self.turn = 0
+
+
+@dataclass(frozen=True, slots=True)
+class FetchParams:
+    """The limits of a fetch. `ShareFetchRequest` describes most of them.
+
+    Attributes:
+        single_topic: Whether all records must be of one topic.
+        held: The member's known locks by partition, if the leader must return its other inherited locks.
+    """
+
+    max_records: int
+    max_bytes: int
+    max_wait_s: float
+    min_records: int = 1
+    provisional: bool = False
+    single_topic: bool = False
+    number: int = 0
+    held: Mapping[GroupPartition, Sequence[tuple[int, int]]] | None = None
+
+
+class Encoded(NamedTuple, Generic[T]):
+    """The first records of some batches, in the form in which a client receives them.
+
+    Attributes:
+        size: The memory that `data` takes, in bytes.
+        end_offset: The offset after the last record. There is at least one record.
+    """
+
+    data: T
+    size: int
+    end_offset: int
+
+
+# Converts batches for the client, within about the given number of bytes.
+Encoder = Callable[[Partition, LogSlice, int], Awaitable[Encoded[T]]]
+
+
+class Delivery(NamedTuple, Generic[T]):
+    """Locked records in their encoded form."""
+
+    share: ActiveSharePartition
+    records: AcquiredRecords
+    data: T
+
+
+@dataclass(slots=True)
+class FetchResult(Generic[T]):
+    """The outcome of a fetch.
+
+    Attributes:
+        deliveries: The records, in the order of their offsets within each partition.
+        errors: The partitions that could not be fetched.
+        has_records: Whether a fetch with `max_records=0` has found deliverable records.
+        size: The memory that the deliveries take, in bytes.
+    """
+
+    deliveries: list[Delivery[T]] = field(default_factory=list)
+    errors: dict[GroupPartition, RayQueueError] = field(default_factory=dict)
+    has_records: bool = False
+    size: int = 0
+
+
+class DelayedShareFetch:
+    """Acquires the records of one fetch, now or as soon as a partition has some.
+
+    Attributes:
+        acquired: The locked records.
+        has_records: Whether a fetch with `max_records=0` has found deliverable records.
+        cancelled: Whether the member no longer wants records from this fetch.
+    """
+
+    def __init__(self, session: ShareSession, shares: list[ActiveSharePartition], params: FetchParams) -> None:
+        self.acquired: dict[ActiveSharePartition, list[AcquiredRecords]] = {}
+        self.has_records = False
+        self.cancelled = False
+        self._session = session
+        self._shares = shares
+        self._params = params
+        self._woken: asyncio.Future[None] | None = None
+
+    def try_acquire(self) -> bool:
+        """Acquires what is available, and returns whether the fetch is complete."""
+        params, member_id = self._params, self._session.member_id
+        remaining = params.max_records if params.provisional else min(params.max_records, MAX_RECORD_LOCKS)
+        topic_id = None
+        for share in self._shares:
+            if not share.is_serving or (params.single_topic and topic_id not in (None, share.key.topic_id)):
+                continue
+            machine, end = share.serving_machine(), share.readable_end
+            if not params.max_records:
+                self.has_records |= machine.deliverable_count(end) > 0
+                continue
+            ranges, is_isolated = machine.acquire(
+                member_id,
+                remaining,
+                end,
+                share.now(),
+                min_records=params.min_records,
+                provisional=params.provisional,
+                has_other_records=bool(self.acquired),
+            )
+            if ranges:
+                self.acquired[share], topic_id = ranges, share.key.topic_id
+                remaining -= sum(one.end_offset - one.first_offset for one in ranges)
+                if is_isolated or not remaining:
+                    break
+        if len(self.acquired) > 1:
+            for share in self.acquired:
+                share.serving_machine().note_other_records(member_id)
+        return bool(self.acquired) or self.has_records
+
+    async def wait(self, timeout_s: float) -> None:
+        """Waits until records have been acquired, a partition has failed, or the time has passed."""
+        loop = asyncio.get_running_loop()
+        self._woken = loop.create_future()
+        timer = loop.call_later(timeout_s, self.wake)
+        for share in self._shares:
+            share.waiters[self] = None
+        try:
+            await self._woken
+        finally:
+            timer.cancel()
+            self.wake()
+
+    def offer(self, share: ActiveSharePartition) -> int:
+        # The loop does not notice that a Kafka client has disconnected while its request is being handled.
+        if self._session.connection.is_kafka and self._session.connection.share.has_disconnected():
+            self.cancel()
+        elif self.try_acquire():
+            self.wake()
+        return int(self.has_records)
+
+    def cancel(self) -> None:
+        """Makes the fetch respond without waiting any longer."""
+        self.cancelled = True
+        self.wake()
+
+    def wake(self) -> None:
+        for share in self._shares:
+            share.waiters.pop(self, None)
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+
+
+class SharePartitionManager:
+    """Serves the share groups and the queues of the partitions that this process leads.
+
+    Args:
+        replicas: The partitions of the process.
+        services: The services for the share partitions.
+        reader: Reads the records.
+        delete_topics: Sends a request to the controller.
+    """
+
+    def __init__(
+        self,
+        replicas: ReplicaManager,
+        services: ShareServices,
+        reader: ShareReader,
+        delete_topics: Callable[[DeleteTopicsRequest], Awaitable[Any]],
+    ) -> None:
+        self._replicas = replicas
+        self._context = replicas.context
+        self._services = services
+        self._reader = reader
+        self._delete_topics = delete_topics
+        self._state = ClusterState()
+        self._shares: dict[tuple[str, GroupPartition], ActiveSharePartition] = {}
+        self._queues: dict[bytes, QueueLeader] = {}  # By topic id.
+        self._sessions: dict[tuple[str, str], ShareSession] = {}
+        self._sessions_of: dict[ServerConnection, dict[ShareSession, None]] = {}
+        self._context.check_queue_room = self._check_queue_room
+        self._context.on_queue_leadership = self._schedule_queue
+
+    def apply_metadata(self, state: ClusterState, records: Iterable[Record], is_snapshot: bool) -> None:
+        """Adopts the settings of the groups. The arguments are those of `ReplicaManager.apply_metadata`."""
+        self._state = state
+        changed = {record.group_id for record in records if isinstance(record, GroupConfigRecord)}
+        if changed or is_snapshot:
+            for share in list(self._shares.values()):
+                if is_snapshot or share.group_id in changed:
+                    share.set_config(state.group_config(share.group_id))
+
+    def lock_duration_ms(self, group_id: str) -> int:
+        return self._state.group_config(group_id).share_record_lock_duration_ms
+
+    # Sessions
+
+    def find_session(self, group_id: str, member_id: str) -> ShareSession | None:
+        return self._sessions.get((group_id, member_id))
+
+    def open_session(self, connection: ServerConnection, group_id: str, member_id: str) -> ShareSession:
+        """Returns the member's session on a connection. It takes over the locks of a session on an older connection.
+
+        Raises:
+            InvalidGroup: An id is empty or too long.
+            NotLeaderOrFollower: The connection has closed, or the member has replaced it.
+            ProtocolError: The connection has too many sessions.
+        """
+        session = self._sessions.get((group_id, member_id))
+        if session is not None and session.connection is connection:
+            return session
+        check_id("group id", group_id)
+        if not 0 < len(member_id) <= MAX_MEMBER_ID_CHARACTERS:
+            raise InvalidGroup(f"The member id must have 1 to {MAX_MEMBER_ID_CHARACTERS} characters.")
+        if connection.closed or (session is not None and session.connection.number > connection.number):
+            raise NotLeaderOrFollower(f"Member {member_id!r} no longer uses this connection.")
+        if connection not in self._sessions_of:
+            self._sessions_of[connection] = {}
+            connection.on_close(partial(self._connection_closed, connection))
+        if len(self._sessions_of[connection]) >= MAX_SESSIONS_PER_CONNECTION:
+            raise ProtocolError(f"At most {MAX_SESSIONS_PER_CONNECTION} share consumers can use one connection.")
+        successor = self._sessions[group_id, member_id] = ShareSession(group_id, member_id, connection)
+        self._sessions_of[connection][successor] = None
+        if session is not None:
+            successor.shares = self._end_session(session)
+            for share in successor.shares.values():
+                if share.is_serving:
+                    share.serving_machine().mark_inherited(member_id)
+        return successor
+
+    def close_session(self, session: ShareSession) -> None:
+        """Ends a session and its locks."""
+        if not session.closed:
+            del self._sessions[session.group_id, session.member_id]
+            for share in self._end_session(session).values():
+                self._detach(session.member_id, share)
+
+    def _end_session(self, session: ShareSession) -> dict[GroupPartition, ActiveSharePartition]:
+        session.closed = True
+        del self._sessions_of[session.connection][session]
+        for fetch in list(session.waiting.values()):
+            fetch.cancel()
+        shares, session.shares = session.shares, {}
+        return shares
+
+    def _connection_closed(self, connection: ServerConnection) -> None:
+        for session in list(self._sessions_of[connection]):
+            self.close_session(session)
+        del self._sessions_of[connection]
+
+    def _detach(self, member_id: str, share: ActiveSharePartition) -> None:
+        share.members.discard(member_id)
+        if share.is_serving and (machine := share.serving_machine()).holds_locks(member_id):
+            machine.abandon(member_id, share.now())
+            share.changed(store=True)
+        else:
+            share.close_if_unused()
+
+    # Share partitions
+
+    def _attach(self, session: ShareSession, key: GroupPartition) -> ActiveSharePartition:
+        """Returns the share partition that a session uses, and starts loading it if necessary."""
+        if session.closed:
+            raise NotLeaderOrFollower(f"The session of member {session.member_id!r} has ended.")
+        share = session.shares.get(key)
+        if share is None or share.error is not None:
+            share = session.shares[key] = self._activate(session.group_id, key)
+            share.members.add(session.member_id)
+            if share.is_serving and key.topic_id not in self._queues:
+                share.changed(store=True)  # The write detects a reset, which requires that the group was empty.
+        if (queue := self._queues.get(key.topic_id)) is not None:
+            queue.note_use()
+        return share
+
+    def _activate(self, group_id: str, key: GroupPartition) -> ActiveSharePartition:
+        if (share := self._shares.get((group_id, key))) is not None:
+            return share
+        topic = self._state.topics_by_id.get(key.topic_id)
+        if topic is None or not 0 <= key.partition < len(topic.partitions):
+            raise UnknownTopicOrPartition(f"Partition {key.partition} of topic id {key.topic_id.hex()} does not exist.")
+        partition = self._replicas.partitions.get((key.topic_id, key.partition))
+        if partition is None:
+            raise NotLeaderOrFollower(f"This process has no replica of partition {topic.name}-{key.partition}.")
+        if partition.leader is None:
+            raise partition.not_leader_error()
+        is_queue = partition.config.queue_enable
+        if is_queue and group_id != topic.name:
+            raise InvalidGroup(
+                f"The queue {topic.name!r} deletes the items that its own group has finished, so group {group_id!r} "
+                f"would miss some. Use the group id {topic.name!r}."
+            )
+        if len(self._shares) >= MAX_SHARE_PARTITIONS and not is_queue:
+            raise NotLeaderOrFollower(f"This process already serves {MAX_SHARE_PARTITIONS} share partitions.")
+        config = self._state.group_config(group_id)
+        share = self._shares[group_id, key] = ActiveSharePartition(
+            self._services, group_id, partition, len(topic.partitions), config, self._share_closed
+        )
+        if is_queue:
+            self._queues[key.topic_id] = QueueLeader(self._context, share, partial(self._delete_queue, key.topic_id))
+        return share
+
+    def _share_closed(self, share: ActiveSharePartition) -> None:
+        del self._shares[share.group_id, share.key]
+        for member_id in share.members:
+            if (session := self._sessions.get((share.group_id, member_id))) is not None:
+                session.shares.pop(share.key, None)
+        if (queue := self._queues.pop(share.key.topic_id, None)) is not None:
+            queue.close()
+            self._context.loop.call_later(QUEUE_RELOAD_DELAY_S, self._start_queue, share.key.topic_id)
+
+    # Queues
+
+    def queue(self, topic_id: bytes) -> QueueLeader:
+        """Returns a queue that this process leads.
+
+        Raises:
+            RayQueueError: The topic does not exist, is not a queue, or has another leader.
+        """
+        if topic_id not in self._queues:
+            topic = self._state.topics_by_id.get(topic_id)
+            if topic is None:
+                raise UnknownTopicOrPartition(f"No queue has the topic id {topic_id.hex()}.")
+            if not self._state.is_queue(topic.name):
+                raise InvalidTopic(f"Topic {topic.name!r} is not a queue.")
+            self._activate(topic.name, GroupPartition(topic_id, 0))
+        return self._queues[topic_id]
+
+    def _check_queue_room(self, topic_id: bytes, log_end: int, count: int) -> None:
+        self.queue(topic_id).check_room(log_end, count)
+
+    def _schedule_queue(self, topic_id: bytes) -> None:
+        self._context.loop.call_soon(self._start_queue, topic_id)
+
+    def _start_queue(self, topic_id: bytes) -> None:
+        """Loads a queue without waiting for a client, so that it frees its space and can expire."""
+        partition = self._replicas.partitions.get((topic_id, 0))
+        if partition is not None and partition.leader is not None and topic_id in self._state.topics_by_id:
+            self.queue(topic_id)
+
+    async def _delete_queue(self, topic_id: bytes) -> None:
+        state = self._state
+        if (topic := state.topics_by_id.get(topic_id)) is not None:
+            names = [name for name in (topic.name, dead_letter_queue_name(topic.name)) if state.is_queue(name)]
+            ids = {name: state.topics[name].topic_id for name in names}
+            await self._delete_topics(DeleteTopicsRequest(names, topic_ids=ids))
+
+    # Acknowledging
+
+    async def acknowledge(
+        self,
+        session: ShareSession,
+        key: GroupPartition,
+        calls: Sequence[Sequence[Acknowledgement]],
+        sequence: int = NO_SEQUENCE,
+    ) -> list[RayQueueError | None]:
+        """Applies sets of acknowledgements, waits until the result is stored, and returns the error of each set.
+
+        Raises:
+            RayQueueError: The partition is not available. The acknowledgements may or may not have taken effect.
+        """
+        share = self._attach(session, key)
+        machine = await share.loaded()
+        errors = machine.acknowledge(session.member_id, calls, share.now(), sequence)
+        share.changed()
+        await share.store()
+        return errors
+
+    # Fetching
+
+    async def fetch(
+        self, session: ShareSession, keys: Sequence[GroupPartition], params: FetchParams, encode: Encoder[T]
+    ) -> FetchResult[T]:
+        """Acquires and reads records. The caller must send them without waiting for anything else."""
+        result: FetchResult[T] = FetchResult()
+        loop, charges = self._context.loop, session.connection.charges
+        deadline_s = loop.time() + min(params.max_wait_s, MAX_WAIT_S)
+        shares = await self._prepare(session, keys, params, result)
+        if charges.account.fetches_must_wait:
+            await charges.wait_to_respond()
+        while shares and not session.closed:
+            fetch = DelayedShareFetch(session, shares, params)
+            if not fetch.try_acquire() and not result.errors and deadline_s > loop.time():
+                await self._wait(session, shares, fetch, params.number, deadline_s - loop.time())
+            result.has_records = fetch.has_records
+            if fetch.acquired:
+                await self._deliver(session, fetch.acquired, params, encode, result)
+            result.errors.update((share.key, share.error) for share in shares if share.error is not None)
+            if result.deliveries or result.errors or fetch.cancelled or not fetch.acquired:
+                break
+            await asyncio.sleep(0)  # The acquired offsets had no records.
+        return result
+
+    async def _prepare(
+        self, session: ShareSession, keys: Sequence[GroupPartition], params: FetchParams, result: FetchResult[Any]
+    ) -> list[ActiveSharePartition]:
+        """Returns the share partitions that can be fetched, in the order in which this fetch tries them."""
+        attached = []
+        for number, key in enumerate(dict.fromkeys(keys), 1):
+            try:
+                attached.append(self._attach(session, key))
+            except RayQueueError as error:
+                result.errors[key] = error
+            if not number % ITEMS_PER_STEP:
+                await asyncio.sleep(0)
+        shares, deadline_s = [], self._context.loop.time() + COORDINATOR_WAIT_S
+        for share in attached:
+            try:
+                can_wait = self._context.loop.time() < deadline_s
+                machine = await share.loaded() if can_wait else share.serving_machine()
+            except RayQueueError as error:
+                result.errors[share.key] = error
+                continue
+            if params.held is not None and machine.holds_locks(session.member_id):
+                machine.reclaim(session.member_id, params.held.get(share.key, ()))
+                share.changed(store=True)
+            shares.append(share)
+        session.turn += 1
+        first = session.turn % max(1, len(shares))
+        return shares[first:] + shares[:first]
+
+    async def _wait(
+        self,
+        session: ShareSession,
+        shares: list[ActiveSharePartition],
+        fetch: DelayedShareFetch,
+        number: int,
+        timeout_s: float,
+    ) -> None:
+        if not all(share.is_serving for share in shares):
+            return
+        for share in shares:
+            self._reader.watch(share.partition)
+        if (previous := session.waiting.get(number)) is not None:
+            previous.cancel()
+        session.waiting[number] = fetch
+        try:
+            await fetch.wait(timeout_s)
+        finally:
+            if session.waiting.get(number) is fetch:
+                del session.waiting[number]
+
+    async def _deliver(
+        self,
+        session: ShareSession,
+        acquired: dict[ActiveSharePartition, list[AcquiredRecords]],
+        params: FetchParams,
+        encode: Encoder[T],
+        result: FetchResult[T],
+    ) -> None:
+        """Reads the acquired records and stores their locks. It gives back every record that it does not deliver."""
+        charges, config, member_id = session.connection.charges, self._context.config, session.member_id
+        is_atomic = params.min_records > 1
+        limit = config.socket_request_max_bytes if is_atomic else min(params.max_bytes, config.fetch_max_bytes)
+        charges.add_response(limit)
+        try:
+            deliveries: dict[ActiveSharePartition, list[Delivery[T]]] = {}
+            for share, ranges in acquired.items():
+                share.changed()
+                try:
+                    deliveries[share] = await self._read(member_id, share, ranges, limit, encode, result)
+                    if is_atomic and _count(one.records for one in deliveries[share]) < params.min_records:
+                        _check_batch_size(result.size, limit)
+                        deliveries[share] = []
+                except RayQueueError as error:
+                    result.errors[share.key] = error
+            if not params.provisional:
+                await self._store_locks([share for share, found in deliveries.items() if found], result)
+        finally:
+            charges.add_response(-limit)
+        for share, ranges in acquired.items():
+            if not share.is_serving:
+                continue
+            machine, now = share.serving_machine(), share.now()
+            sent = [] if share.key in result.errors or session.closed else deliveries[share]
+            sent = [one for one in sent if machine.confirm_delivery(member_id, one.records, now)]
+            unsent = list(_difference(ranges, [one.records for one in sent]))
+            for records in reversed(unsent):
+                machine.give_back(member_id, records)
+            if unsent:
+                share.changed(store=not params.provisional)
+            result.deliveries += sent
+            share.partition.topic.traffic.records_out += _count(one.records for one in sent)
+
+    async def _store_locks(self, shares: list[ActiveSharePartition], result: FetchResult[Any]) -> None:
+        async def store(share: ActiveSharePartition) -> None:
+            try:
+                await share.store()
+            except RayQueueError as error:
+                result.errors[share.key] = error
+
+        await (store(shares[0]) if len(shares) == 1 else asyncio.gather(*map(store, shares)))
+
+    async def _read(
+        self,
+        member_id: str,
+        share: ActiveSharePartition,
+        ranges: list[AcquiredRecords],
+        limit: int,
+        encode: Encoder[T],
+        result: FetchResult[T],
+    ) -> list[Delivery[T]]:
+        """Reads acquired ranges until the fetch has reached `limit` bytes. It finishes the offsets without records."""
+        deliveries: list[Delivery[T]] = []
+        partition = share.partition
+        async with share.read_lock:
+            for offset, end, delivery_count in ranges:
+                while offset < end and (result.size < limit or not result.size):
+                    share.serving_machine()
+                    piece = await self._reader.read(partition, offset, end, limit - result.size)
+                    if piece.batches is None:
+                        share.serving_machine().skip(offset, min(piece.end_offset, share.readable_end))
+                        share.changed(store=True)
+                        offset = piece.end_offset
+                    else:
+                        try:
+                            encoded = await encode(partition, piece.batches, limit - result.size)
+                        except RecordTooLarge as error:  # The delivery counts, so the record cannot block the group.
+                            self._fail_delivery(member_id, share, offset, error)
+                            offset += 1
+                            continue
+                        records = AcquiredRecords(offset, encoded.end_offset, delivery_count)
+                        deliveries.append(Delivery(share, records, encoded.data))
+                        partition.topic.traffic.bytes_out += encoded.size
+                        result.size, offset = result.size + encoded.size, encoded.end_offset
+                    if offset < end or len(ranges) > 1:
+                        await asyncio.sleep(0)
+        return deliveries
+
+    def _fail_delivery(self, member_id: str, share: ActiveSharePartition, offset: int, error: RayQueueError) -> None:
+        release = Acknowledgement(offset, offset + 1, AcknowledgeType.RELEASE, error=str(error)[:MAX_ERROR_CHARACTERS])
+        share.serving_machine().acknowledge(member_id, [[release]], share.now())
+        share.changed(store=True)
+
+
+def _check_batch_size(size: int, limit: int) -> None:
+    if size >= limit:
+        raise RecordTooLarge(
+            f"The requested items exceed socket.request.max.bytes={limit}. Take fewer items at a time."
+        )
+
+
+def _count(ranges: Iterable[AcquiredRecords]) -> int:
+    return sum(one.end_offset - one.first_offset for one in ranges)
+
+
+def _difference(ranges: list[AcquiredRecords], parts: list[AcquiredRecords]) -> Iterable[AcquiredRecords]:
+    """Yields what remains of ascending ranges without some ascending parts of them."""
+    remaining = iter(parts)
+    part = next(remaining, None)
+    for first, end, delivery_count in ranges:
+        while part is not None and part.first_offset < end:
+            if first < part.first_offset:
+                yield AcquiredRecords(first, part.first_offset, delivery_count)
+            first, part = part.end_offset, next(remaining, None)
+        if first < end:
+            yield AcquiredRecords(first, end, delivery_count)

@@ -1,0 +1,123 @@
+"""What the leader of a queue does in addition to serving the queue's share group.
+
+It enforces `queue.max.size`, deletes the finished records, and deletes a queue that has expired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+
+from rayqueue.errors import QueueFull, RayQueueError
+from rayqueue.protocol.share import QueueSizeResponse
+from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
+from rayqueue.server.replication.partition import FetchIsolation
+from rayqueue.server.share.active_partition import ActiveSharePartition
+
+log = logging.getLogger(__name__)
+
+# Each deletion flushes the log and its checkpoint on every replica.
+CLEANUP_INTERVAL_S = 2.0
+DELETION_TIMEOUT_S = 10.0
+
+
+class QueueLeader:
+    """Runs for as long as the share partition of a queue is active.
+
+    Args:
+        context: The services of the process.
+        share: The share partition of the queue's group.
+        delete_queue: Asks the controller to delete the queue and its dead letters.
+    """
+
+    def __init__(
+        self, context: ReplicaContext, share: ActiveSharePartition, delete_queue: Callable[[], Awaitable[None]]
+    ) -> None:
+        self.share = share
+        self._context = context
+        self._partition = share.partition
+        self._delete_queue = delete_queue
+        self._used_at_s = context.loop.time()  # A new leader does not know the last use, so it starts to count again.
+        self._room_lock = asyncio.Lock()
+        self._task = context.spawn(self._clean_up())
+
+    def close(self) -> None:
+        self._task.cancel()
+
+    def note_use(self) -> None:
+        """Postpones the expiration of the queue."""
+        self._used_at_s = self._context.loop.time()
+
+    def check_room(self, log_end: int, count: int) -> None:
+        """Checks that `count` new records may be appended at the offset `log_end`.
+
+        Raises:
+            QueueFull: They would exceed `queue.max.size`.
+            NotLeaderOrFollower: The size of the queue is not known yet.
+        """
+        self.note_use()
+        max_size = self._partition.config.queue_max_size
+        if max_size and (size := self.share.serving_machine().waiting_count(log_end)) + count > max_size:
+            raise QueueFull(
+                f"Cannot add {count} items to the queue {self._partition.topic.name!r}, which has {size} items and a "
+                f"limit of {max_size}."
+            )
+
+    async def size(self, room: int, max_wait_s: float) -> QueueSizeResponse:
+        """Returns the size of the queue, after waiting at most `max_wait_s` until it has room for `room` items."""
+        self.note_use()
+        share, machine = self.share, await self.share.loaded()
+        if room:
+            try:
+                async with asyncio.timeout(max_wait_s):
+                    await self._wait_for_room(room, max_wait_s)
+            except TimeoutError:
+                pass  # The caller sees from the size that there is no room.
+        share.serving_machine()
+        size = machine.waiting_count(share.readable_end)
+        return QueueSizeResponse(size, self._partition.config.queue_max_size, machine.in_flight_count)
+
+    async def _wait_for_room(self, room: int, max_wait_s: float) -> None:
+        """Lets the waiting producers continue one at a time, so that one free place does not wake all of them."""
+        share = self.share
+
+        def log_end() -> int:
+            return self._partition.read_bounds(FetchIsolation.LOG_END).log_end
+
+        def has_room() -> bool:
+            if not share.is_serving or not (max_size := self._partition.config.queue_max_size):
+                return True
+            return share.serving_machine().waiting_count(log_end()) + room <= max_size
+
+        async def hand_over(previous_end: int) -> None:
+            await share.condition.wait_for(lambda: not share.is_serving or log_end() > previous_end, TICK_INTERVAL_S)
+            self._room_lock.release()
+
+        await self._room_lock.acquire()
+        try:
+            await share.condition.wait_for(has_room, max_wait_s)
+        except BaseException:
+            self._room_lock.release()
+            raise
+        self._context.spawn(hand_over(log_end() if share.is_serving else 0))
+
+    async def _clean_up(self) -> None:
+        loop, partition, share = self._context.loop, self._partition, self.share
+        while True:
+            await asyncio.sleep(CLEANUP_INTERVAL_S)
+            if not share.is_serving:
+                continue
+            finished = min(share.stored_start_offset, share.readable_end)
+            try:
+                if finished > partition.read_bounds(FetchIsolation.LOG_END).log_start:
+                    await partition.delete_records(finished, loop.time() + DELETION_TIMEOUT_S)
+                if 0 <= partition.config.queue_expiration_ms <= (loop.time() - self._used_at_s) * 1000:
+                    await share.store()  # A leader that has been replaced does not know whether the queue is in use.
+                    log.info(
+                        "Deleting the queue %r, which has been unused for queue.expiration.ms", partition.topic.name
+                    )
+                    await self._delete_queue()
+            except RayQueueError as error:
+                level = logging.DEBUG if error.retriable else logging.WARNING
+                log.log(level, "Failed to clean up the queue %r. Retrying: %s", partition.topic.name, error)
