@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from rayqueue.data.train import train_iterator
     from rayqueue.data.writer import TopicWrite, written_by
     from rayqueue.producer import Producer
+    from rayqueue.queue import Empty, Full, Queue
+    from rayqueue.share_consumer import ShareConsumer
 
 __all__ = [
     "OFFSET_BEGINNING",
@@ -48,12 +50,16 @@ __all__ = [
     "AdminClient",
     "ConfigError",
     "Consumer",
+    "Empty",
+    "Full",
     "Message",
     "NewTopic",
     "OffsetAndTimestamp",
     "Producer",
+    "Queue",
     "RayQueueError",
     "RecordMetadata",
+    "ShareConsumer",
     "TopicArchive",
     "TopicLoad",
     "TopicPartition",
@@ -82,10 +88,14 @@ __all__ = [
 _LAZY = {
     "AdminClient": "rayqueue.admin",
     "Consumer": "rayqueue.consumer",
+    "Empty": "rayqueue.queue",
+    "Full": "rayqueue.queue",
     "Message": "rayqueue.client.consumer.message",
     "NewTopic": "rayqueue.admin",
     "OffsetAndTimestamp": "rayqueue.consumer",
     "Producer": "rayqueue.producer",
+    "Queue": "rayqueue.queue",
+    "ShareConsumer": "rayqueue.share_consumer",
     "TopicArchive": "rayqueue.data.parquet",
     "TopicLoad": "rayqueue.data.parquet",
     "TopicRange": "rayqueue.data.topic_range",

@@ -284,6 +284,25 @@ class AdminClient:
         """
         self._run(AdminCore.alter_topic_config, name, config)
 
+    def describe_group_config(self, group: str) -> dict[str, ConfigEntry]:
+        """Returns every setting of a share group by its dotted name. The group need not exist."""
+        return self._run(AdminCore.describe_group_config, group)
+
+    def alter_group_config(self, group: str, config: Mapping[str, Any]) -> None:
+        """Changes settings of a share group, and waits until the leaders have applied them.
+
+        The group need not exist. Set `share.auto.offset.reset` before its first consumer starts. Deleting the group
+        also deletes its settings.
+
+        Args:
+            group: The group id.
+            config: The settings to change. A value of `None` restores the default. Other settings are unchanged.
+
+        Raises:
+            ConfigError: A setting is unknown or invalid, or the dead-letter topic cannot receive dead letters.
+        """
+        self._run(AdminCore.alter_group_config, group, config)
+
     def describe_cluster_config(self) -> dict[str, ConfigEntry]:
         """Returns every broker setting and topic default by its dotted name, with its stored value, source and scope.
 

@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, Literal, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, NoReturn, ParamSpec, TypeVar
 
 import pyarrow as pa
 
@@ -68,14 +68,19 @@ from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.producer.accumulator import OnDelivery
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import AsyncBatchFuture, AsyncRecordFuture, FutureContext
+from rayqueue.client.share.core import ShareConsumerCore, subscribed_names
+from rayqueue.client.share.fetcher import Demand
 from rayqueue.client.values.serialization import Headers
-from rayqueue.config.clients import AdminConfig, ConsumerConfig
+from rayqueue.config.clients import AdminConfig, ConsumerConfig, ShareConsumerConfig
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.health.status import ClusterStatus
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
 from rayqueue.types import RecordMetadata, TopicPartition, Watermarks
 
-__all__ = ["AdminClient", "Consumer", "Producer"]
+if TYPE_CHECKING:
+    from rayqueue.client.share.async_queue import Queue
+
+__all__ = ["AdminClient", "Consumer", "Producer", "Queue", "ShareConsumer"]
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -215,6 +220,14 @@ class AdminClient:
     async def alter_topic_config(self, name: str, config: Mapping[str, Any]) -> None:
         """Changes settings of a topic. See `rayqueue.AdminClient.alter_topic_config`."""
         await self._run(AdminCore.alter_topic_config, name, config)
+
+    async def describe_group_config(self, group: str) -> dict[str, ConfigEntry]:
+        """Returns the settings of a share group. See `rayqueue.AdminClient.describe_group_config`."""
+        return await self._run(AdminCore.describe_group_config, group)
+
+    async def alter_group_config(self, group: str, config: Mapping[str, Any]) -> None:
+        """Changes settings of a share group. See `rayqueue.AdminClient.alter_group_config`."""
+        await self._run(AdminCore.alter_group_config, group, config)
 
     async def describe_cluster_config(self) -> dict[str, ConfigEntry]:
         """Returns the cluster's settings. See `rayqueue.AdminClient.describe_cluster_config`."""
@@ -952,3 +965,109 @@ def _warn_if_undelivered(driver: AsyncioDriver, core: ProducerCore) -> None:
         # Python hides a `ResourceWarning` by default, and these records may be lost.
         log.warning("An asyncio producer with %d undelivered records was not closed", undelivered)
         warn_not_closed(undelivered)
+
+
+class ShareConsumer:
+    """Takes records together with the other members of a share group, like `rayqueue.ShareConsumer`.
+
+    The consumer joins its group at the start of an `async with` block, in `subscribe`, or in the first call that reads
+    records. Several tasks can read from it at the same time. A cancelled call gives its records back.
+
+    Args:
+        *topics: The names of the topics to subscribe to. One argument may be a dict of settings by their dotted names.
+        **settings: Share consumer settings as keyword arguments. `group_id` is required.
+
+    Raises:
+        ConfigError: A setting is unknown or invalid.
+    """
+
+    def __init__(self, *topics: Any, **settings: Any) -> None:
+        names, given = split_arguments(topics, settings)
+        self._config = ShareConsumerConfig.parse(given)
+        self._driver = AsyncioDriver(self._config)
+        self._core = ShareConsumerCore(self._driver.metadata, self._config)
+        self._core.topics = subscribed_names(names) if names else []
+        self._driver.manage(self, self._core.close)
+
+    async def subscribe(self, topics: str | Iterable[str]) -> None:
+        """Replaces the subscription. See `rayqueue.ShareConsumer.subscribe`."""
+        await self._driver.run(self._core.subscribe(subscribed_names(topics)))
+
+    def subscription(self) -> list[str]:
+        """Returns the names of the subscribed topics."""
+        return list(self._core.topics)
+
+    async def poll(self, timeout: float | None = 1.0) -> Message | None:
+        """Locks and returns one record, or returns `None` after the timeout. See `rayqueue.ShareConsumer.poll`."""
+        return next(iter(await self.consume(1, timeout)), None)
+
+    async def consume(self, num_messages: int | None = None, timeout: float | None = 1.0) -> list[Message]:
+        """Locks and returns records of one topic. See `rayqueue.ShareConsumer.consume`."""
+        return await self._read(self._core.demand(num_messages, "num_messages"), timeout, self._core.messages)
+
+    async def consume_arrow(self, max_records: int | None = None, timeout: float | None = 1.0) -> pa.Table:
+        """Locks and returns records as one table. See `rayqueue.ShareConsumer.consume_arrow`."""
+        return await self._read(self._core.demand(max_records, "max_records"), timeout, self._core.table)
+
+    async def __aiter__(self) -> AsyncIterator[Message]:
+        """Yields one locked record at a time, until the consumer is closed."""
+        with suppress(ClientClosed):
+            while (message := await self.poll(None)) is not None:
+                yield message
+
+    async def _read(self, demand: Demand, timeout: float | None, decode: Callable[[Demand], T]) -> T:
+        try:
+            await self._driver.run(self._core.poll(demand, timeout_seconds(timeout)))
+            return decode(demand)
+        except BaseException:
+            self._driver.submit(self._core.give_back(demand))
+            raise
+
+    async def acknowledge(
+        self,
+        records: Message | Iterable[Message] | pa.Table,
+        type: Literal["accept", "release", "reject", "renew"] = "accept",
+        error: str | BaseException | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Reports the outcome for locked records. See `rayqueue.ShareConsumer.acknowledge`."""
+        calls = self._core.prepare_acknowledgement(records, type, error)
+        await self._driver.run(self._core.acknowledge(calls, timeout_seconds(timeout)))
+
+    def wakeup(self) -> None:
+        """Makes the call that is waiting for records raise `Wakeup`. If there is none, the next such call raises it."""
+        self._driver.submit(self._core.wakeup())
+
+    async def close(self, timeout: float | None = None) -> None:
+        """Leaves the group and disconnects. See `rayqueue.ShareConsumer.close`."""
+        with suppress(ClientClosed):
+            await self._driver.run(self._core.close(timeout_seconds(timeout)))
+
+    async def __aenter__(self) -> ShareConsumer:
+        try:
+            if self._core.topics:
+                await self.subscribe(self._core.topics)
+        except BaseException:
+            self._driver.close()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __repr__(self) -> str:
+        return f"aio.ShareConsumer({self._config.bootstrap_servers!r}, group {self._config.group_id!r})"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("A ShareConsumer cannot be pickled. Create it in the process that uses it.")
+
+
+if not TYPE_CHECKING:  # A type checker that sees a module-level __getattr__ accepts every misspelled name.
+
+    def __getattr__(name: str) -> Any:
+        """Imports `Queue` on first use, because it needs Ray, which takes a second to import."""
+        if name != "Queue":
+            raise AttributeError(f"module 'rayqueue.aio' has no attribute {name!r}")
+        from rayqueue.client.share.async_queue import Queue
+
+        return Queue

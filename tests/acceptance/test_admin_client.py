@@ -24,6 +24,8 @@ CALLS = {
     "create_topics": [[NewTopic("t")]],
     "delete_topic": ["t"],
     "create_partitions": ["t", 2],
+    "describe_group_config": ["g"],
+    "alter_group_config": ["g", {"share.delivery.count.limit": 2}],
     "list_topics": [],
     "describe_topic": ["t"],
     "describe_topics": [],

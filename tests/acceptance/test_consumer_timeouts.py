@@ -63,6 +63,8 @@ REQUESTS = {
 }
 ADMIN_ARGUMENTS = {
     "alter_cluster_config": ({"retention.ms": 1},),
+    "alter_group_config": ("g", {"share.delivery.count.limit": 2}),
+    "describe_group_config": ("g",),
     "alter_topic_config": ("t", {"retention.ms": 1}),
     "alter_topic_schema": ("t",),
     "create_partitions": ("t", 2),

@@ -57,6 +57,7 @@ from rayqueue.client.arguments import (
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery, SendQueries, unknown_partition
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import AdminConfig
+from rayqueue.config.group import GroupConfig
 from rayqueue.config.names import GROUPS_TOPIC, check_topic_name
 from rayqueue.config.settings import merge
 from rayqueue.config.topic import TopicConfig
@@ -91,16 +92,19 @@ from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, E
 from rayqueue.protocol.controller import (
     ALTER_CLUSTER_CONFIG,
     ALTER_CONFIG,
+    ALTER_GROUP_CONFIG,
     ALTER_SCHEMA,
     CREATE_PARTITIONS,
     CREATE_TOPICS,
     DELETE_TOPICS,
     DESCRIBE_CLUSTER_CONFIG,
+    DESCRIBE_GROUP_CONFIG,
     ELECT_LEADERS,
     METADATA,
     REASSIGN_PARTITIONS,
     AlterClusterConfigRequest,
     AlterConfigRequest,
+    AlterGroupConfigRequest,
     AlterSchemaRequest,
     BrokerInfo,
     ChangeResponse,
@@ -109,6 +113,7 @@ from rayqueue.protocol.controller import (
     CreateTopicsRequest,
     DeleteTopicsRequest,
     DescribeClusterConfigRequest,
+    DescribeGroupConfigRequest,
     ElectLeadersRequest,
     Endpoint,
     MetadataRequest,
@@ -281,6 +286,16 @@ class AdminCore:
         changes = _config_changes(config, await self._topic(name))
         response = await self._change(ALTER_CONFIG, AlterConfigRequest(name, changes, CHANGE_TIMEOUT_MS))
         _check_results(response.results, "change")
+
+    async def describe_group_config(self, group: str) -> dict[str, ConfigEntry]:
+        request = DescribeGroupConfigRequest(check_text(group, "The group id"))
+        return settings.describe_group_config((await self._ask_coordinator(DESCRIBE_GROUP_CONFIG, request)).overrides)
+
+    async def alter_group_config(self, group: str, config: Mapping[str, Any]) -> None:
+        if not isinstance(config, Mapping) or not config:
+            raise ConfigError("config must be a dict of group settings. A value of None restores the default.")
+        request = AlterGroupConfigRequest(check_text(group, "The group id"), GroupConfig.to_changes(config))
+        await self._change(ALTER_GROUP_CONFIG, request)
 
     async def describe_cluster_config(self) -> dict[str, ConfigEntry]:
         return settings.describe_cluster_config(await self._stored_settings())

@@ -8,6 +8,7 @@ from typing import Any
 
 from rayqueue.client.admin.descriptions import PartitionDescription, TopicDescription
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.group import GroupConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.protections import deleting_changes
 from rayqueue.config.settings import Scope, to_text
@@ -21,14 +22,14 @@ _MIN_INSYNC_REPLICAS = "min.insync.replicas"
 
 @dataclass(frozen=True)
 class ConfigEntry:
-    """The value of a setting of a topic or of the cluster.
+    """The value of a setting of a topic, of a share group or of the cluster.
 
     Attributes:
         name: The dotted name.
         value: The value as a string, or `""` if the setting is not set. For `token`, it is `"<generated>"` or
             `"<supplied>"` instead of the secret.
         is_default: Whether the value is the built-in default, because nothing has set it.
-        source: Where the value was set: `"topic"`, `"cluster"` or `"default"`.
+        source: Where the value was set: `"topic"`, `"group"`, `"cluster"` or `"default"`.
         doc: The description of the setting.
         scope: When a change takes effect: `"dynamic"` immediately, `"restart"` after a rolling restart, and `"node"`
             after the cluster has been shut down and started.
@@ -76,6 +77,20 @@ class AffectedTopic:
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
         return asdict(self)
+
+
+def describe_group_config(overrides: Mapping[str, str]) -> dict[str, ConfigEntry]:
+    """Returns the effective settings of a share group, sorted by dotted name."""
+    return {
+        name: ConfigEntry(
+            name,
+            overrides.get(name, to_text(declared.default)),
+            name not in overrides,
+            "group" if name in overrides else "default",
+            declared.doc,
+        )
+        for name, declared in sorted(GroupConfig.settings().items())
+    }
 
 
 def describe_topic_config(topic: TopicInfo) -> dict[str, ConfigEntry]:

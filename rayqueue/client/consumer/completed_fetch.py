@@ -276,6 +276,7 @@ class DecodedBatches:
         offsets: The offset of each row. It is a range, or an array if compaction has removed records.
         batches: The record batches, which share memory with the fetch. Small batches fill the `raw_*` lists instead.
         size: The size of the record batches in bytes.
+        delivery_count: The number of this delivery to a share group, or None.
     """
 
     def __init__(
@@ -297,6 +298,7 @@ class DecodedBatches:
         self.offsets: Any = range(0)
         self.batches: list[pa.RecordBatch] = []
         self.size = 0
+        self.delivery_count: int | None = None
 
     def rows(self, start: int, stop: int) -> PartitionRows:
         """Returns the rows from `start` up to but excluding `stop`, for a table."""

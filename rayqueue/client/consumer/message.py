@@ -82,6 +82,11 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
         """The epoch of the leader that appended the record (KIP-101)."""
         return self._batches.leader_epoch  # type: ignore[no-any-return]
 
+    @property
+    def delivery_count(self) -> int | None:
+        """The number of this delivery to a share group, starting at 1. It is `None` for a `Consumer`."""
+        return self._batches.delivery_count  # type: ignore[no-any-return]
+
     if not TYPE_CHECKING:
 
         def __dir__(self) -> list[str]:
@@ -116,7 +121,7 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
     __hash__ = None  # type: ignore[assignment]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _restore, (topic_id_of(self), *_content(self))
+        return _restore, (topic_id_of(self), self.delivery_count, *_content(self))
 
 
 class LazyMessage(Message, frozen=True, eq=False, gc=True):
@@ -167,7 +172,7 @@ def topic_id_of(message: Message) -> bytes:
     return message._batches.layout.topic_id
 
 
-def _restore(topic_id: bytes, *content: Any) -> Message:
+def _restore(topic_id: bytes, delivery_count: int | None, *content: Any) -> Message:
     topic, partition, offset, timestamp, timestamp_type, key, value, headers, leader_epoch, *rescued = content
     single_record = SimpleNamespace(
         layout=SimpleNamespace(topic=topic, topic_id=topic_id),
@@ -177,6 +182,7 @@ def _restore(topic_id: bytes, *content: Any) -> Message:
         timestamp_type=timestamp_type,
         raw_headers=[headers],
         leader_epoch=leader_epoch,
+        delivery_count=delivery_count,
         rescued_values=rescued[:1],
         rescued_errors=rescued[1:],
     )

@@ -62,6 +62,7 @@ class Channel(enum.Enum):
     PRODUCE = "produce"
     FETCH = "fetch"
     GROUP = "group"
+    SHARE = "share"
 
 
 class Security(NamedTuple):

@@ -652,6 +652,30 @@ class BlockingDriver(Driver):
         assert call.task is not None
         return call.task.result()
 
+    async def run_async(self, operation: Operation[T]) -> T:
+        """Works like `run`, but waits on the caller's event loop. Cancelling the call cancels the operation."""
+        loop = asyncio.get_running_loop()
+        done: asyncio.Future[None] = loop.create_future()
+
+        def on_done() -> None:
+            with contextlib.suppress(RuntimeError):  # The loop has closed, so no caller is waiting.
+                loop.call_soon_threadsafe(resolve, done)
+
+        call = _Call(self.scheduler, operation, None, on_done)
+        try:
+            self.check_usable()
+            self.scheduler.call_soon(call.start)
+        except BaseException:
+            operation.close()
+            raise
+        try:
+            await done
+        except BaseException:
+            self.scheduler.call_soon(call.cancel)
+            raise
+        assert call.task is not None
+        return call.task.result()
+
     def close(self) -> None:
         """Stops the driver without further work. Waits for the connections to close if the caller can wait."""
         if not self.forked:

@@ -319,6 +319,39 @@ class TaskScheduler:
         self._recovery_callbacks.clear()
 
 
+class Semaphore:
+    """Limits the number of operations that run at the same time. Waiting operations continue in their order."""
+
+    def __init__(self, permits: int) -> None:
+        self._permits = permits
+        self._waiters: dict[Future[None], None] = {}
+
+    async def acquire(self, scheduler: TaskScheduler, timeout: float | None = None) -> bool:
+        """Takes a permit. Returns False if none becomes free within `timeout` seconds."""
+        if self._permits:
+            self._permits -= 1
+            return True
+        granted: Future[None] = Future()
+        self._waiters[granted] = None
+        try:
+            return await scheduler.wait(granted, timeout)
+        except BaseException:
+            if granted.done:
+                self.release()
+            raise
+        finally:
+            self._waiters.pop(granted, None)
+
+    def release(self) -> None:
+        """Passes a permit to the operation that has waited longest, if there is one."""
+        if self._waiters:
+            granted = next(iter(self._waiters))
+            del self._waiters[granted]
+            granted.set_result(None)
+        else:
+            self._permits += 1
+
+
 def _log_failure(task: Task[Any]) -> None:
     if task.error is not None and not isinstance(task.error, (Cancelled, ClientClosed)):
         log.error("A background operation of the client failed", exc_info=task.error)

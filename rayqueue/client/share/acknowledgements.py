@@ -1,0 +1,204 @@
+"""Sends a member's acknowledgements, and tracks and renews its locks."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
+
+from rayqueue.client.network.scheduler import Future, Task, Timer
+from rayqueue.client.share.leaders import LeaderClient
+from rayqueue.errors import RayQueueError, from_code
+from rayqueue.protocol.api import MAX_SHORT_LIST
+from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.share import (
+    MAX_ACKNOWLEDGEMENTS,
+    SHARE_ACKNOWLEDGE,
+    Acknowledgement,
+    AcknowledgeType,
+    HeldRecords,
+    ShareAcknowledgeRequest,
+    ShareAcknowledgeResponse,
+)
+
+log = logging.getLogger("rayqueue.consumer")
+
+T = TypeVar("T")
+
+# A lock is renewed after this fraction of its duration, which leaves time for a failover.
+RENEWAL_FRACTION = 1 / 3
+# The approximate limit for the message of one request. The leader accepts twice as much.
+MAX_REQUEST_BYTES = 512 << 10
+ACKNOWLEDGEMENT_BYTES = 28
+
+
+@dataclass(eq=False, slots=True)
+class _Lease:
+    """The locks that one part of a fetch has brought. `renewed_at` is on the scheduler's clock."""
+
+    delivery_count: int
+    renewed_at: float
+    is_renewing: bool = False
+
+
+@dataclass(slots=True)
+class _PartitionLocks:
+    """The locks of one partition.
+
+    Attributes:
+        leases: The lease of each record that the application has not acknowledged, by offset.
+        calls: The acknowledgements without an outcome, in order. One request at a time has the first of them.
+    """
+
+    leases: dict[int, _Lease] = field(default_factory=dict)
+    calls: deque[tuple[list[Acknowledgement], Future[None]]] = field(default_factory=deque)
+    sender: Task[None] | None = None
+
+
+class AcknowledgementSender:
+    """The locks of one member. Call its methods only on the scheduler.
+
+    Args:
+        leaders: The connections.
+        group_id: The share group.
+        member_id: The member.
+        auto_renew: Whether to renew each lock until its record is acknowledged.
+    """
+
+    def __init__(self, leaders: LeaderClient, group_id: str, member_id: str, auto_renew: bool) -> None:
+        self._leaders = leaders
+        self._scheduler = leaders.metadata.scheduler
+        self._group_id = group_id
+        self._member_id = member_id
+        self._auto_renew = auto_renew
+        self._partitions: dict[GroupPartition, _PartitionLocks] = {}
+        self._sequence = 0
+        self._lock_duration = 0.0
+        self._timer: Timer | None = None
+
+    def add_locks(self, partition: GroupPartition, offsets: range, delivery_count: int, lock_duration_ms: int) -> None:
+        """Records that the member has acquired records."""
+        lease = _Lease(delivery_count, self._scheduler.now())
+        self._locks_of(partition).leases.update(dict.fromkeys(offsets, lease))
+        if self._timer is None or lock_duration_ms / 1000 < self._lock_duration:
+            self._lock_duration = lock_duration_ms / 1000
+            self._schedule_renewal()
+
+    def held(self, partition: GroupPartition) -> HeldRecords:
+        """Returns the records of a partition whose locks the member may still need."""
+        locks = self._locks_of(partition)
+        ranges = [(first, end) for first, end, _ in runs(sorted(locks.leases.items()))]
+        ranges += [(one.first_offset, one.end_offset) for call, _ in locks.calls for one in call]
+        return HeldRecords(partition, ranges[:MAX_ACKNOWLEDGEMENTS])
+
+    def send(self, partition: GroupPartition, call: list[Acknowledgement]) -> Future[None]:
+        """Queues acknowledgements that succeed or fail together. They are retried until they have an outcome."""
+        locks, outcome, now = self._locks_of(partition), Future[None](), self._scheduler.now()
+        for one in call:
+            for offset in range(one.first_offset, one.end_offset):
+                lease = locks.leases.get(offset)
+                if lease is not None and lease.delivery_count == one.delivery_count:
+                    if one.type is AcknowledgeType.RENEW:
+                        lease.renewed_at = now
+                    else:
+                        del locks.leases[offset]
+        locks.calls.append((call, outcome))
+        if locks.sender is None:
+            locks.sender = self._scheduler.spawn(self._send_calls(partition, locks))
+        return outcome
+
+    async def flush(self) -> None:
+        """Waits until the acknowledgements that have been queued so far have an outcome."""
+        for outcome in [locks.calls[-1][1] for locks in self._partitions.values() if locks.calls]:
+            await self._scheduler.wait(outcome, None)
+
+    def _locks_of(self, partition: GroupPartition) -> _PartitionLocks:
+        if partition not in self._partitions:
+            self._partitions[partition] = _PartitionLocks()
+        return self._partitions[partition]
+
+    async def _send_calls(self, partition: GroupPartition, locks: _PartitionLocks) -> None:
+        while locks.calls:
+            self._sequence += 1
+            calls = list(_calls_of_one_request(call for call, _ in locks.calls))
+            request = ShareAcknowledgeRequest(self._group_id, self._member_id, partition, self._sequence, calls)
+            try:
+                response = await self._leaders.metadata.network.retry(partial(self._attempt, request))
+                self._lock_duration = response.lock_duration_ms / 1000
+            except RayQueueError as error:
+                response = ShareAcknowledgeResponse([error.code] * len(calls), [str(error)] * len(calls), 0)
+            for code, message in zip(response.errors, response.messages, strict=True):
+                _, outcome = locks.calls.popleft()
+                if code:
+                    outcome.set_exception(from_code(code, message))
+                else:
+                    outcome.set_result(None)
+        locks.sender = None
+
+    async def _attempt(self, request: ShareAcknowledgeRequest) -> ShareAcknowledgeResponse:
+        connection = await self._leaders.connect(request.partition)
+        return await self._leaders.call(connection, request.partition, SHARE_ACKNOWLEDGE, request)
+
+    # Renewal
+
+    def _schedule_renewal(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._scheduler.call_later(self._lock_duration * RENEWAL_FRACTION / 2, self._renew_or_forget)
+
+    def _renew_or_forget(self) -> None:
+        """Renews the locks that are due. Without automatic renewal, it forgets the locks that have expired."""
+        now, self._timer = self._scheduler.now(), None
+        due_age = self._lock_duration * (RENEWAL_FRACTION if self._auto_renew else 1)
+        for partition, locks in self._partitions.items():
+            due = [item for item in locks.leases.items() if now - item[1].renewed_at >= due_age]
+            for first, end, lease in list(runs(sorted(item for item in due if not item[1].is_renewing))):
+                if self._auto_renew:
+                    lease.is_renewing = True
+                    outcome = self.send(
+                        partition, [Acknowledgement(first, end, AcknowledgeType.RENEW, lease.delivery_count)]
+                    )
+                    outcome.add_done_callback(partial(self._renewed, locks, range(first, end), lease, outcome))
+                else:
+                    _forget(locks, range(first, end), lease)
+        if any(locks.leases for locks in self._partitions.values()):
+            self._schedule_renewal()
+
+    def _renewed(self, locks: _PartitionLocks, offsets: range, lease: _Lease, outcome: Future[None]) -> None:
+        lease.is_renewing = False
+        if outcome.error is not None and _forget(locks, offsets, lease):
+            log.warning("Lost the lock of offset %d in group %r: %s", offsets.start, self._group_id, outcome.error)
+
+
+def _forget(locks: _PartitionLocks, offsets: range, lease: _Lease) -> bool:
+    """Removes the offsets that still belong to a lease, and returns whether there were any."""
+    remaining = [offset for offset in offsets if locks.leases.get(offset) is lease]
+    for offset in remaining:
+        del locks.leases[offset]
+    return bool(remaining)
+
+
+def _calls_of_one_request(calls: Iterable[list[Acknowledgement]]) -> Iterator[list[Acknowledgement]]:
+    size = 0
+    for number, call in enumerate(calls):
+        size += sum(ACKNOWLEDGEMENT_BYTES + len(one.error.encode()) for one in call)
+        if number and (number == MAX_SHORT_LIST or size > MAX_REQUEST_BYTES):
+            return
+        yield call
+
+
+def runs(items: Iterable[tuple[int, T]]) -> Iterator[tuple[int, int, T]]:
+    """Yields the first offset, the end offset and the value of each run of consecutive offsets with equal values."""
+    run: tuple[int, int, T] | None = None
+    for offset, value in items:
+        if run is not None and run[1] == offset and run[2] == value:
+            run = run[0], offset + 1, value
+            continue
+        if run is not None:
+            yield run
+        run = offset, offset + 1, value
+    if run is not None:
+        yield run

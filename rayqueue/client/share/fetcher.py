@@ -1,0 +1,307 @@
+"""Acquires records for a member of a share group. It never prefetches, so no record waits for a busy member.
+
+With one leader, a request waits there and acquires the records as soon as they arrive. With several leaders, that could
+acquire more than the caller wants. The member then asks all of them only whether they have records, and acquires from
+one at a time.
+"""
+
+from __future__ import annotations
+
+import math
+import uuid
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from rayqueue.client.consumer.completed_fetch import CompletedFetch
+from rayqueue.client.network.client import Channel, NodeConnection, copy_error
+from rayqueue.client.network.scheduler import Future, Semaphore
+from rayqueue.client.share.acknowledgements import AcknowledgementSender
+from rayqueue.client.share.leaders import LeaderClient
+from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition, from_code
+from rayqueue.net.framing import Buffer
+from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.share import (
+    CANCEL_SHARE_FETCH,
+    SHARE_FETCH,
+    Acknowledgement,
+    AcknowledgeType,
+    CancelShareFetchRequest,
+    ShareFetchRequest,
+    ShareFetchResponse,
+)
+
+# A frozen leader is noticed only when a request is overdue, and a lost member is served only while its request waits.
+MAX_WAIT_S = 2.0
+# A server stops reading at `max.in.flight.requests`, which would also hold up the acknowledgements.
+MAX_CONCURRENT_FETCHES = 24
+MAX_WAITING_FETCHES = 16
+# While some leaders keep delivering, the others are asked for records at this interval.
+WATCH_INTERVAL_S = 0.1
+MAX_RETURN_WAIT_S = 0.25
+
+Partitions = dict[Endpoint, list[GroupPartition]]
+
+
+class AcquiredBatches(NamedTuple):
+    """Batches with a locked record for each of their offsets."""
+
+    partition: GroupPartition
+    batches: CompletedFetch
+    delivery_count: int
+
+    @property
+    def offsets(self) -> range:
+        return range(self.batches.base_offset, self.batches.next_offset)
+
+
+@dataclass(eq=False)
+class Demand:
+    """A caller's wish for records. The limits are those of `ShareFetchRequest`.
+
+    The caller owns this object, so it can give the records back even if an interrupt hides the end of its operation.
+
+    Attributes:
+        needs_answer: Whether the fetch continues after its timeout until a leader has responded.
+        acquired: The records, which all belong to one topic.
+    """
+
+    max_records: int
+    min_records: int = 1
+    provisional: bool = False
+    needs_answer: bool = False
+    acquired: list[AcquiredBatches] = field(default_factory=list)
+
+
+@dataclass(eq=False)
+class _Request:
+    """A fetch request in flight. `demand` is None if it acquires nothing, or if its caller has stopped waiting."""
+
+    connection: NodeConnection
+    message: ShareFetchRequest
+    demand: Demand | None
+    done: Future[None] = field(default_factory=Future)
+
+
+class ShareFetcher:
+    """The fetches and the locks of one member. Call its methods only on the scheduler.
+
+    Args:
+        leaders: The topics and the connections.
+        group_id: The share group.
+        max_bytes: The limit for one fetch.
+        auto_renew: Whether to renew each lock until its record is acknowledged.
+    """
+
+    def __init__(self, leaders: LeaderClient, group_id: str, max_bytes: int, auto_renew: bool) -> None:
+        self.member_id = uuid.uuid4().hex
+        self.acknowledgements = AcknowledgementSender(leaders, group_id, self.member_id, auto_renew)
+        self._leaders = leaders
+        self._metadata = leaders.metadata
+        self._scheduler = leaders.metadata.scheduler
+        self._group_id = group_id
+        self._max_bytes = max_bytes
+        self._request_number = 0
+        self._slots = Semaphore(MAX_CONCURRENT_FETCHES)
+        self._waiting_slots = Semaphore(MAX_WAITING_FETCHES)
+        self._failures: dict[GroupPartition, tuple[int, float]] = {}  # The count, and the time of the next attempt.
+        self._last_error: RayQueueError | None = None
+        self._promising: dict[Endpoint, None] = {}  # The leaders that probably have records.
+        self._watched_at = -math.inf
+        self._returns: dict[Future[None], None] = {}  # Each completes when records are back at their leader.
+
+    async def fetch(self, demand: Demand, timeout: float | None) -> None:
+        """Fills `demand.acquired`, or leaves it empty if no record is available within `timeout` seconds.
+
+        Raises:
+            RayQueueError: A leader returned a permanent error, or all topics were deleted.
+        """
+        scheduler = self._scheduler
+        deadline = math.inf if timeout is None else scheduler.now() + timeout
+        await self.wait_for_returns()
+        while True:
+            partitions, retry_at = self._fetchable()
+            wait = max(0.0, min(MAX_WAIT_S, min(deadline, retry_at) - scheduler.now()))
+            if not partitions:
+                scheduler.record_error(self._last_error or _no_leader_error())
+                await scheduler.sleep(retry_at - scheduler.now() if demand.needs_answer else wait)
+            elif len(partitions) == 1:
+                await self._acquire(*next(iter(partitions.items())), demand, wait)
+            else:
+                await self._acquire_from_any(partitions, demand, wait)
+            is_answered = bool(partitions) and not self._failures
+            if demand.acquired or (scheduler.now() >= deadline and (is_answered or not demand.needs_answer)):
+                return
+
+    async def open_partitions(self) -> None:
+        """Makes the leaders load all partitions, which sets the start offsets of a new group."""
+
+        async def attempt() -> None:
+            partitions, retry_at = self._fetchable()
+            for request in [self._send(leader, keys, None, 0.0) for leader, keys in partitions.items()]:
+                await request.done
+            if self._failures or retry_at < math.inf:
+                raise copy_error(self._last_error or _no_leader_error())
+
+        await self._metadata.network.retry(attempt)
+
+    def give_back(self, acquired: Sequence[AcquiredBatches]) -> None:
+        """Returns records that the application has not seen. Their deliveries do not count."""
+        for one in acquired:
+            call = [Acknowledgement(one.offsets.start, one.offsets.stop, AcknowledgeType.RETURN, one.delivery_count)]
+            self.hold_fetches_until(self.acknowledgements.send(one.partition, call))
+
+    def hold_fetches_until(self, returned: Future[None]) -> None:
+        """Makes new fetches wait briefly for a future, so that the member receives records in their order."""
+        self._returns[returned] = None
+        returned.add_done_callback(partial(self._returns.pop, returned, None))
+
+    async def wait_for_returns(self) -> None:
+        """Waits briefly until the records of cancelled calls are back, so that the next fetch does not overtake them."""
+        deadline = self._scheduler.now() + MAX_RETURN_WAIT_S
+        while self._returns and self._scheduler.now() < deadline:
+            await self._scheduler.wait(next(iter(self._returns)), deadline - self._scheduler.now())
+
+    async def flush(self) -> None:
+        """Waits until the records of cancelled calls are back, and all acknowledgements have an outcome."""
+        await self.wait_for_returns()
+        await self.acknowledgements.flush()
+
+    def _fetchable(self) -> tuple[Partitions, float]:
+        """Returns the partitions that can be fetched now, and the time at which to look for further ones."""
+        if self._metadata.error is not None:
+            raise copy_error(self._metadata.error)
+        if not self._leaders.topics:
+            self._metadata.request_update()
+            raise UnknownTopicOrPartition("The topic or the queue was deleted.")
+        now, partitions, retry_at = self._scheduler.now(), Partitions(), math.inf
+        for key in [key for key in self._failures if key.topic_id not in self._leaders.topics]:
+            del self._failures[key]
+        for topic_id, topic in self._leaders.topics.items():
+            for info in topic.partitions:
+                key, leader = GroupPartition(topic_id, info.partition), info.leader_endpoint
+                if leader is None and self._failures.get(key, (0, now))[1] <= now:
+                    self._failed(key, self._leaders.as_retriable(_no_leader_error()))
+                if key in self._failures and self._failures[key][1] > now:
+                    retry_at = min(retry_at, self._failures[key][1])
+                elif leader is not None:
+                    partitions.setdefault(leader, []).append(key)
+        return partitions, retry_at
+
+    def _failed(self, partition: GroupPartition, error: RayQueueError) -> None:
+        count, _ = self._failures.get(partition, (0, 0.0))
+        self._failures[partition] = count + 1, self._scheduler.now() + self._metadata.network.backoff(count)
+        self._last_error = error
+
+    async def _acquire(self, leader: Endpoint, partitions: list[GroupPartition], demand: Demand, wait: float) -> None:
+        deadline = self._scheduler.now() + wait
+        if wait and not await self._waiting_slots.acquire(self._scheduler, wait):
+            return
+        try:
+            await self._slots.acquire(self._scheduler)
+        except BaseException:
+            if wait:
+                self._waiting_slots.release()
+            raise
+        request = self._send(leader, partitions, demand, max(0.0, deadline - self._scheduler.now()))
+        request.done.add_done_callback(self._slots.release)
+        if wait:
+            request.done.add_done_callback(self._waiting_slots.release)
+        try:
+            await request.done
+        finally:
+            if not request.done.done:
+                self._cancel(request)
+                self.hold_fetches_until(request.done)
+
+    async def _acquire_from_any(self, partitions: Partitions, demand: Demand, wait: float) -> None:
+        if not self._promising or self._scheduler.now() - self._watched_at >= WATCH_INTERVAL_S:
+            await self._watch(partitions, 0.0 if self._promising else wait)
+        while self._promising and not demand.acquired:
+            leader = next(iter(self._promising))
+            del self._promising[leader]
+            if leader in partitions:
+                await self._acquire(leader, partitions[leader], demand, 0.0)
+                if demand.acquired:
+                    self._promising[leader] = None
+
+    async def _watch(self, partitions: Partitions, wait: float) -> None:
+        """Waits until any leader has records, or until a leader has failed or all of them have responded."""
+        self._watched_at = self._scheduler.now()
+        requests = [self._send(leader, keys, None, wait) for leader, keys in partitions.items()]
+        finished: Future[None] = Future()
+
+        def on_done(request: _Request) -> None:
+            has_failed = wait and not self._failures.keys().isdisjoint(request.message.partitions)
+            if request.done.error is not None:
+                finished.set_exception(request.done.error)
+            elif self._promising or has_failed or all(one.done.done for one in requests):
+                finished.set_result(None)
+
+        for request in requests:
+            request.done.add_done_callback(partial(on_done, request))
+        try:
+            if await self._scheduler.wait(finished, wait + MAX_WAIT_S):  # One of the leaders may be frozen.
+                finished.result()
+        finally:
+            for request in requests:
+                self._cancel(request)
+
+    def _send(self, leader: Endpoint, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> _Request:
+        self._request_number += 1
+        message = ShareFetchRequest(self._group_id, self.member_id, self._request_number, partitions, 0)
+        message.max_bytes, message.max_wait_ms = self._max_bytes, math.ceil(wait * 1000)
+        if demand is not None:
+            message.max_records, message.min_records = demand.max_records, demand.min_records
+            message.provisional = demand.provisional
+        if not self._failures.keys().isdisjoint(partitions):  # A response with records may have been lost.
+            message.held = [self.acknowledgements.held(partition) for partition in partitions]
+        request = _Request(self._metadata.network.connection(leader, Channel.SHARE), message, demand)
+        on_response = partial(self._on_response, request)
+        self._leaders.send(request.connection, partitions, SHARE_FETCH, message, on_response, wait)
+        return request
+
+    def _cancel(self, request: _Request) -> None:
+        request.demand = None
+        if not request.done.done and request.message.max_wait_ms:
+            cancellation = CancelShareFetchRequest(self._group_id, self.member_id, request.message.number)
+            request.connection.send(CANCEL_SHARE_FETCH, cancellation)
+
+    def _on_response(
+        self, request: _Request, response: ShareFetchResponse | RayQueueError, buffers: Sequence[Buffer]
+    ) -> None:
+        partitions, acquired = request.message.partitions, []
+        if isinstance(response, RayQueueError):
+            errors = dict.fromkeys(partitions, response)
+        else:
+            errors = {
+                one.partition: self._leaders.as_retriable(from_code(one.error, one.message)) for one in response.errors
+            }
+            if response.has_records:
+                self._promising[request.connection.endpoint] = None
+            for part, data in zip(response.parts, buffers, strict=True):
+                batches = CompletedFetch(data, part.entries, part.decompressed_size, check_crcs=True)
+                acquired.append(one := AcquiredBatches(part.partition, batches, part.delivery_count))
+                self.acknowledgements.add_locks(
+                    one.partition, one.offsets, one.delivery_count, response.lock_duration_ms
+                )
+        for partition in partitions:
+            if partition in errors:
+                self._failed(partition, errors[partition])
+            elif request.message.held is not None:
+                self._failures.pop(partition, None)
+        if request.demand is None:
+            self.give_back(acquired)
+        else:
+            request.demand.acquired = acquired
+        permanent = next((error for error in errors.values() if not error.retriable), None)
+        if permanent is None or acquired:
+            request.done.set_result(None)
+        else:
+            request.done.set_exception(copy_error(permanent))
+
+
+def _no_leader_error() -> NotLeaderOrFollower:
+    return NotLeaderOrFollower("The partition has no leader. Run `rayqueue status` to see which brokers are down.")

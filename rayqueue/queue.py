@@ -1,0 +1,207 @@
+"""A durable queue with the interface of `ray.util.queue`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal
+
+import ray
+from ray.util.queue import Empty, Full
+
+from rayqueue.client.share.queue_handle import QueueHandle, Task, item_count, run, run_async
+
+__all__ = ["Empty", "Full", "Queue", "Task"]
+
+
+class Queue:
+    """A durable first-in, first-out queue that any number of processes can use. It replaces `ray.util.queue.Queue`.
+
+    The items are replicated, so they survive the loss of a process or a node. `get` removes an item before it returns
+    it. `receive` removes an item only after you have processed it, and otherwise delivers it again.
+
+    A queue is thread-safe, and you can pass it to tasks and actors. While the cluster is unavailable, a call retries
+    until its timeout. Without a timeout, `get` and `receive` keep waiting, and the other calls raise an error after two
+    minutes. The methods raise `UnknownTopicOrPartition` if the queue has been deleted.
+
+    Opening an existing queue changes the settings that you pass, and keeps the others.
+
+    Args:
+        maxsize: The number of waiting items at which `put` blocks. 0 means no limit, which is the default.
+        actor_options: Accepted for compatibility with Ray. It has no effect, because the queue has no actor.
+        name: The name by which any process can open the queue. It is also the name of the queue's topic. A queue
+            without a name is deleted by `shutdown`, or when it has been unused for a day.
+        max_deliveries: The number of failed deliveries after which an item moves to `dead_letters`. The default is 5.
+        retry_delay: The time between the first failed delivery of an item and the next one, in seconds. It doubles with
+            each further failure, up to five minutes. The default is 0.
+        lock_timeout: The time after which the items of a frozen or unreachable consumer are delivered again, in
+            seconds. The default is 30. It does not limit how long a task may run.
+        format: How this handle stores and reads items: `"pickle"`, `"json"` or `"bytes"`. Unpickling can run any code,
+            so a reader that uses `"pickle"` must trust every client that can write to the queue.
+        **settings: Client settings, such as `bootstrap_servers`, `cluster` or `token`.
+
+    Raises:
+        ConfigError: An argument or a setting is invalid.
+        InvalidTopic: The name is invalid, or belongs to a topic that is not a queue.
+        ClusterNotRunning: No cluster is running. Call `rayqueue.start()` first.
+    """
+
+    def __init__(
+        self,
+        maxsize: int | None = None,
+        actor_options: Mapping[str, Any] | None = None,
+        *,
+        name: str | None = None,
+        max_deliveries: int | None = None,
+        retry_delay: float | None = None,
+        lock_timeout: float | None = None,
+        format: Literal["pickle", "json", "bytes"] = "pickle",
+        **settings: Any,
+    ) -> None:
+        self._handle = QueueHandle.create(maxsize, name, max_deliveries, retry_delay, lock_timeout, format, settings)
+        run(self._handle.open())
+
+    @property
+    def name(self) -> str:
+        """The name of the queue. An unnamed queue has a generated one."""
+        return self._handle.name
+
+    @property
+    def maxsize(self) -> int:
+        """The number of waiting items at which `put` blocks, or 0 if there is no limit."""
+        return self._handle.max_size
+
+    @property
+    def dead_letters(self) -> Queue:
+        """The queue of the items that were rejected, could not be read, or failed `max_deliveries` times."""
+        queue = Queue.__new__(Queue)
+        queue._handle = self._handle.dead_letters()
+        return queue
+
+    def __repr__(self) -> str:
+        return f"Queue(name={self.name!r}, maxsize={self.maxsize})"
+
+    # The size
+
+    def qsize(self) -> int:
+        """Returns the number of items that wait for a consumer or for the end of a retry delay."""
+        return run(self._handle.size()).size
+
+    size = __len__ = qsize
+
+    def in_flight(self) -> int:
+        """Returns the number of items that consumers have received and have not finished."""
+        return run(self._handle.size()).in_flight
+
+    def empty(self) -> bool:
+        """Returns whether no item is waiting."""
+        return not self.qsize()
+
+    def full(self) -> bool:
+        """Returns whether `put` would block."""
+        response = run(self._handle.size())
+        return 0 < response.max_size <= response.size
+
+    # Putting
+
+    def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
+        """Adds an item, and returns when it has been replicated.
+
+        Args:
+            item: Any object that the queue's format supports, with up to 64 MiB. As in Ray, an `ObjectRef` is replaced
+                by its value. An item must not contain one.
+            block: Whether to wait while the queue is full.
+            timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
+
+        Raises:
+            Full: The queue had no room in time. The item was not added.
+            SerializationError: The item cannot be serialized, or contains an `ObjectRef`.
+            RecordTooLarge: The item exceeds 64 MiB.
+            DeliveryTimeout: The cluster became unavailable, and the item may or may not have been added.
+            ValueError: The timeout is negative.
+        """
+        run(self._handle.put([ray.get(item) if isinstance(item, ray.ObjectRef) else item], block, timeout))
+
+    async def put_async(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
+        """Works like `put`, without blocking the event loop. A cancelled call may still add the item."""
+        await run_async(self._handle.put([await item if isinstance(item, ray.ObjectRef) else item], block, timeout))
+
+    def put_nowait(self, item: Any) -> None:
+        """Works like `put` with `block=False`."""
+        self.put(item, block=False)
+
+    def put_nowait_batch(self, items: Iterable[Any]) -> None:
+        """Adds all items, or raises `Full` and adds none. Together, they can have up to 96 MiB."""
+        run(self._handle.put(items, False, None))
+
+    # Taking
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+        """Removes and returns the oldest item. A consumer that dies or is interrupted while it waits loses nothing.
+
+        Args:
+            block: Whether to wait while the queue is empty.
+            timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
+
+        Raises:
+            Empty: No item was available in time.
+            SerializationError: The item cannot be deserialized. It has moved to `dead_letters`, so the next call
+                returns the next item.
+            RequestTimeout: The cluster became unavailable before it confirmed the removal. The item is not lost.
+            ValueError: The timeout is negative.
+        """
+        return run(self._handle.get(1, block, timeout))[0]
+
+    async def get_async(self, block: bool = True, timeout: float | None = None) -> Any:
+        """Works like `get`, without blocking the event loop. A cancelled call loses no item."""
+        return (await run_async(self._handle.get(1, block, timeout)))[0]
+
+    def get_nowait(self) -> Any:
+        """Works like `get` with `block=False`."""
+        return self.get(block=False)
+
+    def get_nowait_batch(self, num_items: int) -> list[Any]:
+        """Removes and returns exactly `num_items` items, or raises `Empty` and removes none."""
+        return run(self._handle.get(item_count(num_items), False, None))
+
+    def receive(self, block: bool = True, timeout: float | None = None) -> Task:
+        """Locks the oldest item, for processing it at least once. The arguments and the errors are those of `get`.
+
+        ```python
+        with queue.receive(timeout=5) as task:
+            process(task.value)
+        ```
+
+        The item is delivered again if the block raises an exception, or if the process dies. The lock is renewed for as
+        long as the block runs.
+        """
+        return run(self._handle.receive(block, timeout))
+
+    async def receive_async(self, block: bool = True, timeout: float | None = None) -> Task:
+        """Works like `receive`, without blocking the event loop. Use the task in an `async with` block."""
+        return await run_async(self._handle.receive(block, timeout))
+
+    def resend_dead_letters(self, limit: int | None = None) -> int:
+        """Moves the current dead letters to the end of this queue, and returns their number.
+
+        Their delivery counts start again. The call waits while the queue is full. If it is interrupted, one item can be
+        in both queues.
+
+        Args:
+            limit: The maximum number of items to move. The default is all of them.
+        """
+        return run(self._handle.resend_dead_letters(None if limit is None else item_count(limit)))
+
+    # Ending
+
+    def shutdown(self, force: bool = False, grace_period_s: int = 5) -> None:
+        """Deletes an unnamed queue. A named queue keeps its items, because other processes may open it later.
+
+        The arguments are accepted for compatibility with Ray, and have no effect.
+        """
+        if self._handle.is_unnamed:
+            self.delete()
+        self._handle.disconnect()
+
+    def delete(self) -> None:
+        """Permanently deletes the queue with its items and its dead letters. Deleting it again has no effect."""
+        run(self._handle.delete())
