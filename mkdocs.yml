@@ -68,6 +68,7 @@ nav:
       - guides/producing.md
       - guides/consuming.md
       - guides/consumer-groups.md
+      - guides/work-queues.md
       - guides/asyncio.md
       - guides/typed-topics.md
       - guides/schema-evolution.md
@@ -94,6 +95,7 @@ nav:
   - Reference:
       - reference/producer.md
       - reference/consumer.md
+      - reference/queue.md
       - reference/admin.md
       - reference/aio.md
       - reference/cluster.md

@@ -13,6 +13,8 @@ import click
 
 from rayqueue.cli.main import cli
 from rayqueue.config import AdminConfig, BrokerConfig, ConsumerConfig, ProducerConfig, TopicConfig
+from rayqueue.config.clients import ShareConsumerConfig
+from rayqueue.config.group import GroupConfig
 from rayqueue.config.settings import INT32_MAX, INT64_MAX, Config, Scope, Setting
 from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES, Family
 from rayqueue.errors import ConfigError
@@ -99,6 +101,8 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "client settings": lambda: settings_reference(AdminConfig),
     "producer settings": lambda: settings_reference(ProducerConfig, exclude=AdminConfig.settings()),
     "consumer settings": lambda: settings_reference(ConsumerConfig, exclude=AdminConfig.settings()),
+    "share consumer settings": lambda: settings_reference(ShareConsumerConfig, exclude=AdminConfig.settings()),
+    "group settings": lambda: settings_reference(GroupConfig),
     "topic settings": lambda: settings_reference(TopicConfig),
     "broker settings": lambda: settings_reference(BrokerConfig),
 }

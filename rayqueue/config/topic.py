@@ -204,8 +204,9 @@ class TopicConfig(Config, kind="topic"):
     queue_enable: bool = setting(
         False,
         boolean,
-        "Whether the topic is a queue. `rayqueue.Queue` sets it, and it cannot be changed. The leader of a queue deletes "
-        "the records that the share group with the topic's name has finished. Retention and compaction do not apply.",
+        "Whether the topic is a queue. `rayqueue.Queue` sets it, and it cannot be changed. The leader of a queue "
+        "deletes the records that the share group with the topic's name has finished. Retention and compaction do not "
+        "apply.",
     )
     queue_max_size: int = setting(
         0,

@@ -101,7 +101,7 @@ class ClusterService:
     async def find_group_coordinator(
         self, request: FindGroupCoordinatorRequest, topic: str = GROUPS_TOPIC
     ) -> GroupCoordinatorAddress:
-        """Returns a group's coordinator for an internal topic. It creates the topic, and waits briefly for a failover."""
+        """Returns a group's coordinator for an internal topic. It creates the topic, and waits briefly for a leader."""
         if topic not in self._metadata.state.topics:
             await self._topic_creations[topic].run()
         try:

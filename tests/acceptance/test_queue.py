@@ -103,7 +103,7 @@ def test_largest_item(open_queue):
 
 
 def test_handles_share_a_named_queue_and_keep_its_settings(open_queue, env):
-    name = unique_name()
+    name = unique_name("queue")
     first = open_queue(2, name=name, format="json")
     pickle.loads(pickle.dumps(first)).put({"a": 1})
     first.shutdown()
@@ -135,7 +135,7 @@ def test_only_finished_items_are_deleted(open_queue, env):
     assert queue.get() == 0
     with queue.receive():
         assert queue.get() == 2
-        wait_until(lambda: env.admin.describe_topic(queue.name).partitions[0].log_start_offset == 1)
+        wait_until(lambda: env.admin.describe_topic(queue.name).partitions[0].start_offset == 1)
     assert queue.get() == 3
 
 
@@ -181,7 +181,7 @@ def test_lock_is_renewed_while_the_task_runs(open_queue):
 
 
 def test_unreadable_item_does_not_block_the_queue(open_queue):
-    queue = open_queue(name=unique_name())
+    queue = open_queue(name=unique_name("queue"))
     raw = open_queue(name=queue.name, format="bytes")
     queue.put(1)
     raw.put(b"not a pickle")
@@ -218,7 +218,7 @@ def test_cancelled_calls_lose_no_item(shared_cluster):
 
 
 def test_item_that_kills_its_worker_becomes_a_dead_letter(open_queue, shared_cluster):
-    queue = open_queue(name=unique_name(), max_deliveries=1)
+    queue = open_queue(name=unique_name("queue"), max_deliveries=1)
     queue.put_nowait_batch(["poison", "next"])
     program = (
         "import os, sys, rayqueue\n"

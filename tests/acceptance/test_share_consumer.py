@@ -19,7 +19,7 @@ class Group:
     """A share group with its own topic."""
 
     def __init__(self, env, stack, settings, **topic_options):
-        self.env, self.stack, self.id, self.topic = env, stack, unique_name(), env.topic(**topic_options)
+        self.env, self.stack, self.id, self.topic = env, stack, unique_name("share"), env.topic(**topic_options)
         self.address = {"bootstrap_servers": env.cluster.bootstrap_servers}
         self.producer = stack.enter_context(Producer(**self.address))
         self.dead_letter_topic = env.topic(config={"errors.deadletterqueue.group.enable": True})

@@ -37,6 +37,7 @@ from rayqueue.server.raft import messages as raft_messages
 from rayqueue.server.raft import storage as raft_storage
 from rayqueue.server.replication.producer_state import ProducerStateEntry
 from rayqueue.server.runtime.records import BarrierKey, OwnerKey, ShardOwner
+from rayqueue.server.share import coordinator as share_coordinator
 
 SNAPSHOT = Path(__file__).with_name("snapshot.json")
 # An older coordinator would ignore a new field of these requests. A new method must carry it instead.
@@ -113,6 +114,11 @@ def _layouts() -> Iterator[tuple[str, str]]:
     for value in (ShardOwner, *filter(_is_tagged, vars(group_records).values())):
         if isinstance(_tag(value), int):
             yield f"offsets topic value {value.__name__}, version {_tag(value)}", describe(value)
+    for stored in filter(_is_tagged, vars(share_coordinator).values()):
+        if isinstance(_tag(stored), int):
+            yield f"share state value {stored.__name__}, version {_tag(stored)}", describe(stored)
+        else:
+            yield f"share state key {_tag(stored)!r}", describe(stored)
     yield f"checkpoint, version {checkpoint.VERSION}", describe(checkpoint.Checkpoint)
     yield f"producer snapshot, version {checkpoint.VERSION}", describe(ProducerStateEntry)
     yield f"index entry, version {checkpoint.VERSION}", batch_header._ENTRY.format

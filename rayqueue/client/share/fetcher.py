@@ -159,7 +159,7 @@ class ShareFetcher:
         returned.add_done_callback(partial(self._returns.pop, returned, None))
 
     async def wait_for_returns(self) -> None:
-        """Waits briefly until the records of cancelled calls are back, so that the next fetch does not overtake them."""
+        """Waits briefly until the records of cancelled calls are back, so that no fetch overtakes them."""
         deadline = self._scheduler.now() + MAX_RETURN_WAIT_S
         while self._returns and self._scheduler.now() < deadline:
             await self._scheduler.wait(next(iter(self._returns)), deadline - self._scheduler.now())

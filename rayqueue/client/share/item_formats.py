@@ -16,7 +16,7 @@ from rayqueue.errors import ConfigError, SerializationError
 
 
 class ItemFormat(NamedTuple):
-    """`encode` raises `SerializationError`. `decode` can raise any exception, because unpickling runs the item's code."""
+    """`encode` raises `SerializationError`. `decode` can raise any exception, because unpickling runs code."""
 
     encode: Callable[[Any], bytes | None]
     decode: Callable[[Any], Any]

@@ -380,7 +380,7 @@ class QueueCore:
         return [message.value for message in self.messages(taking)] if taking.restored is None else taking.restored
 
     async def accept(self, taking: Taking, timeout: float | None) -> bool:
-        """Removes the items from the queue. Returns False if their locks had ended, so that they are not the caller's."""
+        """Removes the items from the queue. Returns False if their locks had ended, which leaves them queued."""
         if taking.restored is not None:
             return True
         call = [

@@ -83,8 +83,9 @@ def check_dead_letter_topic(state: ClusterState, name: str) -> None:
     topic = state.topics.get(name)
     if topic is None or not state.topic_config(topic).errors_deadletterqueue_group_enable:
         raise ConfigError(
-            f"The dead-letter topic {name!r} must exist and have errors.deadletterqueue.group.enable=true. Run `rayqueue "
-            f"topic {'create' if topic is None else 'alter'} {name} --config errors.deadletterqueue.group.enable=true`."
+            f"The dead-letter topic {name!r} must exist and have errors.deadletterqueue.group.enable=true. Run "
+            f"`rayqueue topic {'create' if topic is None else 'alter'} {name} "
+            "--config errors.deadletterqueue.group.enable=true`."
         )
     if topic.typed or state.topic_config(topic).compacted:
         raise ConfigError(f"The dead-letter topic {name!r} must be neither typed nor compacted. Choose another topic.")

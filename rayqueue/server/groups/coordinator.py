@@ -473,7 +473,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         check_id("group id", group_id)
         if group_id in self.state.groups:
             raise GroupNotFound(
-                f"Group {group_id!r} is a consumer group, not a share group. Choose another group id, or delete the group."
+                f"Group {group_id!r} is a consumer group, not a share group. Choose another id, or delete the group."
             )
         return self.state.share_groups.get(group_id) or ShareGroup(group_id)
 
@@ -527,7 +527,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             return Empty()
         joins = isinstance(request, GroupHeartbeatRequest | JoinGroupRequest)
         raise (InconsistentGroupProtocol if joins else GroupNotFound)(
-            f"Group {group.group_id!r} is a share group, not a consumer group. Use a ShareConsumer, or another group id."
+            f"Group {group.group_id!r} is a share group, not a consumer group. Use a ShareConsumer, or another id."
         )
 
     def _describe_share_group(self, group: ShareGroup) -> DescribeGroupResponse:

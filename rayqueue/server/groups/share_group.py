@@ -56,7 +56,7 @@ class ShareGroup:
                 raise InvalidGroup("The first heartbeat of a member must list its subscribed topics.")
             if old is None and len(self.members) >= max_size:
                 raise GroupMaxSizeReached(
-                    f"Group {self.group_id!r} has reached group.max.size={max_size}. Close a member, or raise the limit."
+                    f"Group {self.group_id!r} has reached group.max.size={max_size}. Close a member or raise the limit."
                 )
             member = ShareMember(0, request.host, request.client_id, 0, [], {}, request.ray_process)
         elif old is None:

@@ -100,7 +100,7 @@ class _TailSubscription:
 
 
 class RecentWrites:
-    """Keeps the committed writes of up to `max_bytes` in memory for a moment, for partitions with readers at the end."""
+    """Keeps the committed writes of up to `max_bytes` in memory briefly, for partitions with readers at the end."""
 
     def __init__(self, context: ReplicaContext, max_bytes: int) -> None:
         self._max_bytes = max_bytes
