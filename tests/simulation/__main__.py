@@ -1,4 +1,4 @@
-"""Runs the simulations of Raft, the coordinators, replicated partitions and consumer groups.
+"""Runs the simulations of Raft, the coordinators, replicated partitions, consumer groups and share groups.
 
 The same seed always produces the same run.
 """
@@ -26,6 +26,8 @@ from tests.simulation.partitions import mutants as partitions_mutants
 from tests.simulation.partitions import simulation as partitions
 from tests.simulation.quorum import mutants as quorum_mutants
 from tests.simulation.quorum import simulation as quorum
+from tests.simulation.shares import mutants as shares_mutants
+from tests.simulation.shares import simulation as shares
 
 SIMULATIONS: Mapping[str, Any] = {
     "quorum": quorum.Simulation,
@@ -34,6 +36,7 @@ SIMULATIONS: Mapping[str, Any] = {
     "typed-partitions": partial(partitions.Simulation, typed=True),
     "groups": groups.Simulation,
     "kafka-groups": partial(groups.Simulation, kafka=True),
+    "shares": shares.Simulation,
 }
 MUTANTS: Mapping[str, Mutants] = {
     "quorum": quorum_mutants.MUTANTS,
@@ -42,6 +45,7 @@ MUTANTS: Mapping[str, Mutants] = {
     "typed-partitions": partitions_mutants.TYPED_MUTANTS,
     "groups": groups_mutants.MUTANTS,
     "kafka-groups": groups_mutants.MUTANTS,
+    "shares": shares_mutants.MUTANTS,
 }
 
 

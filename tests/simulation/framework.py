@@ -537,7 +537,7 @@ class Result(msgspec.Struct, kw_only=True):
     """The outcome of a run.
 
     Attributes:
-        simulation: "quorum", "coordinators", "partitions" or "groups".
+        simulation: "quorum", "coordinators", "partitions", "groups" or "shares".
         problem: The violated invariant or the exception, or "" if the run passed.
         counts: The amount of work that was done, such as {"acks": 812}.
         faults: A description of each fault that had an effect.

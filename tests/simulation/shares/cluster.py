@@ -1,0 +1,337 @@
+"""The brokers of the share simulation. Each has a process that leads partitions, and a share coordinator.
+
+A leader's process runs the real `Server`, `ShareApis`, `SharePartitionManager`, `ActiveSharePartition` and
+`SharePartition`. Models replace the partitions, their reader, the writer of dead letters and the `Persister`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import msgspec
+
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.names import SHARE_STATE_TOPIC
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import NotEnoughReplicas, NotLeaderOrFollower, RayQueueError, RequestTimeout
+from rayqueue.format.schema_changes import SchemaDefinition
+from rayqueue.format.segment import LogSlice
+from rayqueue.net.scheduler import FairScheduler
+from rayqueue.net.server import Server
+from rayqueue.protocol.api import Identity
+from rayqueue.protocol.share import WRITE_SHARE_STATE, StateBatch
+from rayqueue.server.coordination.metadata import ClusterState, GroupConfigRecord, PartitionRecord, TopicRecord
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.partition import FetchIsolation, ReadBounds
+from rayqueue.server.share.active_partition import ShareServices
+from rayqueue.server.share.apis import ShareApis
+from rayqueue.server.share.coordinator import ShareCoordinatorShard
+from rayqueue.server.share.manager import SharePartitionManager
+from rayqueue.server.share.reader import Piece
+from tests.simulation.framework import Clock, Trace
+from tests.simulation.partitions.event_loop import EventLoop
+from tests.simulation.partitions.transport import TcpNetwork
+from tests.simulation.runtime.leaders import InternalPartition, Leaders
+from tests.simulation.runtime.process import CoordinatorProcess
+from tests.simulation.shares.checker import Checker, Task
+
+GROUP = "g"
+TOPIC = "tasks"
+TOPIC_ID = TOPIC.encode().ljust(16, b".")
+BROKER_IDS = [1, 2, 3]
+WALL_CLOCK_START_MS = 1_700_000_000_000
+STORE_TIMEOUT_S = 0.5
+MAX_LATE_US = 1_500_000
+BROKER_CONFIG = BrokerConfig.parse({})
+TOPIC_CONFIG = TopicConfig.parse({})
+
+
+class Records(NamedTuple):
+    """The content of a delivery. It takes the place of the index entries in a `SharePart`.
+
+    Attributes:
+        read_us: The time at which the leader has read the records. Their locks last from then on.
+    """
+
+    first_offset: int
+    end_offset: int
+    leader_epoch: int
+    read_us: int
+
+
+@dataclass
+class TaskLog:
+    """The committed offsets of one partition.
+
+    Attributes:
+        leaders: The leader of each epoch.
+        epoch_ends: The offset at which each past epoch has ended.
+        gaps: The offsets that have no record.
+        read_us: The maximum duration of a read.
+    """
+
+    leaders: list[int]
+    end_offset: int = 0
+    epoch_ends: list[int] = field(default_factory=list)
+    gaps: set[int] = field(default_factory=set)
+    read_us: int = 2_000
+
+    @property
+    def leader_epoch(self) -> int:
+        return len(self.leaders) - 1
+
+
+class Cluster:
+    """The brokers and the metadata.
+
+    Attributes:
+        state_log: The only partition of the share coordinator's topic.
+        uninformed: The processes that receive no metadata. A deposed leader among them keeps serving.
+        store_fault_rate: The probability that a message to or from the share coordinator is lost, late or repeated.
+        dead_letter_fault_rate: The probability that a write of dead letters fails.
+        effects: Counters that show whether a fault had an effect.
+    """
+
+    def __init__(
+        self, network: TcpNetwork, trace: Trace, checker: Checker, partition_count: int, settings: Mapping[str, object]
+    ) -> None:
+        self.network, self.scheduler, self.random = network, network.scheduler, network.random
+        self.trace, self.checker = trace, checker
+        self.logs = [TaskLog([self.random.choice(BROKER_IDS[:2])]) for _ in range(partition_count)]
+        self.state_log = InternalPartition(1, lambda _: None)
+        self.state_leaders = Leaders(self.scheduler, self.random, BROKER_IDS)
+        self.state_leaders.create_topic(SHARE_STATE_TOPIC, [self.state_log])
+        self.metadata = ClusterState()
+        self.metadata.replay(TopicRecord(TOPIC, TOPIC_ID, SchemaDefinition()))
+        for index in range(partition_count):
+            self.metadata.replay(PartitionRecord(TOPIC_ID, index, BROKER_IDS, 0, BROKER_IDS, [], 1, 0, 0))
+        self.metadata.replay(GroupConfigRecord(GROUP, {name: str(value) for name, value in settings.items()}))
+        self.clocks = {broker: Clock(self.scheduler, wall_offset_ms=WALL_CLOCK_START_MS) for broker in BROKER_IDS}
+        self.uninformed: set[LeaderProcess | CoordinatorProcess] = set()
+        self.store_fault_rate = self.dead_letter_fault_rate = 0.0
+        self.effects: Counter[str] = Counter()
+        self.loops: list[EventLoop] = []
+        self.leaders: dict[int, LeaderProcess] = {}
+        self.coordinators: dict[int, CoordinatorProcess] = {}
+        self._runtimes: dict[CoordinatorProcess, Any] = {}
+        for broker_id in BROKER_IDS:
+            self.start_leader(broker_id)
+            self.start_coordinator(broker_id)
+
+    def new_loop(self) -> EventLoop:
+        """Returns the event loop of a new process."""
+        self.loops.append(EventLoop(self.scheduler, self.random))
+        return self.loops[-1]
+
+    def kill(self, address: object, loop: EventLoop) -> None:
+        """Kills a leader or a worker. The kernel closes its connections."""
+        loop.kill()
+        for transport in self.network.transports(address):
+            transport.shut_down()
+
+    def start_leader(self, broker_id: int) -> None:
+        self.leaders[broker_id] = LeaderProcess(self, broker_id)
+        for index in self.led_by(broker_id):  # A restarted leader never resumes its epoch.
+            self.elect(index, broker_id)
+
+    def start_coordinator(self, broker_id: int) -> None:
+        process = CoordinatorProcess(broker_id, self.clocks[broker_id], self.state_leaders)
+        self.coordinators[broker_id] = process
+        self._runtimes[process] = process.add_runtime(SHARE_STATE_TOPIC, ShareCoordinatorShard)
+        self.loops.append(process.loop)
+        self.publish_metadata()
+
+    def led_by(self, broker_id: int) -> list[int]:
+        """Returns the partitions that a broker leads."""
+        return [index for index, log in enumerate(self.logs) if log.leaders[-1] == broker_id]
+
+    def elect(self, index: int, broker_id: int) -> None:
+        """Starts a new leader epoch of a partition."""
+        log = self.logs[index]
+        log.epoch_ends.append(log.end_offset)
+        log.leaders.append(broker_id)
+        self.trace.add("controller", f"Broker {broker_id} leads partition {index} in epoch {log.leader_epoch}")
+        self.publish_metadata()
+
+    def publish_metadata(self) -> None:
+        """Passes the current leaders and high watermarks to the processes."""
+        self._update_leaders()
+        state = self.state_leaders.metadata()
+        for process in self.coordinators.values():
+            if process not in self.uninformed:
+                process.post(process.on_metadata, state)
+
+    def _update_leaders(self) -> None:
+        for process in self.leaders.values():
+            if process not in self.uninformed and process.loop.alive:
+                process.loop.call_soon(process.update_partitions)
+
+    def produce(self, index: int, count: int) -> None:
+        """Commits records, and sometimes an offset without a record."""
+        log = self.logs[index]
+        if self.random.random() < 0.1:
+            log.gaps.add(log.end_offset)
+        log.end_offset += count
+        self._update_leaders()
+
+    def shard(self, process: CoordinatorProcess) -> Any:
+        """Returns the group's `Shard` in a coordinator's process."""
+        return self._runtimes[process].shard_for(GROUP)
+
+
+class ModelPartition:
+    """Has the attributes of a `Partition` that a share partition uses."""
+
+    config = TOPIC_CONFIG
+
+    def __init__(self, index: int, log: TaskLog) -> None:
+        self.index, self.key, self.log = index, (TOPIC_ID, index), log
+        self.topic = SimpleNamespace(name=TOPIC, traffic=SimpleNamespace(records_out=0, bytes_out=0))
+        self.leader: object | None = None
+        self.leader_epoch, self.start_offset, self.end_offset = -1, 0, 0
+        self._consumers: list[Any] = []
+
+    def __str__(self) -> str:
+        return f"{TOPIC}-{self.index}"
+
+    def update(self, broker_id: int) -> None:
+        """Adopts the current leader epoch and high watermark."""
+        log = self.log
+        if (self.leader_epoch, self.end_offset) == (log.leader_epoch, log.end_offset):
+            return
+        if self.leader_epoch != log.leader_epoch:
+            self.leader = object() if log.leaders[-1] == broker_id else None
+        self.leader_epoch, self.end_offset = log.leader_epoch, log.end_offset
+        for consumer in self._consumers:
+            consumer.wake()
+
+    def add_consumer(self, consumer: Any) -> None:
+        self._consumers.append(consumer)
+
+    def remove_consumer(self, consumer: Any) -> None:
+        self._consumers.remove(consumer)
+
+    def not_leader_error(self) -> RayQueueError:
+        return NotLeaderOrFollower(f"This process does not lead partition {self}.")
+
+    def leader_log(self) -> ModelPartition:
+        if self.leader is None:
+            raise self.not_leader_error()
+        return self
+
+    def read_bounds(self, isolation: FetchIsolation) -> ReadBounds:
+        return ReadBounds(self.start_offset, self.end_offset, self.end_offset)
+
+    def end_of_epoch(self, epoch: int) -> tuple[int, int]:
+        end_offset = self.leader_log().end_offset
+        return epoch, self.log.epoch_ends[epoch] if epoch < self.leader_epoch else end_offset
+
+
+class LeaderProcess:
+    """One run of a replica actor. It is also the reader and the `StateStore` of its manager."""
+
+    def __init__(self, cluster: Cluster, broker_id: int) -> None:
+        self.loop = cluster.new_loop()
+        self._cluster, self._broker_id = cluster, broker_id
+        self._scheduler, self._random = cluster.scheduler, cluster.random
+        self._partitions = {(TOPIC_ID, index): ModelPartition(index, log) for index, log in enumerate(cluster.logs)}
+        self.loop.call_soon(self._start)
+
+    def _start(self) -> None:
+        cluster, broker_id, loop = self._cluster, self._broker_id, self.loop
+        clock = cluster.clocks[broker_id]
+        context = ReplicaContext(broker_id, "", BROKER_CONFIG, None, "", lambda: clock.wall_ms() / 1e3, clock=loop.time)
+        services = ShareServices(context, self, self._write_dead_letters, lambda: f"{self._random.getrandbits(64):x}")
+        replicas = SimpleNamespace(context=context, partitions=self._partitions)
+        manager = SharePartitionManager(replicas, services, self, None)
+        manager.apply_metadata(cluster.metadata, [], True)
+        identity, scheduler = Identity("replica", "", broker_id, ""), FairScheduler(loop.time, loop.time)
+        server = Server(identity, client_token=None, member_token="member", scheduler=scheduler)
+        ShareApis(manager, server)
+        cluster.network.listeners[broker_id] = loop, server
+        self.update_partitions()
+
+    def update_partitions(self) -> None:
+        for partition in self._partitions.values():
+            partition.update(self._broker_id)
+
+    # The reader
+
+    def watch(self, partition: ModelPartition) -> None:
+        """Does nothing, because the model has no cache."""
+
+    async def read(self, partition: ModelPartition, first: int, end: int, max_bytes: int) -> Piece:
+        """Returns some records from `first` on. Each of them has one byte."""
+        log, epoch, read_us = partition.log, partition.leader_epoch, self._scheduler.now_us
+        if self._random.random() < 0.5:
+            await asyncio.sleep(self._random.random() * log.read_us / 1e6)
+        if first in log.gaps:
+            return Piece(first, first + 1, None)
+        end = min(end, first + max(1, max_bytes), first + self._random.randint(1, 8))
+        end = next((offset for offset in range(first, end) if offset in log.gaps), end)
+        entries = msgspec.msgpack.encode(Records(first, end, epoch, read_us))
+        return Piece(first, end, LogSlice(entries, b"", first, end, end - first))
+
+    # The dead-letter topic
+
+    async def _write_dead_letters(self, group_id: str, partition: ModelPartition, batch: StateBatch) -> int:
+        cluster, end = self._cluster, self._random.randint(batch.first_offset + 1, batch.end_offset)
+        await asyncio.sleep(self._random.random() * 0.05)
+        fails = self._random.random() < cluster.dead_letter_fault_rate
+        if not fails or self._random.random() < 0.3:
+            for offset in range(batch.first_offset, end):
+                cluster.checker.dead_letter(Task(partition.index, offset))
+        if fails:
+            cluster.effects["failed dead letters"] += 1
+            raise NotEnoughReplicas("The ISR of the dead-letter topic is too small.")
+        return end
+
+    # The share coordinator
+
+    async def call(self, api: Any, request: Any) -> Any:
+        """Sends a request to the current share coordinator, or to a deposed one."""
+        cluster, response = self._cluster, self.loop.create_future()
+        targets = [
+            process
+            for broker_id, process in cluster.coordinators.items()
+            if broker_id == cluster.state_log.leader or process in cluster.uninformed
+        ]
+        target = self._random.choice(targets)
+
+        def complete(outcome: Any) -> None:
+            if not response.done():
+                response.set_result(outcome)
+
+        def respond(done: asyncio.Future[Any]) -> None:
+            self._transmit(self.loop.call_soon, complete, done.exception() or done.result())
+
+        def receive() -> None:
+            cluster.shard(target).call(request).add_done_callback(respond)
+
+        cluster.trace.add(f"leader {self._broker_id}", cluster.trace.on and str(request))
+        self._transmit(target.post, receive)
+        # A leader repeats a write, but each attempt to load has its own owner id.
+        if api is WRITE_SHARE_STATE and self._random.random() < cluster.store_fault_rate:
+            self._scheduler.after(self._random.randrange(MAX_LATE_US), target.post, receive)
+        timer = self.loop.call_later(STORE_TIMEOUT_S, complete, RequestTimeout("The coordinator did not respond."))
+        try:
+            outcome = await response
+        finally:
+            timer.cancel()
+        if isinstance(outcome, RayQueueError):
+            raise outcome
+        return outcome
+
+    def _transmit(self, *action: Any) -> None:
+        cluster, delay_us = self._cluster, self._random.randint(100, 2_000)
+        if self._random.random() < cluster.store_fault_rate:
+            cluster.effects["faulty state messages"] += 1
+            if self._random.random() < 0.3:
+                return
+            delay_us = int(self._random.random() ** 2 * MAX_LATE_US)
+        self._scheduler.after(delay_us, *action)

@@ -1,0 +1,73 @@
+"""Planted bugs in the leader and in the share coordinator, which the simulation must detect."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from rayqueue.protocol.share import NO_SEQUENCE, RecordState, ShareState, WriteShareStateRequest
+from rayqueue.server.share.active_partition import ActiveSharePartition
+from rayqueue.server.share.coordinator import ShareCoordinatorShard
+from rayqueue.server.share.manager import SharePartitionManager
+from rayqueue.server.share.share_partition import Now, SharePartition
+from tests.simulation.framework import Mutants
+
+_acknowledge = SharePartition.acknowledge
+_reclaim = SharePartition.reclaim
+_take_change = SharePartition.take_change
+_write = ShareCoordinatorShard._write
+
+
+def finish_before_dead_letter(machine: SharePartition) -> ShareState:
+    """Stores the archiving records as finished, so that only this leader still writes their dead letters."""
+    change = _take_change(machine)
+    archiving = [batch for batch in change.batches if batch.state is RecordState.ARCHIVING]
+    batches = [batch for batch in change.batches if batch not in archiving]
+    return replace(change, batches=batches, removed=change.removed + [batch.first_offset for batch in archiving])
+
+
+def forget_receipts(machine: SharePartition, member_id: str, calls: Any, now: Now, sequence: int = 0) -> Any:
+    return _acknowledge(machine, member_id, calls, now, NO_SEQUENCE)
+
+
+def forget_stored_locks(machine: SharePartition) -> ShareState:
+    """Stores a new offset without the locks of the records below it."""
+    change = _take_change(machine)
+    return replace(change, batches=[batch for batch in change.batches if batch.state is not RecordState.ACQUIRED])
+
+
+def expire_early(machine: SharePartition, now: Now) -> int:
+    return now.monotonic_ms + machine.config.share_record_lock_duration_ms // 2
+
+
+def reclaim_held_locks(machine: SharePartition, member_id: str, held: Any) -> None:
+    _reclaim(machine, member_id, ())
+
+
+def accept_any_owner(shard: ShareCoordinatorShard, request: WriteShareStateRequest) -> None:
+    stored = shard._find(request.group_id, request.partition)
+    if stored is not None and stored.owner != request.owner:
+        request = replace(request, owner=stored.owner, change=None, sequence=0)
+    _write(shard, request)
+
+
+async def confirm_without_storing(share: ActiveSharePartition) -> None:
+    share.serving_machine()
+    share.changed(store=True)
+
+
+async def deliver_without_storing(*_: Any) -> None:
+    pass
+
+
+MUTANTS: Mutants = {
+    "a record is finished before its dead letter": (SharePartition, "take_change", finish_before_dead_letter),
+    "locked records are stored as finished": (SharePartition, "take_change", forget_stored_locks),
+    "a repeated acknowledgement fails": (SharePartition, "acknowledge", forget_receipts),
+    "a lock expires early": (SharePartition, "_lock_deadline", expire_early),
+    "a held lock is reclaimed": (SharePartition, "reclaim", reclaim_held_locks),
+    "no check of the owner": (ShareCoordinatorShard, "_write", accept_any_owner),
+    "response before the write": (ActiveSharePartition, "store", confirm_without_storing),
+    "delivery without a write": (SharePartitionManager, "_store_locks", deliver_without_storing),
+}
