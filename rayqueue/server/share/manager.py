@@ -457,7 +457,8 @@ class SharePartitionManager:
             result.errors.update((share.key, share.error) for share in shares if share.error is not None)
             if result.deliveries or result.errors or fetch.cancelled or not fetch.acquired:
                 break
-            await asyncio.sleep(0)  # The acquired offsets had no records.
+            result.size = 0  # The acquired offsets had no records, or the fetch has given back what it had read.
+            await asyncio.sleep(0)
         return result
 
     async def _prepare(
