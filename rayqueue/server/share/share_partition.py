@@ -288,8 +288,12 @@ class SharePartition:
         if not self._is_locked(member_id, *records):
             return False
         for batch in self._overlapping(records.first_offset, records.end_offset):
-            batch.deadline_ms = self._lock_deadline(now)
+            self._restart_lock(batch, now)
         return True
+
+    def _restart_lock(self, batch: InFlightBatch, now: Now) -> None:
+        batch.deadline_ms = self._lock_deadline(now)
+        self._note_deadline(batch.deadline_ms)  # It is earlier than before if the group's setting was lowered.
 
     def give_back(self, member_id: str, records: AcquiredRecords) -> None:
         """Undoes the acquisition of records that were not sent, as far as the member still has their locks."""
@@ -377,7 +381,8 @@ class SharePartition:
             self._split(first)
             self._split(end)
             for batch in self._overlapping(first, end):
-                batch.deadline_ms, batch.inherited = self._lock_deadline(now), False
+                self._restart_lock(batch, now)
+                batch.inherited = False
             return
         for batch in reversed(self._take(first, end)):  # In this order, `_return` can lower `next_offset` repeatedly.
             if kind is AcknowledgeType.RETURN:
