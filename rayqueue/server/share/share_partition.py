@@ -330,15 +330,14 @@ class SharePartition:
             return [_not_locked_error() if index in failed else None for index in range(len(calls))]
         self.expire(now)
         errors: list[RayQueueError | None] = []
-        has_ended_locks = False
         for call in calls:
             errors.append(self._check(member_id, call))
             if errors[-1] is None:
                 for acknowledgement in call:
                     self._apply(acknowledgement, now)
-                    has_ended_locks |= acknowledgement.type is not AcknowledgeType.RENEW
         self._forget_if_idle(member_id)
-        if has_ended_locks and sequence != NO_SEQUENCE:  # A renewal can simply be repeated.
+        is_renewal = all(one.type is AcknowledgeType.RENEW for call in calls for one in call)
+        if sequence != NO_SEQUENCE and not is_renewal:  # A renewal can simply be repeated.
             receipt = Receipt(member_id, sequence, [index for index, error in enumerate(errors) if error is not None])
             add_receipt(self._receipts, receipt)
             add_receipt(self._new_receipts, receipt)
