@@ -163,6 +163,8 @@ class SharePartition:
         batch = InFlightBatch(*(getattr(stored, name) for name in stored.__struct_fields__))
         if batch.state is ACQUIRED:
             batch.deadline_ms, batch.inherited = self._lock_deadline(now), True
+            if batch.abandoned and self._is_isolated_delivery(batch.delivery_count):
+                self._isolated_members.add(batch.member_id)
         elif batch.state is AVAILABLE and batch.retry_at_ms > now.wall_ms:
             # The previous leader's clock may have been far ahead.
             delay_ms = min(batch.retry_at_ms - now.wall_ms, self._retry_delay_ms(batch.delivery_count))
@@ -233,7 +235,7 @@ class SharePartition:
         ranges: list[AcquiredRecords] = []
         while max_records and self._deliverable:
             batch = self._batches[self._deliverable[0]]
-            if not provisional and self._must_be_isolated(batch):
+            if not provisional and self._is_isolated_delivery(batch.delivery_count + 1):
                 if ranges or has_other_records:
                     return Acquisition(ranges)
                 return self._acquire_isolated(batch, member_id, now)
@@ -254,9 +256,9 @@ class SharePartition:
         if member_id in self._locked:
             self._crowded_members.add(member_id)
 
-    def _must_be_isolated(self, batch: InFlightBatch) -> bool:
+    def _is_isolated_delivery(self, delivery_count: int) -> bool:
         first_isolated = min(FIRST_ISOLATED_DELIVERY, self.config.share_delivery_count_limit)
-        return batch.delivery_count > 0 and batch.delivery_count + 1 >= first_isolated
+        return delivery_count > 1 and delivery_count >= first_isolated
 
     def _acquire_isolated(self, batch: InFlightBatch, member_id: str, now: Now) -> Acquisition:
         if batch.abandoned:
