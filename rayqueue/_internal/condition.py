@@ -10,7 +10,7 @@ class Condition:
     """Lets coroutines wait, with a timeout, until a predicate on the loop's state is true."""
 
     def __init__(self) -> None:
-        self._waiters: set[asyncio.Future[None]] = set()
+        self._waiters: dict[asyncio.Future[None], None] = {}  # They wake in the order of their arrival.
 
     def notify(self) -> None:
         """Makes all waiting coroutines evaluate their predicates."""
@@ -26,9 +26,9 @@ class Condition:
             if loop.time() >= deadline:
                 return False
             waiter = loop.create_future()
-            self._waiters.add(waiter)
+            self._waiters[waiter] = None
             try:
                 await asyncio.wait([waiter], timeout=deadline - loop.time())
             finally:
-                self._waiters.discard(waiter)
+                del self._waiters[waiter]
         return True
