@@ -158,9 +158,8 @@ class Worker:
                 self._leaders[index] = self._find_leader(index)
         if response is None:
             return
-        session.must_report_locks = bool(response.errors) or (
-            request.held is not None and len(indexes) < len(self._leaders)
-        )
+        if response.errors or len(indexes) == len(self._leaders):
+            session.must_report_locks = bool(response.errors)
         locks = []
         for part in response.parts:
             first, end, epoch, read_us = msgspec.msgpack.decode(part.entries, type=Records)
