@@ -538,11 +538,13 @@ class SharePartitionManager:
                 await self._store_locks([share for share, found in deliveries.items() if found], result)
         finally:
             charges.add_response(-limit)
+        if session.closed:
+            return  # Its locks have ended, or belong to the member's next session, which may have acquired them again.
         for share, ranges in acquired.items():
             if not share.is_serving:
                 continue
             machine, now = share.serving_machine(), share.now()
-            sent = [] if share.key in result.errors or session.closed else deliveries[share]
+            sent = [] if share.key in result.errors else deliveries[share]
             sent = [one for one in sent if machine.confirm_delivery(member_id, one.records, now)]
             unsent = list(_difference(ranges, [one.records for one in sent]))
             for records in reversed(unsent):
