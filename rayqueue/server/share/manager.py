@@ -481,7 +481,7 @@ class SharePartitionManager:
             except RayQueueError as error:
                 result.errors[share.key] = error
                 continue
-            if params.held is not None and machine.holds_locks(session.member_id):
+            if params.held is not None and not session.closed and machine.holds_locks(session.member_id):
                 machine.reclaim(session.member_id, params.held.get(share.key, ()))
                 share.changed(store=True)
             shares.append(share)
