@@ -123,6 +123,13 @@ class Cluster:
             self.start_leader(broker_id)
             self.start_coordinator(broker_id)
 
+    def close(self) -> None:
+        """Ends all processes, and releases their tasks."""
+        for loop in self.loops:
+            loop.kill()
+        for loop in self.loops:
+            loop.close()
+
     def new_loop(self) -> EventLoop:
         """Returns the event loop of a new process."""
         self.loops.append(EventLoop(self.scheduler, self.random))

@@ -80,10 +80,7 @@ class Simulation:
         logger = logging.getLogger("rayqueue")
         with patch.object(logger, "handlers", [_FailOnException()]), patch.object(logger, "propagate", False):
             problem = problem_of(self._trace, self._inject_faults, self._recover)
-            for loop in self._cluster.loops:
-                loop.kill()
-            for loop in self._cluster.loops:
-                loop.close()
+            self._cluster.close()
         return Result(
             simulation="shares",
             seed=self._seed,
