@@ -45,8 +45,8 @@ from rayqueue.protocol.share import (
 AVAILABLE, ACQUIRED, ARCHIVING = RecordState.AVAILABLE, RecordState.ACQUIRED, RecordState.ARCHIVING
 
 FIRST_ISOLATED_DELIVERY = 3
-# These limits keep the whole state within one record of the coordinator's log. Only acknowledgements that divide a
-# very large provisional fetch can reach the first one.
+# These limits keep the whole state within one record of the coordinator's log. Only provisional fetches can reach
+# the first one, because the limit for locks does not apply to them.
 MAX_BATCHES = 2 * MAX_RECORD_LOCKS
 MAX_STORED_ERRORS = 250
 MAX_RECEIPTS = 4_096
@@ -201,7 +201,13 @@ class SharePartition:
         return bool(self._archiving)
 
     def _room(self) -> int:
+        if len(self._batches) >= MAX_BATCHES:
+            return 0
         return self.config.share_partition_max_record_locks - (self._unfinished_count - self._provisional_count)
+
+    def _can_divide(self) -> bool:
+        """Returns whether a fetch may take a part of a batch. At the limit, it waits if another batch can still end."""
+        return len(self._batches) < MAX_BATCHES or len(self._deliverable) == len(self._batches)
 
     # Acquiring
 
@@ -235,7 +241,10 @@ class SharePartition:
         ranges: list[AcquiredRecords] = []
         while max_records and self._deliverable:
             batch = self._batches[self._deliverable[0]]
-            if not provisional and self._is_isolated_delivery(batch.delivery_count + 1):
+            is_isolated = not provisional and self._is_isolated_delivery(batch.delivery_count + 1)
+            if batch.end_offset - batch.first_offset > (1 if is_isolated else max_records) and not self._can_divide():
+                break
+            if is_isolated:
                 if ranges or has_other_records:
                     return Acquisition(ranges)
                 return self._acquire_isolated(batch, member_id, now)

@@ -120,6 +120,20 @@ def test_acknowledgements_cannot_divide_the_state_without_limit(monkeypatch):
     assert leader.acknowledge("a", 0, 1, ACCEPT) is None
 
 
+@pytest.mark.parametrize("has_returned_records", [False, True])
+def test_fetches_cannot_divide_the_state_without_limit(monkeypatch, has_returned_records):
+    monkeypatch.setattr(share_partition, "MAX_BATCHES", 10)
+    leader = Leader(50)
+    if has_returned_records:
+        leader.acquire("a", 50, provisional=True)
+        leader.acknowledge("a", 0, 50, RELEASE)
+    finished = []
+    while held := [offset for _ in range(20) for offset in leader.acquire("a", 1, provisional=True)]:
+        assert len(held) <= 10
+        finished += [offset for offset in held if not leader.acknowledge("a", offset, offset + 1, ACCEPT)]
+    assert finished == list(range(50))
+
+
 def test_errors_of_archiving_records_are_stored_up_to_a_limit(monkeypatch):
     monkeypatch.setattr(share_partition, "MAX_STORED_ERRORS", 2)
     leader = Leader()
