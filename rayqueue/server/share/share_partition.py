@@ -50,6 +50,7 @@ FIRST_ISOLATED_DELIVERY = 3
 MAX_BATCHES = 2 * MAX_RECORD_LOCKS
 MAX_STORED_ERRORS = 250
 MAX_RECEIPTS = 4_096
+MAX_STORED_FAILED_CALLS = 50_000
 
 REJECTED = "The consumer rejected the record."
 RELEASED = "The consumer released the record, and it has reached the delivery limit."
@@ -631,6 +632,13 @@ def add_receipt(receipts: dict[str, Receipt], receipt: Receipt) -> None:
     receipts[receipt.member_id] = receipt
     if len(receipts) > MAX_RECEIPTS:
         del receipts[next(iter(receipts))]
+    if receipt.failed:
+        failures = [one for one in receipts.values() if one.failed]
+        excess = sum(len(one.failed) for one in failures) - MAX_STORED_FAILED_CALLS
+        for oldest in failures:
+            if excess <= 0:
+                break
+            excess -= len(receipts.pop(oldest.member_id).failed)
 
 
 def _merged(ranges: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int]]:

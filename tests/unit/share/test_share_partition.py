@@ -235,6 +235,17 @@ def test_only_the_latest_receipts_are_kept(monkeypatch):
     assert [receipt.member_id for receipt in leader.coordinator.load("reader", epoch=2).receipts] == ["a", "c"]
 
 
+def test_failed_calls_are_stored_up_to_a_limit(monkeypatch):
+    monkeypatch.setattr(share_partition, "MAX_STORED_FAILED_CALLS", 10)
+    leader = Leader()
+    leader.acquire("a", 1)
+    leader.acknowledge("a", 0, 1, ACCEPT, sequence=1)
+    for member_id in "bcd":
+        leader.machine.acknowledge(member_id, [[Acknowledgement(0, 1, ACCEPT)]] * 5, leader.now, sequence=1)
+        leader.store()
+    assert [receipt.member_id for receipt in leader.coordinator.load("reader", epoch=2).receipts] == ["a", "c", "d"]
+
+
 # Backoff
 
 
