@@ -35,6 +35,7 @@ from rayqueue.server.kafka.handlers import serve_kafka_clients
 from rayqueue.server.kafka.log_apis import LogApis
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.produce import ProduceApi
+from rayqueue.server.kafka.share_fetch import ShareFetchApis
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.replication.apis import ReplicaApis
@@ -137,8 +138,8 @@ class PartitionReplica(BrokerActor):
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
         cluster = ClusterService(self)
-        self._serve_share_groups(manager, cluster)
-        self._serve_kafka_clients(manager, cluster)
+        self.share_manager = self._serve_share_groups(manager, cluster)
+        self._serve_kafka_clients(manager, self.share_manager, cluster)
         await self.listen(f"replica-{self.slot}", options.replica_port(self.slot))
 
         logs = await self.retry(lambda: self.run_blocking(partial(stored_logs, self._files, str(options.directory))))
@@ -159,21 +160,25 @@ class PartitionReplica(BrokerActor):
         self._serving = True
         self.on_metadata(self.metadata.state, [], self.metadata.index, True)
 
-    def _serve_share_groups(self, manager: ReplicaManager, cluster: ClusterService) -> None:
+    def _serve_share_groups(self, manager: ReplicaManager, cluster: ClusterService) -> SharePartitionManager:
         context, peers, reader = manager.context, PeerConnections(self), ShareReader(manager.context)
         dead_letters = DeadLetterWriter(self, context, peers, reader)
         services = ShareServices(
             context, Persister(self, cluster, peers), dead_letters.write, partial(secrets.token_hex, 8)
         )
         delete_topics = partial(self.coordinator.call, DELETE_TOPICS, timeout_s=COORDINATOR_TIMEOUT_S)
-        self.share_manager = SharePartitionManager(manager, services, reader, delete_topics)
-        ShareApis(self.share_manager, self.server)
+        shares = SharePartitionManager(manager, services, reader, delete_topics)
+        ShareApis(shares, self.server)
+        return shares
 
-    def _serve_kafka_clients(self, manager: ReplicaManager, cluster: ClusterService) -> None:
+    def _serve_kafka_clients(
+        self, manager: ReplicaManager, shares: SharePartitionManager, cluster: ClusterService
+    ) -> None:
         server, partitions = serve_kafka_clients(self, cluster), LocalPartitions(manager, self.metadata)
         ProduceApi(server, partitions)
         FetchApi(server, partitions)
         LogApis(server, partitions)
+        ShareFetchApis(server, shares)
 
     def registered_incarnation(self, state: ClusterState) -> str | None:
         actor = state.replica_actors.get((self.options.broker_id, self.slot))

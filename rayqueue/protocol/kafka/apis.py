@@ -91,6 +91,15 @@ DESCRIBE_GROUPS = _supported(15, "DescribeGroups", 0, 6)
 CONSUMER_GROUP_DESCRIBE = _supported(69, "ConsumerGroupDescribe", 0, 1)
 DELETE_GROUPS = _supported(42, "DeleteGroups", 0, 2)
 
+# Share groups
+SHARE_GROUP_HEARTBEAT = _supported(76, "ShareGroupHeartbeat", 1, 1)
+SHARE_FETCH = _supported(78, "ShareFetch", 1, 2)
+SHARE_ACKNOWLEDGE = _supported(79, "ShareAcknowledge", 1, 2)
+SHARE_GROUP_DESCRIBE = _supported(77, "ShareGroupDescribe", 1, 1)
+DESCRIBE_SHARE_GROUP_OFFSETS = _supported(90, "DescribeShareGroupOffsets", 0, 1)
+ALTER_SHARE_GROUP_OFFSETS = _supported(91, "AlterShareGroupOffsets", 0, 0)
+DELETE_SHARE_GROUP_OFFSETS = _supported(92, "DeleteShareGroupOffsets", 0, 0)
+
 # Administration
 CREATE_TOPICS = _supported(19, "CreateTopics", 2, 7)
 DELETE_TOPICS = _supported(20, "DeleteTopics", 1, 6)
@@ -183,10 +192,28 @@ class FetchSessionTopicIdError(RayQueueError):
     code = 106
 
 
+class ShareSessionNotFound(RayQueueError):
+    """The share session does not exist, so the client must open a new one."""
+
+    code = 122
+
+
+class InvalidShareSessionEpoch(RayQueueError):
+    """A request is not the next one of its share session."""
+
+    code = 123
+
+
 class InvalidRegularExpression(RayQueueError):
     """The regular expression of a subscription is invalid or too slow."""
 
     code = 128
+
+
+class ShareSessionLimitReached(RayQueueError):
+    """The node has no room for the share session."""
+
+    code = 133
 
 
 _FIRST_NATIVE_CODE = 1000

@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from rayqueue.config.broker import KAFKA_TOPIC_DEFAULTS, BrokerConfig
+from rayqueue.config.group import GroupConfig
 from rayqueue.config.names import check_topic_name
 from rayqueue.config.settings import Setting, to_text
 from rayqueue.config.topic import MAX_RECORD_BYTES, NATIVE_SETTINGS, TopicConfig, split_list
@@ -76,7 +77,7 @@ _LIST_SETTINGS = frozenset(
     {"cleanup.policy", "follower.replication.throttled.replicas", "leader.replication.throttled.replicas"}
 )
 _INT32_TEXT = re.compile("[0-9]{1,10}")
-# The types of resource that have settings in Kafka. Loggers, client metrics and groups have none in rayqueue.
+# The types of resource that have settings in Kafka. Loggers and client metrics have none in rayqueue.
 _KAFKA_RESOURCE_TYPES = frozenset({2, 4, 8, 16, 32})
 
 
@@ -85,6 +86,7 @@ class Resource(enum.IntEnum):
 
     TOPIC = 2
     BROKER = 4
+    GROUP = 32
 
 
 class Source(enum.IntEnum):
@@ -94,6 +96,7 @@ class Source(enum.IntEnum):
     DYNAMIC_DEFAULT_BROKER = 3
     STATIC_BROKER = 4
     DEFAULT = 5
+    GROUP = 8
 
 
 class ValueType(enum.IntEnum):
@@ -305,7 +308,11 @@ class AdminApis:
 
     def _list_config_resources(self, request: KafkaRequest) -> Message:
         state = self._loader.state
-        names = {Resource.TOPIC: state.topics, Resource.BROKER: [str(node_id(*key)) for key in state.replica_actors]}
+        names: dict[Resource, Iterable[str]] = {
+            Resource.TOPIC: state.topics,
+            Resource.BROKER: [str(node_id(*key)) for key in state.replica_actors],
+            Resource.GROUP: state.group_overrides,
+        }
         wanted = request.body["resource_types"] or names
         if not _KAFKA_RESOURCE_TYPES.issuperset(wanted):
             return {"error_code": UnsupportedVersion.code}
@@ -348,8 +355,10 @@ class AdminApis:
             check_topic_name(name)
             topic = _find_topic(state, name)
             return _topic_settings(state, topic.overrides, topic.smallest_factor)
+        if kind == Resource.GROUP:
+            return _group_settings(_group_overrides(state, name))
         if kind != Resource.BROKER:
-            raise ProtocolError(f"Only topics and brokers have settings, not resources of type {kind}.")
+            raise ProtocolError(f"Only topics, brokers and groups have settings, not resources of type {kind}.")
         if not name:  # This stands for the dynamic defaults of all brokers.
             return [one for one in _cluster_settings(state) if one["config_source"] == Source.DYNAMIC_DEFAULT_BROKER]
         actor = next((actor for key, actor in state.replica_actors.items() if str(node_id(*key)) == name), None)
@@ -379,6 +388,12 @@ class AdminApis:
                 changes |= _changed_settings(entries, TopicConfig.find, state.configs(topic), self._config)
                 native = rpc.AlterConfigRequest(name, changes, calls.wait_ms, validate_only)
                 return (await calls.change_topics(rpc.ALTER_CONFIG, native))[name]
+            if kind == Resource.GROUP:
+                overrides = _group_overrides(state, name)
+                changes = {} if is_incremental else dict.fromkeys(overrides)
+                changes |= _changed_settings(entries, GroupConfig.find, overrides, self._config)
+                await calls.call(rpc.ALTER_GROUP_CONFIG, rpc.AlterGroupConfigRequest(name, changes, validate_only))
+                return {}
             self._settings_of(kind, name)  # Raises an error if the resource does not exist.
             # In Kafka, AlterConfigs keeps the static settings of a broker. Here, it keeps all that the request lacks.
             defaults = effective_configs({}, state.topic_defaults, 1)
@@ -671,6 +686,21 @@ def _topic_settings(state: ClusterState, overrides: Mapping[str, str], factor: i
         entry = _entry(name, _value_type(name, setting.default), values, setting.doc)
         # MirrorMaker does not copy a read-only setting, so Kafka never receives a name that it would reject.
         entries.append(entry | {"value": _kafka_value(name, effective[name]), "read_only": name in NATIVE_SETTINGS})
+    return entries
+
+
+def _group_overrides(state: ClusterState, group_id: str) -> Mapping[str, str]:
+    if not group_id:
+        raise ProtocolError("The group id is empty. Groups have no defaults that can be changed.")
+    return state.group_overrides.get(group_id, {})
+
+
+def _group_settings(overrides: Mapping[str, str]) -> list[Message]:
+    entries = []
+    for name, setting in GroupConfig.settings().items():
+        values = {Source.GROUP: overrides[name]} if name in overrides else {}
+        values[Source.DEFAULT] = to_text(setting.default)
+        entries.append(_entry(name, _value_type(name, setting.default), values, setting.doc))
     return entries
 
 

@@ -82,9 +82,9 @@ _READ_STORED_STATE = (
 class LocalGroupCoordinator:
     """A process's connection to the group coordinator of its broker. All Kafka clients of the process share it."""
 
-    def __init__(self, actor: ServerProcess) -> None:
+    def __init__(self, actor: ServerProcess, peers: PeerConnections) -> None:
         self._actor = actor
-        self._peers = PeerConnections(actor)
+        self._peers = peers
 
     def led_shards(self) -> list[int]:
         """Returns the partitions of the offsets topic that this process leads."""
@@ -139,9 +139,9 @@ class LocalGroupCoordinator:
 class GroupApis:
     """The handlers. They report a `RayQueueError` with Kafka's error code."""
 
-    def __init__(self, server: KafkaServer) -> None:
+    def __init__(self, server: KafkaServer, coordinator: LocalGroupCoordinator) -> None:
         self._loader = server.actor.metadata
-        self._coordinator = LocalGroupCoordinator(server.actor)
+        self._coordinator = coordinator
         self._matcher = TopicMatcher()
         for api, handler in {
             apis.JOIN_GROUP: self._join_group,
@@ -157,7 +157,7 @@ class GroupApis:
             apis.CONSUMER_GROUP_DESCRIBE: self._consumer_group_describe,
             apis.DELETE_GROUPS: self._delete_groups,
         }.items():
-            server.register(api, partial(_or_error, handler), large_response=api in _READ_STORED_STATE)
+            server.register(api, partial(or_error, handler), large_response=api in _READ_STORED_STATE)
 
     # Classic groups
 
@@ -269,7 +269,7 @@ class GroupApis:
         try:
             response = await self._send_heartbeat(heartbeat)
         except StaleMemberEpoch as error:
-            return {**_error(error), "error_code": ErrorCode.FENCED_MEMBER_EPOCH}
+            return {**error_fields(error), "error_code": ErrorCode.FENCED_MEMBER_EPOCH}
         message: Message = {
             "member_id": heartbeat.member_id,
             "member_epoch": response.member_epoch,
@@ -448,23 +448,25 @@ class GroupApis:
         return await self._coordinator.call(rpc.DESCRIBE_GROUP, rpc.DescribeGroupRequest(group_id))
 
     async def _describe_groups(self, request: KafkaRequest) -> Message:
-        """Describes groups of both types, so that tools without ConsumerGroupDescribe can show all of them."""
+        """Describes consumer groups of both types, so that tools without ConsumerGroupDescribe can show all of them."""
 
         async def describe(group_id: str) -> Message:
             try:
                 group = await self._describe(group_id)
+                if group.group_type == rpc.SHARE_GROUP:
+                    raise GroupNotFound(f"Group {group_id!r} is a share group, not a consumer group.")
             except GroupNotFound as error:
-                failure = _error(error) if request.version >= DESCRIBE_REPORTS_NOT_FOUND else {}
+                failure = error_fields(error) if request.version >= DESCRIBE_REPORTS_NOT_FOUND else {}
                 return {**failure, "group_state": "Dead"}
             return {
-                **_authorized_operations(request),
+                **authorized_operations(request),
                 "group_state": CLASSIC_STATES.get(group.state, group.state),
                 "protocol_type": group.protocol_type,
                 "protocol_data": group.assignor if group.state == classic_group.STABLE else "",
                 "members": [_describe_classic_member(member, group.group_type) for member in group.members],
             }
 
-        return {"groups": await _for_each_group(request, request.body["groups"], describe)}
+        return {"groups": await for_each_group(request, request.body["groups"], describe)}
 
     async def _consumer_group_describe(self, request: KafkaRequest) -> Message:
         async def describe(group_id: str) -> Message:
@@ -473,7 +475,7 @@ class GroupApis:
             if group.group_type != CONSUMER_GROUP:  # The client then sends DescribeGroups.
                 raise GroupNotFound(f"Group {group_id!r} is not a consumer group.")
             return {
-                **_authorized_operations(request),
+                **authorized_operations(request),
                 "group_state": group.state,
                 "group_epoch": group.group_epoch,
                 "assignment_epoch": group.assignment_epoch,
@@ -481,14 +483,14 @@ class GroupApis:
                 "members": [_describe_consumer_member(member) for member in group.members],
             }
 
-        return {"groups": await _for_each_group(request, request.body["group_ids"], describe)}
+        return {"groups": await for_each_group(request, request.body["group_ids"], describe)}
 
     async def _delete_groups(self, request: KafkaRequest) -> Message:
         async def delete(group_id: str) -> Message:
             await self._coordinator.call(rpc.DELETE_GROUP, rpc.DeleteGroupRequest(group_id))
             return {}
 
-        return {"results": await _for_each_group(request, request.body["groups_names"], delete)}
+        return {"results": await for_each_group(request, request.body["groups_names"], delete)}
 
 
 def _not_coordinator_error() -> NotGroupCoordinator:
@@ -510,7 +512,8 @@ def _check_heartbeat(body: Message) -> None:
         raise ProtocolError("A member must send its subscription when it joins.")
 
 
-def _authorized_operations(request: KafkaRequest) -> Message:
+def authorized_operations(request: KafkaRequest) -> Message:
+    """Returns the field with the operations on a group, if the request asks for it."""
     return {"authorized_operations": apis.GROUP_OPERATIONS} if request.body.get("include_authorized_operations") else {}
 
 
@@ -519,17 +522,18 @@ def _new_member_id(prefix: str) -> str:
     return prefix[: MAX_ID_LENGTH - len(suffix)] + suffix
 
 
-def _error(error: RayQueueError) -> Message:
+def error_fields(error: RayQueueError) -> Message:
+    """Returns the fields that report an error."""
     return {"error_code": error_code(error.code), "error_message": str(error)}
 
 
 def _reject(request: KafkaRequest, error: RayQueueError) -> Message:
     """Counts a rejection, and returns the fields that report it. Most responses of these APIs have no message."""
     request.connection.count_rejection("", error)
-    return _error(error)
+    return error_fields(error)
 
 
-async def _or_error(handler: Callable[[KafkaRequest], Awaitable[Message]], request: KafkaRequest) -> Message:
+async def or_error(handler: Callable[[KafkaRequest], Awaitable[Message]], request: KafkaRequest) -> Message:
     """Returns the handler's message, or one that reports its error."""
     try:
         return await handler(request)
@@ -537,13 +541,13 @@ async def _or_error(handler: Callable[[KafkaRequest], Awaitable[Message]], reque
         return _reject(request, error)
 
 
-async def _for_each_group(
+async def for_each_group(
     request: KafkaRequest, group_ids: list[str], handler: Callable[[str], Awaitable[Message]]
 ) -> list[Message]:
     """Returns the handler's message or error for each distinct group."""
 
     async def handle(group_id: str) -> Message:
-        return {"group_id": group_id, **await _or_error(lambda _: handler(group_id), request)}
+        return {"group_id": group_id, **await or_error(lambda _: handler(group_id), request)}
 
     return await map_in_steps(handle, dict.fromkeys(group_ids))
 
@@ -559,7 +563,8 @@ def _partition_errors(topics: list[Message], codes: list[int]) -> Message:
     }
 
 
-def _describe_member(member: rpc.MemberDescription) -> Message:
+def describe_member(member: rpc.MemberDescription) -> Message:
+    """Returns the fields that identify a member in a group of any type."""
     return {"member_id": member.member_id, "client_id": member.client_id, "client_host": f"/{member.host}"}
 
 
@@ -569,25 +574,27 @@ def _describe_classic_member(member: rpc.MemberDescription, group_type: str) -> 
         metadata = consumer_protocol.encode_subscription(member.topics)
         assignment = consumer_protocol.encode_assignment({topic.topic: topic.partitions for topic in member.assigned})
     return {
-        **_describe_member(member),
+        **describe_member(member),
         "group_instance_id": member.instance_id or None,
         "member_metadata": metadata,
         "member_assignment": assignment,
     }
 
 
-def _describe_consumer_member(member: rpc.MemberDescription) -> Message:
-    def assignment(topics: list[rpc.AssignedTopic]) -> Message:
-        entries = [{"topic_id": one.topic_id, "topic_name": one.topic, "partitions": one.partitions} for one in topics]
-        return {"topic_partitions": entries}
+def describe_assignment(topics: list[rpc.AssignedTopic]) -> Message:
+    """Returns the assignment of a member of a KIP-848 group or a share group."""
+    entries = [{"topic_id": one.topic_id, "topic_name": one.topic, "partitions": one.partitions} for one in topics]
+    return {"topic_partitions": entries}
 
+
+def _describe_consumer_member(member: rpc.MemberDescription) -> Message:
     return {
-        **_describe_member(member),
+        **describe_member(member),
         "instance_id": member.instance_id or None,
         "member_epoch": member.member_epoch,
         "subscribed_topic_names": member.topics,
         "subscribed_topic_regex": member.regex,
-        "assignment": assignment(member.assigned),
-        "target_assignment": assignment(member.target),
+        "assignment": describe_assignment(member.assigned),
+        "target_assignment": describe_assignment(member.target),
         "member_type": CONSUMER_MEMBER_TYPE,
     }

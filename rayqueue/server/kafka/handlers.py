@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from rayqueue.server.cluster_service import ClusterService
 from rayqueue.server.kafka.admin_apis import AdminApis
-from rayqueue.server.kafka.group_apis import GroupApis
+from rayqueue.server.kafka.group_apis import GroupApis, LocalGroupCoordinator
 from rayqueue.server.kafka.metadata_apis import MetadataApis
 from rayqueue.server.kafka.server import KafkaServer
+from rayqueue.server.kafka.share_group_apis import ShareGroupApis
+from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 
 
@@ -18,5 +20,8 @@ def serve_kafka_clients(actor: ServerProcess, cluster: ClusterService) -> KafkaS
     server = KafkaServer(actor)
     MetadataApis(server, cluster)
     AdminApis(server)
-    GroupApis(server)
+    peers = PeerConnections(actor)
+    coordinator = LocalGroupCoordinator(actor, peers)
+    GroupApis(server, coordinator)
+    ShareGroupApis(server, coordinator, peers)
     return server

@@ -108,7 +108,8 @@ class MetadataApis:
             code = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
             return {**failure, "error_code": code, "error_message": "rayqueue has no transactions."}
         if key_type != GROUP_KEY_TYPE:
-            return {**failure, "error_code": ProtocolError.code, "error_message": "rayqueue has no share groups."}
+            message = f"The key type {key_type} is not supported. Look up a share group with the key type of groups."
+            return {**failure, "error_code": ProtocolError.code, "error_message": message}
         try:
             address = find_group_coordinator(self._loader.state, FindGroupCoordinatorRequest(key))
         except GroupCoordinatorNotAvailable as error:

@@ -23,6 +23,7 @@ from functools import partial
 
 from rayqueue.errors import CorruptRecord, RecordTooLarge
 from rayqueue.format import codec
+from rayqueue.format.segment import LogSlice
 from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.conversion import StoredRecords, to_kafka_inline
 from rayqueue.server.replication.context import ReplicaContext
@@ -116,11 +117,7 @@ class RecordReader:
                 return None
             writes.append(batches)
             next_offset = batches.next_offset
-        max_bytes = min(limit, MAX_INLINE_OUTPUT_BYTES) - records.HEADER_SIZE
-        run = to_kafka_inline(writes, partition.topic.schemas.current, max_bytes)
-        if run is None or run.next_offset < end:
-            return None
-        return Converted(records.write_batch(run), records.HEADER_SIZE + len(run.payload), run.count, end)
+        return _convert_inline(partition, writes, end, limit)
 
     async def _read_once(self, key: Hashable, read: Callable[[], Awaitable[Converted]], limit: int) -> Converted:
         """Calls `read`, unless another consumer is reading the same records and its result fits the limit."""
@@ -141,6 +138,31 @@ class RecordReader:
         if remainder is not None:
             self._remainders.put((content, converted.next_offset), remainder, remainder.size)
         return converted
+
+
+async def convert_batches(partition: Partition, batches: LogSlice, limit: int) -> Converted:
+    """Converts batches that have a record for each offset, within `limit` bytes. Only one record can exceed it.
+
+    Raises:
+        RayQueueError: See `Partition.read_log` and `StoredRecords.to_kafka`.
+    """
+    first, end = batches.base_offset, batches.next_offset
+    if len(batches.data) <= MAX_INLINE_INPUT_BYTES and (converted := _convert_inline(partition, [batches], end, limit)):
+        return converted
+
+    def convert(log: Log) -> Converted:
+        return _convert(StoredRecords(batches, log.schemas), first, end, min(limit, MAX_READ_BYTES), True, log)[0]
+
+    return await partition.read_log(convert)
+
+
+def _convert_inline(partition: Partition, slices: list[LogSlice], end: int, limit: int) -> Converted | None:
+    """Converts small consecutive slices on the event loop. Returns None unless all records fit one small batch."""
+    max_bytes = min(limit, MAX_INLINE_OUTPUT_BYTES) - records.HEADER_SIZE
+    run = to_kafka_inline(slices, partition.topic.schemas.current, max_bytes)
+    if run is None or run.next_offset < end:
+        return None
+    return Converted(records.write_batch(run), records.HEADER_SIZE + len(run.payload), run.count, end)
 
 
 def _convert(

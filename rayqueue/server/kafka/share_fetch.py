@@ -1,0 +1,253 @@
+"""Kafka's ShareFetch and ShareAcknowledge APIs (KIP-932), with which a member acquires and acknowledges records.
+
+A member has a *share session* with each node. The epoch 0 opens it, and the epoch -1 closes it. Every other request has
+the next epoch, and a fetch lists only the partitions that it adds, forgets or acknowledges. The session also ends with
+the connection that has opened it. The end of a session ends its locks.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Mapping
+from weakref import WeakSet
+
+from rayqueue.errors import NotLeaderOrFollower, ProtocolError, RayQueueError, UnknownTopicOrPartition
+from rayqueue.format.segment import LogSlice
+from rayqueue.net.scheduler import in_steps, map_in_steps
+from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.apis import (
+    NO_NODE,
+    InvalidShareSessionEpoch,
+    ShareSessionLimitReached,
+    ShareSessionNotFound,
+    UnknownTopicId,
+    error_code,
+)
+from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message
+from rayqueue.protocol.share import Acknowledgement, AcknowledgeType
+from rayqueue.server.kafka.record_reader import convert_batches
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.partition_state import NO_EPOCH
+from rayqueue.server.share.manager import Encoded, FetchParams, FetchResult, SharePartitionManager, ShareSession
+
+OPEN_EPOCH = 0
+CLOSE_EPOCH = -1
+MAX_EPOCH = 2**31 - 1
+FIRST_RENEW_VERSION = 2  # KIP-1222
+
+# The partitions of all large sessions of a process have one limit. A member can always open a small session.
+SMALL_SESSION_PARTITIONS = 100
+MAX_LARGE_SESSION_PARTITIONS = 250_000
+
+# A client sends this type for an offset that it has acquired but for which it has received no record.
+GAP = 0
+_TYPES = {
+    GAP: AcknowledgeType.ACCEPT,
+    **{kind.value: kind for kind in (AcknowledgeType.ACCEPT, AcknowledgeType.RELEASE, AcknowledgeType.REJECT)},
+}
+_TYPES_WITH_RENEW = _TYPES | {AcknowledgeType.RENEW.value: AcknowledgeType.RENEW}
+
+# The acknowledgement batches of each partition that a request lists.
+Listed = dict[GroupPartition, list[Message]]
+
+
+class ShareFetchApis:
+    """Handles the requests of Kafka's share consumers at a replica actor."""
+
+    def __init__(self, server: KafkaServer, manager: SharePartitionManager) -> None:
+        self._loader = server.actor.metadata
+        self._manager = manager
+        self._large_sessions: WeakSet[ShareSession] = WeakSet()
+        server.register(apis.SHARE_FETCH, self._share_fetch)
+        server.register(apis.SHARE_ACKNOWLEDGE, self._share_acknowledge)
+
+    async def _share_fetch(self, request: KafkaRequest) -> Message:
+        body, listed = request.body, _listed_partitions(request.body)
+        epoch = body["share_session_epoch"]
+        try:
+            if epoch == OPEN_EPOCH:
+                session = self._open_session(request, listed)
+            else:
+                session = self._continue_session(request, from_any_connection=epoch == CLOSE_EPOCH)
+            has_new_partitions = self._update_partitions(session, listed, body["forgotten_topics_data"])
+        except RayQueueError as error:
+            return _reject(request, error)
+        entries: dict[GroupPartition, Message] = {key: {} for key in listed}
+        for key, fields in (await self._acknowledge(request, session, listed)).items():
+            entries[key] = {f"acknowledge_{name}": value for name, value in fields.items()}
+        if epoch == CLOSE_EPOCH:
+            self._manager.close_session(session)
+        elif not body.get("is_renew_ack"):
+            max_records = max(0, body["max_records"])
+            params = FetchParams(
+                max_records=max_records,
+                max_bytes=max(0, body["max_bytes"]),
+                max_wait_s=body["max_wait"] / 1000 if max_records else 0,
+                # A Kafka client gives up its records when it loses its session or when their leader changes.
+                held={} if has_new_partitions else None,
+            )
+            result = await self._manager.fetch(session, list(session.partitions), params, _encode)
+            await self._add_result(request, entries, result)
+        return await self._response(session, entries, {"records": b""})
+
+    async def _share_acknowledge(self, request: KafkaRequest) -> Message:
+        try:
+            session = self._continue_session(request, from_any_connection=True)
+        except RayQueueError as error:
+            return _reject(request, error)
+        listed = _listed_partitions(request.body)
+        failures = await self._acknowledge(request, session, listed)
+        if request.body["share_session_epoch"] == CLOSE_EPOCH:
+            self._manager.close_session(session)
+        return await self._response(session, {key: failures.get(key, {}) for key in listed}, {})
+
+    # Sessions
+
+    def _open_session(self, request: KafkaRequest, listed: Listed) -> ShareSession:
+        if any(listed.values()):
+            raise ProtocolError("The request that opens a share session cannot acknowledge records.")
+        try:
+            session = self._manager.open_session(request.connection, *_member_of(request))
+        except NotLeaderOrFollower as error:
+            raise ShareSessionNotFound(str(error)) from error
+        session.epoch, session.partitions = 1, {}
+        return session
+
+    def _continue_session(self, request: KafkaRequest, from_any_connection: bool) -> ShareSession:
+        """Returns the session of a request, and advances its epoch."""
+        epoch, (group_id, member_id) = request.body["share_session_epoch"], _member_of(request)
+        if epoch == OPEN_EPOCH:
+            raise InvalidShareSessionEpoch("Only a ShareFetch request can open a share session.")
+        session = self._manager.find_session(group_id, member_id)
+        if (
+            session is None
+            or not session.connection.is_kafka
+            or not (from_any_connection or session.connection is request.connection)
+        ):
+            raise ShareSessionNotFound("The member has no share session with this node. Open one with the epoch 0.")
+        if epoch not in (session.epoch, CLOSE_EPOCH):
+            raise InvalidShareSessionEpoch(f"The share session expects the epoch {session.epoch}, not {epoch}.")
+        session.epoch = session.epoch % MAX_EPOCH + 1
+        return session
+
+    def _update_partitions(
+        self, session: ShareSession, listed: Iterable[GroupPartition], forgotten: list[Message]
+    ) -> bool:
+        """Adds and removes partitions of a session, and returns whether any was added."""
+        partitions, count = session.partitions, len(session.partitions)
+        partitions.update(dict.fromkeys(listed))
+        has_grown = len(partitions) > count
+        for topic in forgotten:
+            for number in topic["partitions"]:
+                partitions.pop(GroupPartition(topic["topic_id"], number), None)
+        if has_grown and len(partitions) > SMALL_SESSION_PARTITIONS:
+            self._large_sessions.add(session)
+            total = sum(len(one.partitions) for one in self._large_sessions if not one.closed)
+            if len(partitions) > MAX_ELEMENTS or total > MAX_LARGE_SESSION_PARTITIONS:
+                self._manager.close_session(session)
+                raise ShareSessionLimitReached(
+                    f"This node has no room for a session with {len(partitions)} partitions."
+                )
+        return has_grown
+
+    # Records
+
+    async def _acknowledge(
+        self, request: KafkaRequest, session: ShareSession, listed: Listed
+    ) -> dict[GroupPartition, Message]:
+        """Applies the acknowledgements of each partition as a whole, and returns the error fields of the failures."""
+        types = _TYPES_WITH_RENEW if request.version >= FIRST_RENEW_VERSION else _TYPES
+        failures: dict[GroupPartition, Message] = {}
+
+        async def acknowledge(key: GroupPartition) -> None:
+            try:
+                (error,) = await self._manager.acknowledge(session, key, [_acknowledgements(listed[key], types)])
+            except RayQueueError as raised:
+                error = raised
+            if error is not None:
+                failures[key] = self._partition_error(request, key, error)
+
+        await map_in_steps(acknowledge, [key for key, batches in listed.items() if batches])
+        return failures
+
+    async def _add_result(
+        self, request: KafkaRequest, entries: dict[GroupPartition, Message], result: FetchResult[list[bytes]]
+    ) -> None:
+        for share, (first, end, delivery_count), pieces in result.deliveries:
+            entry = entries.setdefault(share.key, {})
+            entry.setdefault("records", []).extend(pieces)
+            acquired = {"first_offset": first, "last_offset": end - 1, "delivery_count": delivery_count}
+            entry.setdefault("acquired_records", []).append(acquired)
+        delivered = {delivery.share.key for delivery in result.deliveries}
+        async for key in in_steps([key for key in result.errors if key not in delivered]):
+            entries.setdefault(key, {}).update(self._partition_error(request, key, result.errors[key]))
+
+    def _partition_error(self, request: KafkaRequest, key: GroupPartition, error: RayQueueError) -> Message:
+        """Returns the fields that report an error. The Java client treats most codes as fatal."""
+        topic = self._loader.state.topics_by_id.get(key.topic_id)
+        if isinstance(error, UnknownTopicOrPartition):
+            code = UnknownTopicId.code if topic is None else error.code
+        elif error.retriable:
+            code = NotLeaderOrFollower.code
+        else:
+            code = error_code(error.code)
+            request.connection.count_rejection(topic.name if topic else "", error)
+        return {"error_code": code, "error_message": str(error)}
+
+    async def _response(
+        self, session: ShareSession, entries: dict[GroupPartition, Message], defaults: Message
+    ) -> Message:
+        # Without a leader in the response, a client that receives NOT_LEADER_OR_FOLLOWER requests the metadata.
+        defaults = {**defaults, "current_leader": {"leader_id": NO_NODE, "leader_epoch": NO_EPOCH}}
+        topics: dict[bytes, list[Message]] = {}
+        async for key in in_steps(list(entries)):
+            topics.setdefault(key.topic_id, []).append({**defaults, "partition_index": key.partition, **entries[key]})
+        return {
+            "acquisition_lock_timeout": self._manager.lock_duration_ms(session.group_id),
+            "responses": [{"topic_id": topic_id, "partitions": partitions} for topic_id, partitions in topics.items()],
+        }
+
+
+def _member_of(request: KafkaRequest) -> tuple[str, str]:
+    group_id, member_id = request.body["group_id"], request.body["member_id"]
+    if not group_id or not member_id:
+        raise ProtocolError("The request needs a group id and a member id.")
+    return group_id, member_id
+
+
+def _listed_partitions(body: Message) -> Listed:
+    listed: Listed = {}
+    for topic in body["topics"]:
+        for entry in topic["partitions"]:
+            key = GroupPartition(topic["topic_id"], entry["partition_index"])
+            listed.setdefault(key, []).extend(entry["acknowledgement_batches"])
+    return listed
+
+
+def _acknowledgements(batches: list[Message], types: Mapping[int, AcknowledgeType]) -> list[Acknowledgement]:
+    """Converts acknowledgement batches. Each has one type for all of its offsets, or one type for each offset."""
+    ranges = []
+    for batch in batches:
+        first, end, given = batch["first_offset"], batch["last_offset"] + 1, batch["acknowledge_types"]
+        if len(given) not in (1, end - first) or not given:
+            raise ProtocolError(f"The offsets {first} to {end - 1} cannot have {len(given)} acknowledgement types.")
+        for kind, run in itertools.groupby(map(types.get, given)):
+            if kind is None:
+                raise ProtocolError(f"An acknowledgement type must be one of {sorted(types)}.")
+            run_end = end if len(given) == 1 else first + len(list(run))
+            ranges.append(Acknowledgement(first, run_end, kind))
+            first = run_end
+    return ranges
+
+
+def _reject(request: KafkaRequest, error: RayQueueError) -> Message:
+    if not isinstance(error, ShareSessionNotFound | InvalidShareSessionEpoch):  # The client then opens a new session.
+        request.connection.count_rejection("", error)
+    return {"error_code": error_code(error.code), "error_message": str(error)}
+
+
+async def _encode(partition: Partition, batches: LogSlice, limit: int) -> Encoded[list[bytes]]:
+    converted = await convert_batches(partition, batches, limit)
+    return Encoded(converted.pieces, converted.size, converted.next_offset)
