@@ -16,7 +16,7 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT, unique_name
 
-TOPIC, BROKER, GROUP = 2, 4, 32
+TOPIC, BROKER, LOGGER = 2, 4, 8
 SET, DELETE, APPEND, SUBTRACT = range(4)
 UNKNOWN_TOPIC_ID = 100
 
@@ -177,7 +177,7 @@ def test_describe_configs(env):
     (entry,) = describe(connection, topic["name"], keys=["retention.ms", "x"], include_synonyms=True).values()
     assert [(one["value"], one["source"]) for one in entry["synonyms"]] == [("5", 1), ("-1", 3), ("604800000", 5)]
     assert describe(connection, "missing") == KafkaError.UNKNOWN_TOPIC_OR_PART
-    assert describe(connection, "7", BROKER) == describe(connection, "g", GROUP) == KafkaError.INVALID_REQUEST
+    assert describe(connection, "7", BROKER) == describe(connection, "0", LOGGER) == KafkaError.INVALID_REQUEST
     assert describe(connection, "", BROKER)["log.retention.ms"]["value"] == "-1"
     partitions = describe(connection, "10000", BROKER)["offsets.topic.num.partitions"]
     assert (partitions["value"], partitions["read_only"], partitions["synonyms"]) == ("2", False, [])
@@ -243,7 +243,7 @@ def test_described_settings_can_be_copied_to_another_topic(env):
     create(connection, source)
     described = describe(connection, source["name"])
     values = {name: entry["value"] for name, entry in described.items() if not entry["read_only"]}
-    assert len(values) == 33 and values.items() >= KAFKA_SETTINGS.items()
+    assert len(values) == 34 and values.items() >= KAFKA_SETTINGS.items()
 
     copy = new_topic(configs=values)
     create(connection, copy)
