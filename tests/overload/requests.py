@@ -45,6 +45,7 @@ class Target:
     """What the requests refer to.
 
     Attributes:
+        share_group: The group for the APIs of share groups, which would reject the id of a consumer group.
         max_request_bytes: The cluster's `socket.request.max.bytes`.
     """
 
@@ -52,6 +53,7 @@ class Target:
     topic_id: bytes
     partitions: int
     group: str
+    share_group: str
     max_request_bytes: int
 
 
@@ -93,7 +95,8 @@ class Builder:
         """Returns the real name for the first item of a list, and distinct unknown names for the others."""
         if number or self.api_name == "DeleteTopics":
             return f"unknown-{number}"
-        return self.target.group if "group" in path[-1] or "key" in path[-1] else self.target.topic
+        group = self.target.share_group if "Share" in self.api_name else self.target.group
+        return group if "group" in path[-1] or "key" in path[-1] else self.target.topic
 
     def topic_id(self, number: int) -> bytes:
         return number.to_bytes(16) if self.api_name == "DeleteTopics" else self.target.topic_id
@@ -104,8 +107,14 @@ class Builder:
             return 10_000
         if "bytes" in name or name in ("credit", "limit", "end", "last", "splits", "response_partition_limit"):
             return 1 << 30
-        if name == "subscription":
+        if name == "max_records":
+            return 1 << 30
+        if name in ("subscription", "min_records") or (name == "end_offset" and "Share" in self.api_name):
             return number + 1
+        if name in ("first_offset", "last_offset") and "Share" in self.api_name:
+            return number
+        if name == "share_session_epoch":
+            return 0 if self.api_name == "ShareFetch" else -1  # These epochs are valid in a repeated request.
         if name == "resource_type":
             return 2  # A topic.
         if name in ("partitions", "num_partitions", "replication_factor") and self.api_name == "CreateTopics":
@@ -125,7 +134,8 @@ class Builder:
                 return self.native(kind.types[0], path, number, kind.includes_none)
             case inspect.ListType() | inspect.VarTupleType():
                 item = kind.item_type
-                return self.items(path, kind.max_length, nullable, lambda at: self.native(item, path, at))
+                inner = (*path, "items") if isinstance(item, inspect.ListType) else path  # Each list has its own path.
+                return self.items(path, kind.max_length, nullable, lambda at: self.native(item, inner, at))
             case inspect.TupleType():
                 return [self.native(one, (*path, "partition"), number) for one in kind.item_types]
             case inspect.DictType():
@@ -140,6 +150,8 @@ class Builder:
                 return self.text(path, number)
             case inspect.IntType():
                 return min(self.integer(path, number), kind.le or 1 << 62)
+            case inspect.EnumType():
+                return next(iter(kind.cls))
             case inspect.BoolType():
                 return self.boolean(path)
         raise NotImplementedError(f"Add a value for {kind} to the overload suite.")

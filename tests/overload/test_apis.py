@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, islice
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -18,7 +18,7 @@ import rayqueue
 from rayqueue.cluster import Cluster
 from rayqueue.console.app import MAX_REQUEST_BYTES as MAX_HTTP_BODY_BYTES
 from rayqueue.net import framing
-from rayqueue.protocol import controller, groups
+from rayqueue.protocol import controller, groups, share
 from rayqueue.protocol.api import HandshakeRequest, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
@@ -59,7 +59,7 @@ class Server:
 
 
 class World:
-    """A cluster with two brokers. The topic "wide" and the group are on broker 0, and "watched" is on both."""
+    """A cluster with two brokers. The topic "wide" and the groups are on broker 0, and "watched" is on both."""
 
     def __init__(self, cluster: Cluster, admin: rayqueue.AdminClient) -> None:
         self._cluster, self._admin = cluster, admin
@@ -73,10 +73,9 @@ class World:
         wait_until(lambda: len(self._running({"groups", "console"})) == 3, RAY_TIMEOUT, "all processes")
         find = groups.FindGroupCoordinatorRequest
         names = (f"group-{number}" for number in count())
-        group = next(
-            n for n in names if call(*bootstrap, groups.FIND_GROUP_COORDINATOR, find(n)).broker_id == self.leader
-        )
-        self.target = Target("wide", topic_id, PARTITIONS, group, MAX_REQUEST_BYTES)
+        local = (n for n in names if call(*bootstrap, groups.FIND_GROUP_COORDINATOR, find(n)).broker_id == self.leader)
+        group, share_group = islice(local, 2)
+        self.target = Target("wide", topic_id, PARTITIONS, group, share_group, MAX_REQUEST_BYTES)
         with rayqueue.Producer(cluster=cluster.name) as producer:
             for number in range(200):
                 producer.produce("wide", bytes(100_000), partition=0)
@@ -86,6 +85,8 @@ class World:
             if one.broker_id == self.leader or one.quorum_role == "active" or one.role == "console":
                 process = psutil.Process(one.pid)
                 self.servers[one.role] = Server(one.role, _address(one.endpoint), process, process.memory_info().rss)
+        settings = controller.AlterGroupConfigRequest(share_group, {"share.auto.offset.reset": "earliest"})
+        call(*self.servers["coordinator"].address, controller.ALTER_GROUP_CONFIG, settings)
 
     def _running(self, roles: set[str]) -> list[Any]:
         return [one for one in self._cluster.status().processes if one.role in roles and one.state == "running"]
@@ -162,6 +163,9 @@ def test_native_api(world: World, connections: int, api: Any) -> None:
             with closing(RawConnection(*server.address)) as connection:
                 if api.key in connection.handshake.api_versions:
                     flood.add_many(connections, server.address, NATIVE_GREETING, frames)
+    if api is share.CANCEL_SHARE_FETCH:  # This request has no response.
+        answered = native_frames(share.QUEUE_SIZE, world.target)
+        flood.add_many(1, world.servers["replica"].address, NATIVE_GREETING, answered)
     world.run(flood)
 
 
