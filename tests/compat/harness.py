@@ -21,7 +21,6 @@ TIMEOUT_S = 300
 
 # The reasons for which a test of an outside suite may be excluded.
 TRANSACTIONS = "Transactions are not supported."
-SHARE_GROUPS = "Share groups are not supported."
 ACLS = "ACLs are not supported."
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.compat import install
-from tests.compat.harness import SHARE_GROUPS, TRANSACTIONS, Cluster, difference, listed_tests, run
+from tests.compat.harness import TRANSACTIONS, Cluster, difference, listed_tests, run
 
 pytestmark = pytest.mark.compat
 
@@ -19,6 +19,7 @@ ALLOWED = [
     "TestClient_Produce",
     "TestClient_ProduceLargeMessages",
     "TestConsumeRegex",
+    "TestConsumeRegexShareSkipsInternal",
     "TestConsumeTopicRetrieval",
     "TestConsumeTopicRetrieval_Many",
     "TestDirectPartitionPurge",
@@ -41,6 +42,10 @@ ALLOWED = [
     "TestPauseIssueOct2023",
     "TestPing",
     "TestPooling",
+    "TestShareGroup",
+    "TestShareGroupAckOnClose",
+    "TestShareGroupETL",
+    "TestShareGroupOffsetsAdmin",
     "TestUnknownGroupOffsetFetchPinned",
 ]
 EXCLUDED = {
@@ -48,11 +53,6 @@ EXCLUDED = {
     "TestIssueProduceBrokerTooOldFailsRecords": difference(
         "Produce is advertised from version 0 although message formats 0 and 1 are rejected, so the test skips itself."
     ),
-    "TestConsumeRegexShareSkipsInternal": SHARE_GROUPS,
-    "TestShareGroup": SHARE_GROUPS,
-    "TestShareGroupAckOnClose": SHARE_GROUPS,
-    "TestShareGroupETL": SHARE_GROUPS,
-    "TestShareGroupOffsetsAdmin": SHARE_GROUPS,
     "TestTxnEtl": TRANSACTIONS,
 }
 # This test stops polling when it has seen any two of three topics, so it needs all of them in one response.
