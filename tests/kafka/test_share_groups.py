@@ -150,9 +150,18 @@ def test_fetch_returns_one_record_that_exceeds_max_bytes(group):
 def test_waiting_fetch_receives_a_new_record(env, group):
     member = Member(group)
     assert len(member.fetch()) == 10
+    assert member.acknowledge((0, 9, [ACCEPT])) == 0
     number = member.connection.send(apis.SHARE_FETCH, member.request(max_wait=WAIT_MS), 2)
     append(env, group.topic, 1)
     assert member.acquired(member.connection.receive(apis.SHARE_FETCH, 2, number)) == [(10, 1)]
+
+
+def test_fetch_of_a_member_with_locks_ends_early_so_that_the_member_can_acknowledge(group):
+    assert group.configure(share_record_lock_duration_ms="20000") == 0
+    member = Member(group)
+    member.fetch()
+    assert member.fetch(max_wait=30_000) == []
+    assert member.acknowledge((0, 9, [ACCEPT])) == 0
 
 
 def test_late_repeated_and_foreign_acknowledgements_change_nothing(group):

@@ -37,6 +37,9 @@ CLOSE_EPOCH = -1
 MAX_EPOCH = 2**31 - 1
 FIRST_RENEW_VERSION = 2  # KIP-1222
 
+# A client cannot acknowledge while its fetch waits, and its own locks can be the reason why it gets no further records.
+MAX_WAIT_WITH_LOCKS_S = 0.05
+
 # The partitions of all large sessions of a process have one limit. A member can always open a small session.
 SMALL_SESSION_PARTITIONS = 100
 MAX_LARGE_SESSION_PARTITIONS = 250_000
@@ -81,10 +84,11 @@ class ShareFetchApis:
             self._manager.close_session(session)
         elif not body.get("is_renew_ack"):
             max_records = max(0, body["max_records"])
+            max_wait_s = body["max_wait"] / 1000 if max_records else 0
             params = FetchParams(
                 max_records=max_records,
                 max_bytes=max(0, body["max_bytes"]),
-                max_wait_s=body["max_wait"] / 1000 if max_records else 0,
+                max_wait_s=min(max_wait_s, MAX_WAIT_WITH_LOCKS_S) if _holds_locks(session) else max_wait_s,
                 # A Kafka client gives up its records when it loses its session or when their leader changes.
                 held={} if has_new_partitions else None,
             )
@@ -215,6 +219,11 @@ def _member_of(request: KafkaRequest) -> tuple[str, str]:
     if not group_id or not member_id:
         raise ProtocolError("The request needs a group id and a member id.")
     return group_id, member_id
+
+
+def _holds_locks(session: ShareSession) -> bool:
+    shares = session.shares.values()
+    return any(share.is_serving and share.serving_machine().holds_locks(session.member_id) for share in shares)
 
 
 def _listed_partitions(body: Message) -> Listed:
