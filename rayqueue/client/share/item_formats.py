@@ -31,13 +31,13 @@ class _Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,name-defined,unus
                 "The item contains an ObjectRef, which can become invalid while the queue keeps the item. Put the "
                 "result of ray.get() into the item instead."
             )
-        return super().reducer_override(item)
+        return super().reducer_override(item)  # type: ignore[no-untyped-call]
 
 
 def _pickle(item: Any) -> bytes:
     output = io.BytesIO()
     try:
-        _Pickler(output, protocol=pickle.HIGHEST_PROTOCOL).dump(item)
+        _Pickler(output, protocol=pickle.HIGHEST_PROTOCOL).dump(item)  # type: ignore[no-untyped-call]
     except SerializationError:
         raise
     except Exception as error:

@@ -35,6 +35,7 @@ class Persister:
         """
         lookup = FindGroupCoordinatorRequest(request.group_id)
         address = await self._cluster.find_group_coordinator(lookup, SHARE_STATE_TOPIC)
+        timer: asyncio.TimerHandle
 
         def check() -> None:
             nonlocal timer
