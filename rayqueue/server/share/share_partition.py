@@ -289,10 +289,6 @@ class SharePartition:
     def _lock_deadline(self, now: Now) -> int:
         return now.monotonic_ms + self.config.share_record_lock_duration_ms
 
-    def _restart_lock(self, batch: InFlightBatch, now: Now) -> None:
-        batch.deadline_ms = self._lock_deadline(now)
-        self._note_deadline(batch.deadline_ms)  # The group's lock duration may have been lowered.
-
     def _note_crowding(self, member_id: str) -> None:
         offsets = self._locked[member_id]
         first = next(iter(offsets))
