@@ -10,6 +10,7 @@ import pytest
 from rayqueue import errors
 from rayqueue.format import codec
 from rayqueue.server.kafka import record_reader
+from rayqueue.server.replication import read_cache
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import build_batch, parse_records
@@ -25,8 +26,9 @@ def disk_reads(monkeypatch):
         return convert(stored, offset, *arguments)
 
     monkeypatch.setattr(record_reader, "_convert", count)
-    monkeypatch.setattr(record_reader, "TAIL_LIFETIME_S", 3600)
-    monkeypatch.setattr(record_reader, "SUBSCRIPTION_LIFETIME_S", 3600)
+    monkeypatch.setattr(record_reader, "SHARED_LIFETIME_S", 3600)
+    monkeypatch.setattr(read_cache, "WRITE_LIFETIME_S", 3600)
+    monkeypatch.setattr(read_cache, "SUBSCRIPTION_LIFETIME_S", 3600)
     return offsets
 
 
@@ -100,7 +102,7 @@ def test_uncommitted_write_is_not_returned(disk_reads, start_cluster):
 
 
 def test_partition_is_released_after_its_consumers_have_left(start_cluster, monkeypatch):
-    monkeypatch.setattr(record_reader, "SUBSCRIPTION_LIFETIME_S", 0.1)
+    monkeypatch.setattr(read_cache, "SUBSCRIPTION_LIFETIME_S", 0.1)
     env = start_cluster()
     topic = env.topic()
     connection = env.connect_to_leader(topic)
