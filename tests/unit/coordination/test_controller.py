@@ -23,6 +23,7 @@ from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
     AlterConfigRequest,
+    AlterGroupConfigRequest,
     ControlledShutdownRequest,
     CreatePartitionsRequest,
     DeleteTopicsRequest,
@@ -437,6 +438,8 @@ def random_cluster(seed: int, steps: int = 40) -> Harness:
                 if (console_broker := harness.state.console_broker()) is not None:
                     harness.call(RegisterConsole(console_broker, f"c{number}", "h", 2))
                 harness.call(AllocateProducerIds(0))
+                changes = {"share.delivery.count.limit": str(number) if number % 3 else None}
+                harness.send(AlterGroupConfigRequest(f"workers{number % 2}", changes))
             case 4 if names:
                 change_topics(harness, DeleteTopicsRequest([rng.choice(names)]))
             case 5 if names:
