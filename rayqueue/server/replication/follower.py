@@ -313,7 +313,7 @@ class Follower:
     def _divergence_point(self, log: Log, divergence: Divergence) -> int:
         epoch, end = end_of_epoch(log, divergence.epoch)
         # If this log lacks the leader's epoch, the leader's offset may lie inside one of its batches. The follower
-        # then truncates to the end of its own previous epoch, and the next subscription compares that epoch.
+        # then truncates to the end of its previous epoch. The next subscription compares that epoch.
         return min(end, divergence.offset) if epoch == divergence.epoch else end
 
     def _rewrite_log(self, operation: Callable[[], Awaitable[None]]) -> None:

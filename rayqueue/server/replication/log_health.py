@@ -266,7 +266,7 @@ class LogHealth:
     # Corrupt or missing data
 
     def handle_disk_error(self, log: Log, action: str, error: RayQueueError) -> None:
-        """Logs a failed operation. If the log has failed for good, the replica becomes suspect."""
+        """Logs a failed operation. The replica becomes suspect if the error has left its log unusable."""
         logger.warning("Failed to %s of partition %s: %s", action, self._partition, error)
         if log.failed and log is self._unified.log:
             self.log_failed(error)
