@@ -265,3 +265,25 @@ def test_queue_and_its_locks_survive_the_loss_of_each_broker(start_cluster):
         consumer.result()
         assert received == list(range(producer.result()))
     task.acknowledge()
+
+
+def test_queue_survives_a_restart_of_the_whole_cluster(start_cluster):
+    env = start_cluster(brokers=3, config={"offsets.topic.num.partitions": 1})
+    queue = Queue(10, name="jobs", bootstrap_servers=env.cluster.bootstrap_servers)
+    queue.put_nowait_batch(["finished", "rejected", "failed", "waiting"])
+    assert queue.get() == "finished"
+    queue.receive().reject("bad input")
+    wait_until(lambda: queue.dead_letters.qsize() == 1)
+    fail_next(queue, ValueError("try again"))
+    queue.shutdown()
+
+    env.cluster.stop()
+    env.cluster.start()
+
+    queue = Queue(name="jobs", bootstrap_servers=env.cluster.bootstrap_servers)
+    assert (queue.maxsize, queue.qsize()) == (10, 2)
+    with queue.receive(timeout=20) as task:
+        assert (task.value, task.delivery_count) == ("failed", 2)
+    assert queue.get(timeout=20) == "waiting"
+    with queue.dead_letters.receive(timeout=20) as letter:
+        assert (letter.value, letter.error) == ("rejected", "bad input")
