@@ -494,6 +494,16 @@ class _Call:
         else:
             self.task.cancel()
 
+    async def result_async(self, done: asyncio.Future[None]) -> Any:
+        """Waits for the future that `on_done` resolves. Cancelling the wait cancels the operation."""
+        try:
+            await done
+        except BaseException:
+            self._scheduler.call_soon(self.cancel)
+            raise
+        assert self.task is not None
+        return self.task.result()
+
 
 class _Waker:
     """A socket pair that ends a `select` from another thread or from a signal handler."""
@@ -668,13 +678,7 @@ class BlockingDriver(Driver):
         except BaseException:
             operation.close()
             raise
-        try:
-            await done
-        except BaseException:
-            self.scheduler.call_soon(call.cancel)
-            raise
-        assert call.task is not None
-        return call.task.result()
+        return await call.result_async(done)
 
     def close(self) -> None:
         """Stops the driver without further work. Waits for the connections to close if the caller can wait."""
@@ -865,13 +869,7 @@ class AsyncioDriver(Driver):
             raise
         call = _Call(self.scheduler, operation, timeout, partial(resolve, done))
         self.scheduler.call_soon(call.start)
-        try:
-            await done
-        except BaseException:
-            self.scheduler.call_soon(call.cancel)
-            raise
-        assert call.task is not None
-        return call.task.result()
+        return await call.result_async(done)
 
     def close(self) -> None:
         """Stops the driver without further work."""
