@@ -368,7 +368,25 @@ class ProducerConfig(CommonConfig, kind="producer"):
 
 
 @dataclass(frozen=True)
-class ConsumerConfig(CommonConfig, kind="consumer"):
+class DeserializingConfig(CommonConfig, kind="client"):
+    """The settings that the consumer and the share consumer use to convert records."""
+
+    value_deserializer: Any = setting(
+        None, unchecked, "Converts values from bytes. It is `json`, `utf-8`, `numpy`, or a function that takes bytes."
+    )
+    key_deserializer: Any = setting(
+        None, unchecked, "Converts keys from bytes. It is `json`, `utf-8`, `numpy`, or a function that takes bytes."
+    )
+    allow_pickle: bool = setting(
+        False,
+        boolean,
+        "Whether to unpickle the Python objects in a typed topic. Unpickling can run any code, so enable it only if "
+        "you trust every client that can write to the topic. If it is false, the consumer returns the pickled bytes.",
+    )
+
+
+@dataclass(frozen=True)
+class ConsumerConfig(DeserializingConfig, kind="consumer"):
     """The settings of a consumer."""
 
     auto_offset_reset: str = setting(
@@ -422,18 +440,6 @@ class ConsumerConfig(CommonConfig, kind="consumer"):
         boolean,
         "Whether to memory-map the segment files of a replica on the same host instead of reading over a socket. "
         "The asyncio consumer's default is false.",
-    )
-    value_deserializer: Any = setting(
-        None, unchecked, "Converts values from bytes. It is `json`, `utf-8`, `numpy`, or a function that takes bytes."
-    )
-    key_deserializer: Any = setting(
-        None, unchecked, "Converts keys from bytes. It is `json`, `utf-8`, `numpy`, or a function that takes bytes."
-    )
-    allow_pickle: bool = setting(
-        False,
-        boolean,
-        "Whether to unpickle the Python objects in a typed topic. Unpickling can run any code, so enable it only if "
-        "you trust every client that can write to the topic. If it is false, the consumer returns the pickled bytes.",
     )
     group_id: str | None = setting(
         None,
@@ -515,7 +521,7 @@ class ConsumerConfig(CommonConfig, kind="consumer"):
 
 
 @dataclass(frozen=True)
-class ShareConsumerConfig(CommonConfig, kind="share consumer"):
+class ShareConsumerConfig(DeserializingConfig, kind="share consumer"):
     """The settings of a share consumer. The locks, the retries and the start offsets are settings of its group."""
 
     group_id: str = setting(None, _group_id, "The share group to join. This setting is required.")
@@ -532,18 +538,6 @@ class ShareConsumerConfig(CommonConfig, kind="share consumer"):
         boolean,
         "Whether a background thread renews the lock of every record until you acknowledge it. A record then stays "
         "locked for as long as the process runs, even if the application hangs.",
-    )
-    value_deserializer: Any = setting(
-        None, unchecked, "Converts values from bytes. It is `json`, `utf-8`, `numpy`, or a function that takes bytes."
-    )
-    key_deserializer: Any = setting(
-        None, unchecked, "Converts keys from bytes. It is `json`, `utf-8`, `numpy`, or a function that takes bytes."
-    )
-    allow_pickle: bool = setting(
-        False,
-        boolean,
-        "Whether to unpickle the Python objects in a typed topic. Unpickling can run any code, so enable it only if "
-        "you trust every client that can write to the topic. If it is false, the consumer returns the pickled bytes.",
     )
 
     @classmethod
