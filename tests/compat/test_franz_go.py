@@ -44,6 +44,7 @@ ALLOWED = [
     "TestPooling",
     "TestShareGroup",
     "TestShareGroupAckOnClose",
+    "TestShareGroupETL",
     "TestShareGroupOffsetsAdmin",
     "TestUnknownGroupOffsetFetchPinned",
 ]
@@ -51,10 +52,6 @@ EXCLUDED = {
     "TestConsumeMaxDecompressBatchBytes": difference("max.message.bytes applies after decompression."),
     "TestIssueProduceBrokerTooOldFailsRecords": difference(
         "Produce is advertised from version 0 although message formats 0 and 1 are rejected, so the test skips itself."
-    ),
-    "TestShareGroupETL": difference(
-        "A record that has failed twice is fetched alone. The test's consumer that releases everything can then take "
-        "one record to the delivery limit, and the test requires that no record reaches it."
     ),
     "TestTxnEtl": TRANSACTIONS,
 }

@@ -13,8 +13,9 @@ available after the group's retry delay.
 
 One record can make a member fail all records that it holds. Three rules protect those other records:
 
-* From its third delivery on, or for its last one, a record is the only record of its fetch.
-* If its previous lock was abandoned, it is also the only record that its member holds in this partition.
+* For its last delivery, a record is the only record of its fetch.
+* A record whose previous lock was abandoned may have killed its member. It is therefore isolated from its third
+  delivery on, and is then also the only record that its member holds in this partition.
 * An abandoned record is given up only if the member held no other record.
 
 The caller passes the result of `take_change` to the share coordinator. It must not confirm an acknowledgement, or
@@ -44,7 +45,7 @@ from rayqueue.protocol.share import (
 
 AVAILABLE, ACQUIRED, ARCHIVING = RecordState.AVAILABLE, RecordState.ACQUIRED, RecordState.ARCHIVING
 
-FIRST_ISOLATED_DELIVERY = 3
+FIRST_ISOLATED_DELIVERY = 3  # For abandoned records.
 # These limits keep the whole state within one record of the coordinator's log. Only provisional fetches can reach
 # the first one, because the limit for locks does not apply to them.
 MAX_BATCHES = 2 * MAX_RECORD_LOCKS
@@ -164,7 +165,7 @@ class SharePartition:
         batch = InFlightBatch(*(getattr(stored, name) for name in stored.__struct_fields__))
         if batch.state is ACQUIRED:
             batch.deadline_ms, batch.inherited = self._lock_deadline(now), True
-            if batch.abandoned and self._is_isolated_delivery(batch.delivery_count):
+            if batch.abandoned and self._is_isolated_delivery(batch.delivery_count, abandoned=True):
                 self._isolated_members.add(batch.member_id)
         elif batch.state is AVAILABLE and batch.retry_at_ms > now.wall_ms:
             # The previous leader's clock may have been far ahead.
@@ -242,7 +243,7 @@ class SharePartition:
         ranges: list[AcquiredRecords] = []
         while max_records and self._deliverable:
             batch = self._batches[self._deliverable[0]]
-            is_isolated = not provisional and self._is_isolated_delivery(batch.delivery_count + 1)
+            is_isolated = not provisional and self._is_isolated_delivery(batch.delivery_count + 1, batch.abandoned)
             if batch.end_offset - batch.first_offset > (1 if is_isolated else max_records) and not self._can_divide():
                 break
             if is_isolated:
@@ -266,8 +267,9 @@ class SharePartition:
         if member_id in self._locked:
             self._crowded_members.add(member_id)
 
-    def _is_isolated_delivery(self, delivery_count: int) -> bool:
-        first_isolated = min(FIRST_ISOLATED_DELIVERY, self.config.share_delivery_count_limit)
+    def _is_isolated_delivery(self, delivery_count: int, abandoned: bool) -> bool:
+        limit = self.config.share_delivery_count_limit
+        first_isolated = min(FIRST_ISOLATED_DELIVERY, limit) if abandoned else limit
         return delivery_count > 1 and delivery_count >= first_isolated
 
     def _acquire_isolated(self, batch: InFlightBatch, member_id: str, now: Now) -> Acquisition:

@@ -58,7 +58,7 @@ class Model:
         return range(first, first + self.random.choice((1, 1, 2, 4)))
 
     def is_isolated(self, entry: Entry) -> bool:
-        return entry.count > 0 and entry.count + 1 >= min(3, self.limit)
+        return entry.count > 0 and entry.count + 1 >= min(3 if entry.abandoned else self.limit, self.limit)
 
     # Operations
 
