@@ -153,7 +153,7 @@ class ShareReader:
         self._remainders = ExpiringCache[StoredBatches](context, MAX_CACHED_BYTES, CACHE_LIFETIME_S)
 
     def watch(self, partition: Partition) -> None:
-        """Keeps the small writes of a partition in memory for a while, because a member is waiting for them."""
+        """Keeps the small writes of a partition in memory for a while, because a member is at the end of its log."""
         self._writes.watch(partition)
 
     async def read(self, partition: Partition, first: int, end: int, max_bytes: int) -> Piece:
@@ -165,6 +165,8 @@ class ShareReader:
         bounds, content = partition.read_bounds(FetchIsolation.HIGH_WATERMARK), content_of(partition)
         if first < bounds.log_start:
             return Piece(first, bounds.log_start, None)
+        if end >= bounds.limit:
+            self.watch(partition)
         stored = self._remainders.take((content, first))
         if stored is None and (write := self._writes.get(partition, first)) is not None and write.next_offset >= end:
             stored = StoredBatches(write, partition.topic.schemas)
