@@ -43,6 +43,10 @@ _BROKER_SETTINGS = {
     "controller.listener.names": "CONTROLLER",
     "auto.create.topics.enable": "false",
     "offsets.topic.replication.factor": 1,
+    "share.coordinator.state.topic.replication.factor": 1,
+    "share.coordinator.state.topic.min.isr": 1,
+    # By default, the share coordinator waits 5 ms for further writes, which would limit a single consumer.
+    "share.coordinator.append.linger.ms": 0,
     "group.initial.rebalance.delay.ms": 0,
     "message.max.bytes": MAX_MESSAGE_BYTES,
     # Followers fetch large batches faster with larger requests and socket buffers that the kernel sizes.

@@ -14,9 +14,10 @@ from benchmarks.workloads import (
     kafka_services,
     latency,
     overload,
+    queues,
     ray_data,
-    ray_queue,
     records,
+    share_groups,
 )
 from benchmarks.workloads.base import Workload
 
@@ -40,7 +41,9 @@ WORKLOADS: list[Workload] = [
     latency.RF1_10K,
     latency.FSYNC,
     ray_data.WORKLOAD,
-    ray_queue.WORKLOAD,
+    queues.THROUGHPUT,
+    queues.WAIT,
+    share_groups.WORKLOAD,
     asyncio_client.WORKLOAD,
     connections.WORKLOAD,
     overload.WORKLOAD,
