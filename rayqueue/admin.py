@@ -5,12 +5,14 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import pyarrow as pa
 
 from rayqueue.client.admin.core import AdminCore, admin_settings
+from rayqueue.client.admin.dead_letters import DeadLetterClient
 from rayqueue.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
@@ -22,6 +24,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
+from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendResult, open_queue_request
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.arguments import PartitionLike, PartitionMap
@@ -39,9 +42,12 @@ __all__ = [
     "BrokerDescription",
     "ClusterDescription",
     "ConfigEntry",
+    "DeadLetter",
     "NewTopic",
     "PartitionDescription",
     "PartitionReassignment",
+    "QueueDescription",
+    "ResendResult",
     "SchemaVersion",
     "TopicDescription",
 ]
@@ -55,7 +61,7 @@ STATUS_MAX_GROUPS = 100
 
 
 class AdminClient:
-    """Manages topics, partitions, consumer groups and leaders.
+    """Manages topics, partitions, groups, queues and leaders.
 
     All methods block until the change has taken effect. If the cluster is unreachable, they raise a retriable error
     after `request.timeout.ms`. Use the client in a `with` block or call `close`.
@@ -83,12 +89,15 @@ class AdminClient:
         return driver, AdminCore(driver.metadata)
 
     def _run(self, method: Callable[Concatenate[AdminCore, P], Operation[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-        if self._closed:
-            raise ClientClosed("The client is closed. Create a new one.")
+        self._check_open()
         if self._session[0].forked:
             self._session = self._open()
         driver, core = self._session
         return driver.run(method(core, *args, **kwargs))
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ClientClosed("The client is closed. Create a new one.")
 
     def __repr__(self) -> str:
         return f"AdminClient({self._config.bootstrap_servers!r})"
@@ -419,10 +428,10 @@ class AdminClient:
         """Returns the reassignments that are in progress."""
         return self._run(AdminCore.list_partition_reassignments)
 
-    # Consumer groups
+    # Groups
 
     def list_groups(self) -> list[GroupSummary]:
-        """Returns all consumer groups, sorted by name.
+        """Returns all consumer groups and share groups, sorted by name. For queues, see `list_queues`.
 
         Raises:
             GroupCoordinatorNotAvailable: A group coordinator is unavailable, so the list would be incomplete.
@@ -431,6 +440,9 @@ class AdminClient:
 
     def describe_group(self, group: str) -> GroupDescription:
         """Returns a group's members, their assignments, the committed offsets, and the lag in records and seconds.
+
+        For a share group, each partition also has the numbers of waiting, in-flight and dead records. Its `lag_s` is
+        the age of the oldest unfinished record.
 
         Raises:
             GroupNotFound: The group does not exist.
@@ -446,8 +458,10 @@ class AdminClient:
     ) -> list[OffsetReset]:
         """Sets the committed offsets of a group that has no members (KIP-122).
 
+        A share group starts again at the new offsets, and discards its delivery counts (KIP-932).
+
         Args:
-            group: The group id. The group is created if `topics` or explicit offsets are given.
+            group: The group id. A consumer group is created if `topics` or explicit offsets are given.
             to: `"earliest"`, `"latest"`, a time, or a dict from partition to offset. A time is a `datetime` or
                 milliseconds since the epoch. It selects the first record at or after that time, or the end of the
                 partition.
@@ -460,13 +474,14 @@ class AdminClient:
         Raises:
             GroupNotFound: The group does not exist.
             GroupNotEmpty: The group has members.
+            InvalidGroup: The group belongs to a queue.
             OffsetOutOfRange: An offset is outside its partition.
             UnknownTopicOrPartition: A topic or partition does not exist.
         """
         return self._run(AdminCore.reset_group_offsets, group, to, dry_run, _evaluated(topics))
 
     def delete_group(self, group: str) -> None:
-        """Deletes a group and its committed offsets.
+        """Deletes a group and its committed offsets. A share group also loses its settings.
 
         Raises:
             GroupNotFound: The group does not exist.
@@ -477,12 +492,101 @@ class AdminClient:
     def delete_group_offsets(self, group: str, partitions: Iterable[PartitionLike]) -> None:
         """Deletes a group's committed offsets for the given partitions (KIP-496).
 
+        A share group must have no members, and deletes its progress only for whole topics.
+
         Raises:
             GroupNotFound: The group does not exist.
             GroupNotEmpty: A member is subscribed to one of the topics.
+            ConfigError: The group is a share group, and some partitions of a topic are missing.
             UnknownTopicOrPartition: A topic does not exist.
         """
         self._run(AdminCore.delete_group_offsets, group, _evaluated(partitions))
+
+    # Queues and dead letters
+
+    def create_queue(
+        self,
+        name: str,
+        maxsize: int | None = None,
+        max_deliveries: int | None = None,
+        retry_delay: float | None = None,
+        lock_timeout: float | None = None,
+        exist_ok: bool = False,
+    ) -> None:
+        """Creates a queue with its dead-letter queue. The arguments are those of `rayqueue.Queue`.
+
+        With `exist_ok`, an existing queue gets the settings that you pass, and keeps the others.
+
+        Raises:
+            TopicAlreadyExists: A queue or a topic has the name, and `exist_ok` is false.
+            InvalidTopic: The name is invalid, or belongs to a topic that is not a queue.
+            ConfigError: An argument is invalid.
+        """
+        request = open_queue_request(name, maxsize, max_deliveries, retry_delay, lock_timeout)
+        self._run(AdminCore.create_queue, request, exist_ok)
+
+    def delete_queue(self, name: str) -> None:
+        """Permanently deletes a queue with its items and its dead letters. The errors are those of `describe_queue`."""
+        self._run(AdminCore.delete_queue, name)
+
+    def list_queues(self) -> list[str]:
+        """Returns the sorted names of all queues, without their dead-letter queues."""
+        return self._run(AdminCore.list_queues)
+
+    def describe_queue(self, name: str) -> QueueDescription:
+        """Returns a queue's numbers of waiting, in-flight and dead items, and the age of the oldest unfinished one.
+
+        The call does not postpone the expiration of an unnamed queue.
+
+        Raises:
+            UnknownTopicOrPartition: The queue does not exist.
+            InvalidTopic: The name belongs to a topic that is not a queue.
+        """
+        return self.describe_queues([name])[0]
+
+    def describe_queues(self, names: Iterable[str] | None = None) -> list[QueueDescription]:
+        """Describes several queues, like `describe_queue`. The default is those of `list_queues`."""
+        return self._run(AdminCore.describe_queues, _evaluated(names))
+
+    def list_dead_letters(self, name: str, limit: int | None = 100) -> list[DeadLetter]:
+        """Returns the dead letters of a queue or a share group that have not been resent, without removing them.
+
+        The letters of each partition are in the order of their arrival. Their values are bytes, and are never
+        unpickled.
+
+        Args:
+            name: The name of the queue, or the id of the share group.
+            limit: The maximum number of dead letters, or `None` for all.
+
+        Raises:
+            ConfigError: No queue has the name, and no share group with this id has a dead-letter topic.
+            UnknownTopicOrPartition: The dead-letter topic was deleted.
+        """
+        self._check_open()
+        with closing(DeadLetterClient(self._settings)) as client:
+            return client.read(name, limit)
+
+    def resend_dead_letters(
+        self, name: str, limit: int | None = None, on_progress: Callable[[int], object] | None = None
+    ) -> ResendResult:
+        """Appends the current dead letters of a queue or a share group to the partitions from which they came.
+
+        Each becomes a new record with the original key, value and headers, and with a new timestamp. **Every group that
+        reads the topic receives it**, not only the group that has given it up. The call waits while a queue is full.
+        If it fails or is interrupted, the next call continues, and can repeat up to 500 records.
+
+        A dead-letter queue deletes the letters that were resent. An ordinary dead-letter topic keeps them, and the
+        share group `resend.<name>` remembers the progress. A letter is skipped if it lacks the content of its record,
+        or if its topic was deleted, is compacted, or rejects its value. The errors are those of `list_dead_letters`.
+
+        Args:
+            name: The name of the queue, or the id of the share group.
+            limit: The maximum number of dead letters to resend. The default is all of them.
+            on_progress: A function that is called after each batch, with the number of letters that it has resent.
+        """
+        self._check_open()
+        with closing(DeadLetterClient(self._settings)) as client:
+            return client.resend(name, limit, on_progress)
 
 
 def _evaluated(argument: Any) -> Any:
@@ -491,7 +595,7 @@ def _evaluated(argument: Any) -> Any:
 
 
 def with_groups(status: ClusterStatus, settings: Mapping[str, Any]) -> ClusterStatus:
-    """Adds the consumer groups to a status, or the reason why they cannot be listed.
+    """Adds the groups to a status, or the reason why they cannot be listed.
 
     Args:
         status: The status without groups.

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, NoReturn, ParamSpec
 import pyarrow as pa
 
 from rayqueue.client.admin.core import AdminCore, admin_settings
+from rayqueue.client.admin.dead_letters import call_in_thread
 from rayqueue.client.admin.descriptions import (
     ClusterDescription,
     GroupDescription,
@@ -34,6 +35,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
+from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendResult, open_queue_request
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.arguments import (
@@ -99,7 +101,7 @@ _enclosing_callbacks: ContextVar[tuple[asyncio.Future[None], ...]] = ContextVar(
 
 
 class AdminClient:
-    """Manages topics, partitions, consumer groups and leaders, like `rayqueue.AdminClient`.
+    """Manages topics, partitions, groups, queues and leaders, like `rayqueue.AdminClient`.
 
     Use the client in an `async with` block or await `close`. If you cancel a call, a change that it has already sent
     may still take effect.
@@ -126,11 +128,14 @@ class AdminClient:
     async def _run(
         self, method: Callable[Concatenate[AdminCore, P], Operation[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        if self._closed:
-            raise ClientClosed("The client is closed. Create a new one.")
+        self._check_open()
         if self._driver.forked:
             self._open()
         return await self._driver.run(method(self._core, *args, **kwargs))
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ClientClosed("The client is closed. Create a new one.")
 
     def __repr__(self) -> str:
         return f"aio.AdminClient({self._config.bootstrap_servers!r})"
@@ -269,10 +274,10 @@ class AdminClient:
         """Returns the reassignments in progress. See `rayqueue.AdminClient.list_partition_reassignments`."""
         return await self._run(AdminCore.list_partition_reassignments)
 
-    # Consumer groups
+    # Groups
 
     async def list_groups(self) -> list[GroupSummary]:
-        """Returns all consumer groups. See `rayqueue.AdminClient.list_groups`."""
+        """Returns all consumer groups and share groups. See `rayqueue.AdminClient.list_groups`."""
         return await self._run(AdminCore.list_groups)
 
     async def describe_group(self, group: str) -> GroupDescription:
@@ -296,6 +301,58 @@ class AdminClient:
     async def delete_group_offsets(self, group: str, partitions: Iterable[PartitionLike]) -> None:
         """Deletes some of a group's committed offsets. See `rayqueue.AdminClient.delete_group_offsets`."""
         await self._run(AdminCore.delete_group_offsets, group, partitions)
+
+    # Queues and dead letters
+
+    async def create_queue(
+        self,
+        name: str,
+        maxsize: int | None = None,
+        max_deliveries: int | None = None,
+        retry_delay: float | None = None,
+        lock_timeout: float | None = None,
+        exist_ok: bool = False,
+    ) -> None:
+        """Creates a queue with its dead-letter queue. See `rayqueue.AdminClient.create_queue`."""
+        request = open_queue_request(name, maxsize, max_deliveries, retry_delay, lock_timeout)
+        await self._run(AdminCore.create_queue, request, exist_ok)
+
+    async def delete_queue(self, name: str) -> None:
+        """Permanently deletes a queue with its dead letters. See `rayqueue.AdminClient.delete_queue`."""
+        await self._run(AdminCore.delete_queue, name)
+
+    async def list_queues(self) -> list[str]:
+        """Returns the sorted names of all queues. See `rayqueue.AdminClient.list_queues`."""
+        return await self._run(AdminCore.list_queues)
+
+    async def describe_queue(self, name: str) -> QueueDescription:
+        """Returns the numbers of a queue's items. See `rayqueue.AdminClient.describe_queue`."""
+        return (await self.describe_queues([name]))[0]
+
+    async def describe_queues(self, names: Iterable[str] | None = None) -> list[QueueDescription]:
+        """Describes several queues. See `rayqueue.AdminClient.describe_queues`."""
+        return await self._run(AdminCore.describe_queues, names)
+
+    async def list_dead_letters(self, name: str, limit: int | None = 100) -> list[DeadLetter]:
+        """Returns dead letters without removing them. See `rayqueue.AdminClient.list_dead_letters`."""
+        self._check_open()
+        return await call_in_thread(self._settings, lambda client: client.read(name, limit))
+
+    async def resend_dead_letters(
+        self, name: str, limit: int | None = None, on_progress: Callable[[int], object] | None = None
+    ) -> ResendResult:
+        """Appends dead letters to their source again. See `rayqueue.AdminClient.resend_dead_letters`.
+
+        `on_progress` runs on the event loop. After a cancellation, the current batch may still be resent.
+        """
+        self._check_open()
+        loop = asyncio.get_running_loop()
+
+        def report(count: int) -> None:
+            if on_progress is not None:
+                loop.call_soon_threadsafe(on_progress, count)
+
+        return await call_in_thread(self._settings, lambda client: client.resend(name, limit, report))
 
 
 class Consumer:

@@ -183,13 +183,13 @@ class Queue:
     def resend_dead_letters(self, limit: int | None = None) -> int:
         """Moves the current dead letters to the end of this queue, and returns their number.
 
-        Their delivery counts start again. The call waits while the queue is full. If it is interrupted, one item can be
-        in both queues.
+        Their delivery counts start again. The call waits while the queue is full. If it is interrupted, some items can
+        be in both queues. See `AdminClient.resend_dead_letters`.
 
         Args:
             limit: The maximum number of items to move. The default is all of them.
         """
-        return run(self._handle.resend_dead_letters(None if limit is None else item_count(limit)))
+        return self._handle.resend_dead_letters(None if limit is None else item_count(limit))
 
     # Ending
 

@@ -1,37 +1,43 @@
-"""The `rayqueue group` commands that inspect and manage consumer groups."""
+"""The `rayqueue group` commands that inspect and manage consumer groups and share groups."""
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from rayqueue.cli import output
+from rayqueue.cli.dead_letters import list_dead_letters, resend
 from rayqueue.cli.offsets import parse_position
-from rayqueue.cli.options import ConnectionOptions, connection_options, json_option, parsed_by, unique
+from rayqueue.cli.options import ConnectionOptions, connection_options, json_option, parse_setting, parsed_by, unique
 from rayqueue.errors import GroupNotFound
 
 if TYPE_CHECKING:
     from rayqueue.client.admin.descriptions import GroupDescription, GroupMember, GroupOffset
+    from rayqueue.client.admin.settings import ConfigEntry
 
 
 @click.group("group")
 def group_commands() -> None:
-    """Inspect and manage consumer groups."""
+    """Inspect and manage consumer groups and share groups."""
+
+
+group_commands.add_command(list_dead_letters)
+group_commands.add_command(resend)
 
 
 @group_commands.command("list")
 @json_option
 @connection_options
 def list_groups(as_json: bool, connection: ConnectionOptions) -> None:
-    """List consumer groups with their type, state, member count and lag.
+    """List groups with their type, state, member count and lag.
 
-    The type is "consumer" for rayqueue's consumers and for Kafka clients with group.protocol=consumer, and "classic"
-    for other Kafka clients.
+    The type is "consumer" for rayqueue's consumers and for Kafka clients with group.protocol=consumer, "classic" for
+    other Kafka clients, and "share" for share groups. 'rayqueue queue list' shows the queues.
 
-    The lag is the number of records that the group has not committed yet. It is shown as "-" while a partition leader
-    is unavailable.
+    The lag is the number of records that the group has not committed or finished yet. It is shown as "-" while a
+    partition leader is unavailable.
 
     Examples:
 
@@ -48,7 +54,7 @@ def list_groups(as_json: bool, connection: ConnectionOptions) -> None:
     if as_json:
         output.write_json(groups)
     elif not groups:
-        output.info("There are no consumer groups. Create one with 'rayqueue topic consume TOPIC -g GROUP'.")
+        output.info("There are no groups. Create one with 'rayqueue topic consume TOPIC -g GROUP'.")
     else:
         rows = [(g["group"], g["type"] or None, g["state"], g["members"], g["lag"]) for g in groups]
         output.table(("GROUP", "TYPE", "STATE", "MEMBERS", "LAG"), rows, right=("MEMBERS", "LAG"))
@@ -63,6 +69,9 @@ def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOption
 
     For a partition without a committed offset, all its records count as lag. LAG-TIME is the age of the first record
     that counts as lag. With --json, the result is an object for one group and a list for several.
+
+    A share group has the columns WAITING, IN-FLIGHT and DEAD instead. DEAD counts all records that it has ever given
+    up. FIRST is the offset of its oldest unfinished record, and OLDEST is the age of that record.
 
     Examples:
 
@@ -84,16 +93,22 @@ def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOption
 def _print_group(group: GroupDescription) -> None:
     lag = "unknown" if group.lag is None else f"{group.lag:,}"
     if group.lag and group.lag_s is not None:
-        lag += f" ({_seconds(group.lag_s)} behind)"
+        lag += f" ({output.seconds_text(group.lag_s)} behind)"
     output.write(f"Group {group.group}: {group.state}, {output.count_text(len(group.members), 'member')}, lag {lag}")
     is_classic = group.type == "classic"
     epoch = f"Classic {group.protocol} group, generation {group.epoch}" if is_classic else f"Epoch {group.epoch}"
-    output.write(f"{epoch}, assignor {group.assignor or 'none'}, coordinator on broker {group.coordinator}")
+    is_share = group.type == "share"
+    kind = f"Share group, epoch {group.epoch}" if is_share else f"{epoch}, assignor {group.assignor or 'none'}"
+    output.write(f"{kind}, coordinator on broker {group.coordinator}")
     if group.members:
         output.write("")
         columns = ("MEMBER", "INSTANCE", "CLIENT", "HOST", "EPOCH", "HEARTBEAT", "ASSIGNED", "REVOKING", "PENDING")
         output.table(columns, map(_member_row, group.members), right=("EPOCH", "ASSIGNED"))
-    if group.offsets:
+    if group.offsets and is_share:
+        output.write("")
+        counts = ("PARTITION", "FIRST", "END", "WAITING", "IN-FLIGHT", "DEAD", "OLDEST")
+        output.table(("TOPIC", *counts), map(_share_offset_row, group.offsets), right=counts)
+    elif group.offsets:
         output.write("")
         numeric = ("PARTITION", "COMMITTED", "START", "END", "LAG", "LAG-TIME")
         output.table(("TOPIC", *numeric, "MEMBER", "LAST-COMMIT"), map(_offset_row, group.offsets), right=numeric)
@@ -124,20 +139,15 @@ def _offset_row(offset: GroupOffset) -> tuple[Any, ...]:
         offset.start,
         offset.end,
         offset.lag,
-        _seconds(offset.lag_s),
+        output.seconds_text(offset.lag_s),
         offset.member_id or None,
-        _utc(offset.committed_ms),
+        output.time_text(offset.committed_ms),
     )
 
 
-def _seconds(seconds: float | None) -> str | None:
-    return None if seconds is None else f"{seconds:,.1f}s"
-
-
-def _utc(timestamp_ms: int) -> str | None:
-    if not timestamp_ms:
-        return None
-    return datetime.fromtimestamp(timestamp_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+def _share_offset_row(offset: GroupOffset) -> tuple[Any, ...]:
+    counts = offset.waiting, offset.in_flight, offset.dead
+    return offset.topic, offset.partition, offset.committed, offset.end, *counts, output.seconds_text(offset.lag_s)
 
 
 def _parse_partition_offset(text: str) -> tuple[tuple[str, int], int]:
@@ -191,7 +201,8 @@ def seek(
 ) -> None:
     """Change the committed offsets of a group.
 
-    Stop all consumers of the group first.
+    Stop all consumers of the group first. A share group starts again at the new offsets, and discards its delivery
+    counts.
 
     Examples:
 
@@ -235,7 +246,8 @@ def seek(
 def delete(group: str, topics: tuple[str, ...], as_json: bool, connection: ConnectionOptions) -> None:
     """Delete a group and its committed offsets.
 
-    Stop all consumers of the group first. The records in the topics are not affected.
+    Stop all consumers of the group first. The records in the topics are not affected. A share group also loses its
+    settings.
 
     Examples:
 
@@ -255,3 +267,58 @@ def delete(group: str, topics: tuple[str, ...], as_json: bool, connection: Conne
         output.write(f"Deleted the offsets of group {group} for {', '.join(topics)}.")
     else:
         output.write(f"Deleted group {group}.")
+
+
+@group_commands.command("config")
+@click.argument("group")
+@json_option
+@connection_options
+def show_config(group: str, as_json: bool, connection: ConnectionOptions) -> None:
+    """Show the settings of a share group or a queue.
+
+    The group need not exist.
+
+    Examples:
+
+    \b
+        rayqueue group config models
+    """
+    with connection.admin() as admin:
+        print_settings(admin.describe_group_config(group).values(), as_json)
+
+
+@group_commands.command("alter-config")
+@click.argument("group")
+@click.argument("settings", nargs=-1, metavar="[SETTING=VALUE]...")
+@click.option("--reset", multiple=True, metavar="SETTING", help="Restore the default of a setting. Can be repeated.")
+@json_option
+@connection_options
+def alter_config(
+    group: str, settings: tuple[str, ...], reset: tuple[str, ...], as_json: bool, connection: ConnectionOptions
+) -> None:
+    """Change the settings of a share group or a queue.
+
+    The group need not exist. Set share.auto.offset.reset before its first consumer starts.
+
+    Examples:
+
+    \b
+        rayqueue group alter-config models share.auto.offset.reset=earliest share.retry.backoff.ms=2s
+        rayqueue group alter-config models --reset share.retry.backoff.ms
+    """
+    pairs = [*map(parse_setting, settings), *((setting, None) for setting in reset)]
+    changes = unique((setting.replace("_", "."), value) for setting, value in pairs)
+    if not changes:
+        raise click.UsageError("Pass at least one SETTING=VALUE or --reset SETTING.")
+    with connection.admin() as admin:
+        admin.alter_group_config(group, changes)
+        entries = admin.describe_group_config(group)
+    print_settings([entry for name, entry in entries.items() if name in changes], as_json)
+
+
+def print_settings(entries: Iterable[ConfigEntry], as_json: bool) -> None:
+    """Print settings of a group with their sources."""
+    if as_json:
+        output.write_json({entry.name: entry.to_dict() for entry in entries})
+    else:
+        output.table(("SETTING", "VALUE", "SOURCE"), [(e.name, e.value or None, e.source) for e in entries])

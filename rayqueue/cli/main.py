@@ -24,12 +24,19 @@ from rayqueue.cli.doctor import doctor
 from rayqueue.cli.group import group_commands
 from rayqueue.cli.log import log_commands
 from rayqueue.cli.perf.command import perf
+from rayqueue.cli.queue import queue_commands
 from rayqueue.cli.topic import topic_commands
 from rayqueue.config.settings import CONFIG_CLASSES
 from rayqueue.errors import RayQueueError
 
 # Commands and options of Ray, kcat, rpk and the Kafka tools that have another name here.
-_COMMAND_EQUIVALENTS = {"stop": "shutdown", "topics": "topic list", "groups": "group list", "brokers": "broker list"}
+_COMMAND_EQUIVALENTS = {
+    "stop": "shutdown",
+    "topics": "topic list",
+    "groups": "group list",
+    "queues": "queue list",
+    "brokers": "broker list",
+}
 _OPTION_HINTS = {
     "--from-beginning": "Use '-o start'.",
     "--max-messages": "Use '-n COUNT'.",
@@ -162,7 +169,15 @@ def cli() -> None:
 
 for _command in (demo, start, status, console, restart, upgrade, shutdown, doctor, perf):
     cli.add_command(_command)
-for _command in (config_commands, broker_commands, topic_commands, group_commands, log_commands, quorum_commands):
+for _command in (
+    config_commands,
+    broker_commands,
+    topic_commands,
+    group_commands,
+    queue_commands,
+    log_commands,
+    quorum_commands,
+):
     cli.add_command(_command)
 
 

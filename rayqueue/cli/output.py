@@ -6,6 +6,7 @@ import json
 import os
 import sys
 from collections.abc import Container, Iterable, Sequence
+from datetime import UTC, datetime
 from typing import IO, Any
 
 import click
@@ -111,6 +112,19 @@ def size_text(size: float | None) -> str:
         size /= 1024
         step += 1
     return f"{size:.0f} {units[step]}" if step == 0 else f"{size:.1f} {units[step]}"
+
+
+def seconds_text(seconds: float | None) -> str | None:
+    """Format a duration, as in "1,200.5s"."""
+    return None if seconds is None else f"{seconds:,.1f}s"
+
+
+def time_text(timestamp_ms: int) -> str | None:
+    """Format milliseconds since the epoch as a time in UTC. Return None for 0, and the number for an invalid time."""
+    try:
+        return datetime.fromtimestamp(timestamp_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ") if timestamp_ms else None
+    except (ValueError, OverflowError, OSError):
+        return str(timestamp_ms)
 
 
 def count_text(count: int | None, noun: str) -> str:

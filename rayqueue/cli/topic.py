@@ -250,6 +250,8 @@ def _print_topic(topic: TopicDescription) -> None:
 
 
 def _record_type(topic: TopicDescription) -> str:
+    if topic.configs.get("queue.enable") == "true":
+        return "queue"
     return "bytes" if topic.schema is None else f"typed ({output.count_text(len(topic.schema), 'column')})"
 
 

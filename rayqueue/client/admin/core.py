@@ -13,7 +13,6 @@ import contextlib
 import dataclasses
 import difflib
 import logging
-import time
 import uuid
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -23,7 +22,7 @@ from typing import Any, NamedTuple, TypeVar
 import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.admin import descriptions, settings
+from rayqueue.client.admin import descriptions, queues, settings
 from rayqueue.client.admin.descriptions import (
     INTERNAL_PREFIX,
     ClusterDescription,
@@ -34,6 +33,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
+from rayqueue.client.admin.queues import DeadLetterBacklog, QueueDescription
 from rayqueue.client.admin.schema_changes import (
     SchemaEdit,
     SchemaVersion,
@@ -65,6 +65,7 @@ from rayqueue.errors import (
     ConfigError,
     GroupNotEmpty,
     GroupNotFound,
+    InvalidGroup,
     InvalidPartitions,
     InvalidReplicaAssignment,
     InvalidReplicationFactor,
@@ -101,6 +102,7 @@ from rayqueue.protocol.controller import (
     DESCRIBE_GROUP_CONFIG,
     ELECT_LEADERS,
     METADATA,
+    OPEN_QUEUE,
     REASSIGN_PARTITIONS,
     AlterClusterConfigRequest,
     AlterConfigRequest,
@@ -119,6 +121,7 @@ from rayqueue.protocol.controller import (
     MetadataRequest,
     MetadataResponse,
     NamedError,
+    OpenQueueRequest,
     Reassignment,
     ReassignPartitionsRequest,
     TopicInfo,
@@ -130,9 +133,11 @@ from rayqueue.protocol.groups import (
     FIND_GROUP_COORDINATOR,
     LIST_GROUPS,
     OFFSET_COMMIT,
+    SHARE_GROUP,
     CommittedOffset,
     DeleteGroupRequest,
     DescribeGroupRequest,
+    DescribeGroupResponse,
     FindGroupCoordinatorRequest,
     GroupPartition,
     ListGroupsRequest,
@@ -152,6 +157,14 @@ from rayqueue.protocol.replica import (
     OffsetResult,
     TimestampQuery,
 )
+from rayqueue.protocol.share import (
+    ALTER_SHARE_OFFSETS,
+    DESCRIBE_SHARE_OFFSETS,
+    AlterShareOffsetsRequest,
+    SharePartitionSummary,
+    ShareStateRequest,
+    StartOffset,
+)
 from rayqueue.types import OFFSET_END, TopicPartition
 
 log = logging.getLogger("rayqueue.client")
@@ -168,6 +181,8 @@ CHANGE_MARGIN_S = 5.0
 PROPAGATION_TIMEOUT_S = 2.0
 # The time after which a description reports a leader as unavailable.
 DESCRIBE_TIMEOUT_S = 3.0
+# The number of queues whose progress is requested at the same time.
+CONCURRENT_QUEUES = 32
 
 _KEEP_THROTTLE = -1
 _NO_THROTTLE = 0
@@ -421,7 +436,7 @@ class AdminCore:
             if p.adding or p.removing
         }
 
-    # Consumer groups
+    # Groups
 
     async def list_groups(self) -> list[GroupSummary]:
         # The offsets topic is created with the first group.
@@ -441,20 +456,26 @@ class AdminCore:
         return sorted(groups, key=lambda summary: summary.group)
 
     async def describe_group(self, group: str) -> GroupDescription:
-        response = await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))
-        known = (await self._refresh()).topics
-        topics = descriptions.group_topics(response, {t.name: t for t in known}, {t.topic_id: t for t in known})
+        try:
+            response, shares = await self._group_state(group)
+        except GroupNotFound:
+            if (topic := (await self._all_topics()).get(group)) is not None and queues.is_queue(topic):
+                raise GroupNotFound(f"{group!r} is a queue. Run `rayqueue queue describe {group}`.") from None
+            raise
+        known = await self._all_topics()
+        topics = descriptions.group_topics(response, known, {topic.topic_id: topic for topic in known.values()})
         logs = await self._describe_logs(topics)
-        timestamps = await self._find_timestamps(descriptions.first_unconsumed(response, topics, logs))
-        return descriptions.describe_group(response, topics, logs, timestamps, time.time_ns() // 1_000_000)
+        timestamps = await self._find_timestamps(descriptions.first_unconsumed(response.offsets, topics, logs))
+        return descriptions.describe_group(response, topics, logs, timestamps, wall_ms(), shares)
 
     async def reset_group_offsets(
         self, group: str, to: str | datetime | int | PartitionMap[int], dry_run: bool, topics: Iterable[str] | None
     ) -> list[OffsetReset]:
         if isinstance(to, Mapping) and topics is not None:
             raise ConfigError("reset_group_offsets does not accept topics together with explicit offsets.")
-        committed = await self._offsets_of_empty_group(group, must_exist=topics is None and not isinstance(to, Mapping))
-        infos = {topic.name: topic for topic in (await self._refresh()).topics}
+        infos = await self._all_topics()
+        existing = await self._empty_group(group, infos, must_exist=topics is None and not isinstance(to, Mapping))
+        committed = existing.offsets if existing else []
         names = {topic.topic_id: name for name, topic in infos.items()}
         before = {(names[c.topic_id], c.partition): c.offset for c in committed if c.topic_id in names}
 
@@ -472,7 +493,14 @@ class AdminCore:
             # A partition without a record at or after the time continues with the next record that arrives.
             after |= await self._list_offsets(infos, [key for key in keys if after[key] < 0], LATEST_TIMESTAMP)
 
-        if after and not dry_run:
+        if after and not dry_run and existing and existing.group_type == SHARE_GROUP:
+            starts = [
+                StartOffset(GroupPartition(infos[name].topic_id, number), at) for (name, number), at in after.items()
+            ]
+            for first in range(0, len(starts), MAX_CHANGED_PARTITIONS):
+                request = AlterShareOffsetsRequest(group, starts[first : first + MAX_CHANGED_PARTITIONS])
+                await self._call_group(group, ALTER_SHARE_OFFSETS, request)
+        elif after and not dry_run:
             offsets = [
                 CommittedOffset(infos[name].topic_id, number, offset) for (name, number), offset in after.items()
             ]
@@ -490,20 +518,42 @@ class AdminCore:
         tps = topic_partitions(partitions)
         topics = await self._topics([tp.topic for tp in tps])
         keys = [GroupPartition(topics[tp.topic].topic_id, tp.partition) for tp in tps]
-        await self._call_group(group, DELETE_GROUP, DeleteGroupRequest(group, keys))
+        if (await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))).group_type != SHARE_GROUP:
+            await self._call_group(group, DELETE_GROUP, DeleteGroupRequest(group, keys))
+            return
+        if set(keys) != {GroupPartition(t.topic_id, p.partition) for t in topics.values() for p in t.partitions}:
+            raise ConfigError("A share group deletes its progress only for whole topics. Pass all their partitions.")
+        request = AlterShareOffsetsRequest(group, deleted_topics=[topic.topic_id for topic in topics.values()])
+        await self._call_group(group, ALTER_SHARE_OFFSETS, request)
 
-    async def _offsets_of_empty_group(self, group: str, must_exist: bool) -> list[CommittedOffset]:
+    async def _group_state(self, group: str) -> tuple[DescribeGroupResponse, list[SharePartitionSummary]]:
+        """Returns a group with its offsets, and the stored progress if it is a share group."""
+        response = await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))
+        if response.group_type != SHARE_GROUP:
+            return response, []
+        shares = await self._share_progress(group)
+        return descriptions.with_start_offsets(response, shares), shares
+
+    async def _share_progress(self, group: str) -> list[SharePartitionSummary]:
+        return (await self._call_group(group, DESCRIBE_SHARE_OFFSETS, ShareStateRequest(group))).partitions
+
+    async def _empty_group(
+        self, group: str, topics: Mapping[str, TopicInfo], must_exist: bool
+    ) -> DescribeGroupResponse | None:
+        """Returns a group whose offsets can be reset, or None if it does not exist."""
+        response, names_queue = None, group in topics and queues.is_queue(topics[group])
         try:
-            response = await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))
+            response, _ = await self._group_state(group)
         except GroupNotFound:
-            if must_exist:
+            if must_exist and not names_queue:
                 raise
-            return []
-        if response.members:
+        if names_queue and (not response or response.group_type == SHARE_GROUP):
+            raise InvalidGroup(f"Group {group!r} belongs to a queue, which deletes the items that it finishes.")
+        if response and response.members:
             has_static = any(member.instance_id for member in response.members)
             hint = " A stopped static member counts until its session.timeout.ms expires." if has_static else ""
             raise GroupNotEmpty(f"Group {group!r} has active members. Stop its consumers first.{hint}")
-        return response.offsets
+        return response
 
     async def _check_in_range(
         self, topics: Mapping[str, TopicInfo], offsets: Mapping[PartitionKey, Any]
@@ -518,10 +568,82 @@ class AdminCore:
                 )
         return {key: int(offset) for key, offset in offsets.items()}
 
+    # Queues
+
+    async def create_queue(self, request: OpenQueueRequest, exist_ok: bool) -> None:
+        if not exist_ok and request.name in await self._all_topics():
+            raise TopicAlreadyExists(f"A queue or a topic with the name {request.name!r} already exists.")
+        _check_results((await self._change(OPEN_QUEUE, request)).results, "create")
+
+    async def delete_queue(self, name: str) -> None:
+        (queue,), topics = await self._queues([name])
+        ids = {topic.name: topic.topic_id for topic in (queue, queues.dead_letter_queue(queue, topics)) if topic}
+        response = await self._change(DELETE_TOPICS, DeleteTopicsRequest(list(ids), CHANGE_TIMEOUT_MS, topic_ids=ids))
+        # A topic is unknown if an earlier attempt deleted it and the response was lost.
+        _check_results([one for one in response.results if one.error != UnknownTopicOrPartition.code], "delete")
+
+    async def list_queues(self) -> list[str]:
+        return [queue.name for queue in (await self._queues(None))[0]]
+
+    async def describe_queues(self, names: Iterable[str] | None) -> list[QueueDescription]:
+        wanted, topics = await self._queues(names)
+        involved = [one for queue in wanted for one in (queue, queues.dead_letter_queue(queue, topics)) if one]
+        progress: dict[str, list[SharePartitionSummary]] = {}
+        for first in range(0, len(involved), CONCURRENT_QUEUES):
+            groups = [topic.name for topic in involved[first : first + CONCURRENT_QUEUES]]
+            progress.update(zip(groups, await self._scheduler.gather(map(self._share_progress, groups)), strict=True))
+        logs = await self._describe_logs(involved)
+        timestamps = await self._find_timestamps(queues.oldest_items(wanted, progress, logs))
+        return [queues.describe_queue(queue, topics, progress, logs, timestamps, wall_ms()) for queue in wanted]
+
+    async def locate_dead_letters(self, group: str) -> DeadLetterBacklog:
+        """Returns the offsets of a group's dead letters that have not been resent."""
+        name = (await self.describe_group_config(group))["errors.deadletterqueue.topic.name"].value
+        if not name:
+            raise ConfigError(
+                f"{group!r} is neither a queue nor a share group with a dead-letter topic. Run `rayqueue queue list`, "
+                "or set errors.deadletterqueue.topic.name for the group."
+            )
+        topic, source = await self._topic(name), (await self._all_topics()).get(group)
+        reader_group = name if queues.is_queue(topic) else queues.resend_group_name(group)
+        shares = await self._share_progress(reader_group)
+        logs = await self._describe_logs([topic])
+        offsets = descriptions.describe_offsets(descriptions.start_offsets(shares), {}, [topic], logs, {}, wall_ms())
+        for offset in offsets:
+            if offset.error:
+                raise NotLeaderOrFollower(f"Cannot read {name}-{offset.partition}. {offset.error}")
+        queue = source if source is not None and queues.is_queue(source) else None
+        return DeadLetterBacklog(
+            group, queue, topic, reader_group, descriptions.with_share_progress(offsets, [topic], shares)
+        )
+
+    async def _queues(self, names: Iterable[str] | None) -> tuple[list[TopicInfo], dict[str, TopicInfo]]:
+        """Returns the named queues or all of them, and all topics."""
+        topics = await self._all_topics()
+        if names is None:
+            return queues.listed_queues(topics), topics
+        names = topic_names(names)
+        for name in names:
+            if name not in topics:
+                raise UnknownTopicOrPartition(
+                    f"Queue {name!r} does not exist. Run `rayqueue queue list` to see all queues."
+                )
+            if not queues.is_queue(topics[name]):
+                raise InvalidTopic(f"{name!r} is an ordinary topic, not a queue. Use `rayqueue topic` to manage it.")
+        return [topics[name] for name in names], topics
+
     # Lookups
+
+    async def find_topic(self, name: str) -> TopicInfo | None:
+        """Returns the current metadata of a topic, or None if it does not exist."""
+        return next(iter((await self._refresh([name])).topics), None)
 
     async def _refresh(self, topics: list[str] | None = None) -> MetadataResponse:
         return await self._bounded(self._metadata.refresh(topics, self._change_index))
+
+    async def _all_topics(self) -> dict[str, TopicInfo]:
+        """Returns all topics by name. A lookup of a name that does not exist would count as a rejected request."""
+        return {topic.name: topic for topic in (await self._refresh()).topics}
 
     async def _topics(self, names: Iterable[str]) -> dict[str, TopicInfo]:
         """Returns the current metadata of topics by name, or raises `UnknownTopicOrPartition`."""

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+import msgspec
 import pyarrow as pa
 
 from rayqueue.client.admin.schema_changes import resolved_columns
@@ -14,12 +15,15 @@ from rayqueue.net.addresses import format_address
 from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
 from rayqueue.protocol.groups import (
     NO_OFFSET,
+    SHARE_GROUP,
     AssignedTopic,
+    CommittedOffset,
     DescribeGroupResponse,
     MemberDescription,
     assigned_partitions,
 )
 from rayqueue.protocol.replica import LogDescription, OffsetResult
+from rayqueue.protocol.share import SharePartitionSummary
 from rayqueue.types import TopicPartition
 
 INTERNAL_PREFIX = "__"
@@ -270,7 +274,7 @@ class ClusterDescription:
 
 @dataclass(frozen=True)
 class GroupSummary:
-    """An entry in the list of consumer groups.
+    """An entry in the list of groups.
 
     Attributes:
         group: The group id.
@@ -279,7 +283,8 @@ class GroupSummary:
             `"CompletingRebalance"`.
         members: The number of members.
         type: `"consumer"` for rayqueue's consumers and for Kafka clients with `group.protocol=consumer` (KIP-848),
-            `"classic"` for other Kafka clients, or `""` if the group has never had members.
+            `"classic"` for other Kafka clients, `"share"` for a share group (KIP-932), or `""` if the group has never
+            had members.
         protocol: The kind of the members, such as `"consumer"` or `"connect"`, or `""` if there never were any.
     """
 
@@ -296,7 +301,7 @@ class GroupSummary:
 
 @dataclass(frozen=True)
 class GroupMember:
-    """A member of a consumer group.
+    """A member of a group.
 
     Attributes:
         member_id: The member's unique id.
@@ -332,20 +337,25 @@ class GroupMember:
 
 @dataclass(frozen=True)
 class GroupOffset:
-    """A consumer group's progress in one partition.
+    """A group's progress in one partition.
 
     Attributes:
         topic: The name of the topic.
         partition: The partition number.
-        committed: The offset at which the group resumes, or `None` if it has not committed one.
+        committed: The offset at which the group resumes, or `None` if it has not committed one. In a share group, it
+            is the offset of the oldest unfinished record.
         start: The log start offset, or `None` if the leader did not respond.
         end: The high watermark, or `None` if the leader did not respond.
-        member_id: The member that owns the partition, or `""`.
+        member_id: The member that owns the partition, or `""`. The members of a share group own no partitions.
         metadata: The string that was committed with the offset.
         committed_ms: The time of the commit in milliseconds since the epoch, or 0.
         error: The reason why the leader did not respond, or `""`.
         lag_s: The age of the first record that counts as lag, in seconds. It is measured from the record's timestamp.
             It is 0 without lag, and `None` if the leader did not respond.
+        waiting: In a share group, the number of records that wait for a delivery or for the end of a retry delay. It is
+            `None` in other groups, and if the leader did not respond.
+        in_flight: In a share group, the number of records that are locked. It is `None` in other groups.
+        dead: In a share group, the number of records that the group has ever given up. It is `None` in other groups.
     """
 
     topic: str
@@ -358,15 +368,21 @@ class GroupOffset:
     committed_ms: int = 0
     error: str = ""
     lag_s: float | None = None
+    waiting: int | None = None
+    in_flight: int | None = None
+    dead: int | None = None
 
     @property
     def lag(self) -> int | None:
         """The number of records from the committed offset to the end, or `None` if the leader is unavailable.
 
         Without a committed offset, all records in the partition count. Records that retention deleted never count.
+        In a share group, the lag is the number of records that are waiting or in flight.
         """
         if self.start is None or self.end is None:
             return None
+        if self.waiting is not None and self.in_flight is not None:
+            return self.waiting + self.in_flight
         return max(0, self.end - max(self.committed or 0, self.start))
 
     def to_dict(self) -> dict[str, Any]:
@@ -376,7 +392,7 @@ class GroupOffset:
 
 @dataclass(frozen=True)
 class GroupDescription:
-    """The state of a consumer group.
+    """The state of a consumer group or a share group.
 
     Attributes:
         group: The group id.
@@ -413,6 +429,24 @@ class GroupDescription:
         ages = [offset.lag_s for offset in self.offsets if offset.lag_s is not None]
         return max(ages, default=0.0) if len(ages) == len(self.offsets) else None
 
+    @property
+    def waiting(self) -> int | None:
+        """The waiting records of a share group in all partitions, or `None` for another group or if unknown."""
+        return self._share_total([offset.waiting for offset in self.offsets])
+
+    @property
+    def in_flight(self) -> int | None:
+        """The locked records of a share group in all partitions, or `None` for another group."""
+        return self._share_total([offset.in_flight for offset in self.offsets])
+
+    @property
+    def dead(self) -> int | None:
+        """The records that a share group has ever given up in all partitions, or `None` for another group."""
+        return self._share_total([offset.dead for offset in self.offsets])
+
+    def _share_total(self, counts: list[int | None]) -> int | None:
+        return sum(filter(None, counts)) if self.type == SHARE_GROUP and None not in counts else None
+
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
         members = [
@@ -426,7 +460,7 @@ class GroupDescription:
         ]
         offsets = [offset.to_dict() for offset in self.offsets]
         names = "group", "type", "protocol", "state", "epoch", "assignor", "coordinator", "lag", "lag_s"
-        head = {name: getattr(self, name) for name in names}
+        head = {name: getattr(self, name) for name in (*names, "waiting", "in_flight", "dead")}
         return {**head, "members": members, "offsets": offsets}
 
     def __repr__(self) -> str:
@@ -484,6 +518,9 @@ def number_spans(numbers: list[int]) -> str:
 def _offset_line(offset: GroupOffset) -> str:
     if offset.error:
         return f"{offset.topic}-{offset.partition}: committed {offset.committed}; {offset.error}"
+    if offset.waiting is not None:
+        counts = f"{offset.waiting} waiting, {offset.in_flight} in flight, {offset.dead} dead"
+        return f"{offset.topic}-{offset.partition}: {counts}"
     return f"{offset.topic}-{offset.partition}: committed {offset.committed} of {offset.end}, lag {offset.lag}"
 
 
@@ -572,16 +609,26 @@ def group_topics(
     return [by_name[name] for name in sorted(names) if name in by_name]
 
 
+def start_offsets(shares: Sequence[SharePartitionSummary]) -> list[CommittedOffset]:
+    """Returns the oldest unfinished offsets of a share group. They take the place of committed offsets."""
+    return [CommittedOffset(one.partition.topic_id, one.partition.partition, one.start_offset) for one in shares]
+
+
+def with_start_offsets(group: DescribeGroupResponse, shares: Sequence[SharePartitionSummary]) -> DescribeGroupResponse:
+    """Adds the offsets of a share group to its description. Its group coordinator knows only the members."""
+    return msgspec.structs.replace(group, offsets=start_offsets(shares))
+
+
 def found_timestamp(result: OffsetResult) -> int:
     """Returns the value in `Timestamps` for the leader's result."""
     return result.timestamp if result.offset >= 0 else NO_RECORD
 
 
 def first_unconsumed(
-    group: DescribeGroupResponse, topics: list[TopicInfo], logs: Logs
+    offsets: Sequence[CommittedOffset], topics: list[TopicInfo], logs: Logs
 ) -> dict[tuple[str, int], RecordKey]:
-    """Returns the first offset that counts as lag, for each partition in which the group has lag."""
-    committed = {(c.topic_id, c.partition): c.offset for c in group.offsets}
+    """Returns the first offset that counts as lag, for each partition in which a group has lag."""
+    committed = {(c.topic_id, c.partition): c.offset for c in offsets}
     found = {}
     for topic in topics:
         for info in topic.partitions:
@@ -593,7 +640,12 @@ def first_unconsumed(
 
 
 def describe_group(
-    group: DescribeGroupResponse, topics: list[TopicInfo], logs: Logs, timestamps: Timestamps, now_ms: int
+    group: DescribeGroupResponse,
+    topics: list[TopicInfo],
+    logs: Logs,
+    timestamps: Timestamps,
+    now_ms: int,
+    shares: Sequence[SharePartitionSummary] = (),
 ) -> GroupDescription:
     """Combines a coordinator's description of a group with the state of all partitions of `topics`.
 
@@ -603,10 +655,40 @@ def describe_group(
         logs: The logs of these topics.
         timestamps: The timestamps for the result of `first_unconsumed`, as far as they are known.
         now_ms: The current time, in milliseconds since the epoch.
+        shares: The stored progress of a share group.
     """
-    committed = {(c.topic_id, c.partition): c for c in group.offsets if c.offset >= 0}
-    owners = {key: m.member_id for m in group.members for key in assigned_partitions(m.revoking + m.assigned)}
-    unconsumed = first_unconsumed(group, topics, logs)
+    if group.group_type == SHARE_GROUP:
+        offsets = with_share_progress(
+            describe_offsets(group.offsets, {}, topics, logs, timestamps, now_ms), topics, shares
+        )
+    else:
+        owners = {key: m.member_id for m in group.members for key in assigned_partitions(m.revoking + m.assigned)}
+        offsets = describe_offsets(group.offsets, owners, topics, logs, timestamps, now_ms)
+    members = [_describe_member(member) for member in group.members]
+    return GroupDescription(
+        group.group_id,
+        group.state,
+        group.group_epoch,
+        group.assignor,
+        group.coordinator,
+        members,
+        offsets,
+        group.group_type,
+        group.protocol_type,
+    )
+
+
+def describe_offsets(
+    commits: Sequence[CommittedOffset],
+    owners: Mapping[tuple[str, int], str],
+    topics: list[TopicInfo],
+    logs: Logs,
+    timestamps: Timestamps,
+    now_ms: int,
+) -> list[GroupOffset]:
+    """Describes a group's position in all partitions of `topics`. `owners` has the member id of each partition."""
+    committed = {(c.topic_id, c.partition): c for c in commits if c.offset >= 0}
+    unconsumed = first_unconsumed(commits, topics, logs)
     offsets = []
     for topic in topics:
         for info in topic.partitions:
@@ -620,18 +702,23 @@ def describe_group(
             lag_s = None if timestamp is None else max(0, now_ms - timestamp) / 1000
             start, end = log.log_start, log.high_watermark
             offsets.append(GroupOffset(*key, offset, start, end, owner, metadata, at_ms, "", lag_s))
-    members = [_describe_member(member) for member in group.members]
-    return GroupDescription(
-        group.group_id,
-        group.state,
-        group.group_epoch,
-        group.assignor,
-        group.coordinator,
-        members,
-        offsets,
-        group.group_type,
-        group.protocol_type,
-    )
+    return offsets
+
+
+def with_share_progress(
+    offsets: list[GroupOffset], topics: list[TopicInfo], shares: Sequence[SharePartitionSummary]
+) -> list[GroupOffset]:
+    """Adds the counts of a share group. In a partition that it has not read yet, all records are waiting."""
+    names = {topic.topic_id: topic.name for topic in topics}
+    stored = {(names.get(one.partition.topic_id), one.partition.partition): one for one in shares}
+    result = []
+    for offset in offsets:
+        if (summary := stored.get((offset.topic, offset.partition))) is None:
+            result.append(replace(offset, waiting=offset.lag, in_flight=0, dead=0))
+            continue
+        waiting = None if offset.start is None or offset.end is None else summary.waiting(offset.start, offset.end)
+        result.append(replace(offset, waiting=waiting, in_flight=summary.in_flight, dead=summary.dead_count))
+    return result
 
 
 def _describe_member(member: MemberDescription) -> GroupMember:

@@ -99,7 +99,7 @@ class Queue:
 
     async def resend_dead_letters(self, limit: int | None = None) -> int:
         """Moves the current dead letters to the end of this queue. See `rayqueue.Queue.resend_dead_letters`."""
-        return await run_async(self._handle.resend_dead_letters(None if limit is None else item_count(limit)))
+        return await self._handle.resend_dead_letters_async(None if limit is None else item_count(limit))
 
     async def shutdown(self) -> None:
         """Deletes an unnamed queue. A named queue keeps its items."""

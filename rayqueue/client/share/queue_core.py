@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
 
+from rayqueue.client.admin.queues import is_queue
 from rayqueue.client.consumer.completed_fetch import Deserializers
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.client import Channel
@@ -76,7 +77,11 @@ class EncodedItems(NamedTuple):
     timestamp_ms: int
 
 
-def encode_items(values: Sequence[bytes | None]) -> EncodedItems:
+def encode_items(
+    values: Sequence[bytes | None],
+    keys: Sequence[bytes | None] | None = None,
+    headers: Sequence[list[tuple[str, bytes | None]]] | None = None,
+) -> EncodedItems:
     """Builds the batch for serialized items. Any thread may call this function.
 
     Raises:
@@ -88,7 +93,7 @@ def encode_items(values: Sequence[bytes | None]) -> EncodedItems:
             f"An item has {max(sizes)} bytes, but the limit is 64 MiB. Store it elsewhere, and put its address instead."
         )
     now_ms = time.time_ns() // 1_000_000
-    message, crc = write_message(None, values, None, [now_ms] * len(values))
+    message, crc = write_message(keys, values, headers, [now_ms] * len(values))
     if len(message) > MAX_BATCH_BYTES:
         raise RecordTooLarge(f"The items have {len(message)} bytes, but the limit is 96 MiB. Put fewer at a time.")
     return EncodedItems(len(values), message, crc, now_ms)
@@ -198,7 +203,7 @@ class QueueCore:
         """Deletes the queue and its dead letters. A queue that no longer exists is not an error."""
         metadata, names = self._metadata, [self.name, dead_letter_queue_name(self.name)]
         await metadata.with_default_timeout(metadata.refresh(names))
-        found = [topic for topic in filter(None, map(metadata.topics.get, names)) if _is_queue(topic)]
+        found = [topic for topic in filter(None, map(metadata.topics.get, names)) if is_queue(topic)]
         if not found or found[0].topic_id != self.topic_id:
             return
         request = DeleteTopicsRequest([one.name for one in found], topic_ids={one.name: one.topic_id for one in found})
@@ -443,7 +448,3 @@ class QueueCore:
 
 async def _result_of(future: Future[None]) -> None:
     await future
-
-
-def _is_queue(topic: TopicInfo) -> bool:
-    return topic.configs.get("queue.enable") == "true"

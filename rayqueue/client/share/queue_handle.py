@@ -13,14 +13,15 @@ import time
 import uuid
 import weakref
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
-from numbers import Real
 from types import TracebackType
 from typing import Any, TypeVar
 
 from ray.util.queue import Empty, Full
 
+from rayqueue.client.admin.dead_letters import DeadLetterClient, call_in_thread
+from rayqueue.client.admin.queues import open_queue_request
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
@@ -28,11 +29,9 @@ from rayqueue.client.share.core import error_text
 from rayqueue.client.share.item_formats import item_format
 from rayqueue.client.share.queue_core import QueueCore, Taking, encode_items
 from rayqueue.config.clients import AdminConfig
-from rayqueue.config.group import GroupConfig
-from rayqueue.config.names import check_topic_name, dead_letter_queue_name
+from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
-from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import ConfigError, InvalidRecordState, QueueFull, RayQueueError, SerializationError
+from rayqueue.errors import InvalidRecordState, QueueFull, RayQueueError, SerializationError
 from rayqueue.protocol.controller import OpenQueueRequest
 from rayqueue.protocol.share import (
     DEAD_LETTER_MESSAGE,
@@ -142,22 +141,10 @@ class QueueHandle:
         settings: Mapping[str, Any],
     ) -> QueueHandle:
         """Validates the arguments of `rayqueue.Queue`, and returns a handle that has not been opened."""
-        topic: dict[str, Any] = {} if name is not None else {"queue.expiration.ms": UNNAMED_EXPIRATION_MS}
-        if maxsize is not None:
-            if isinstance(maxsize, bool) or not isinstance(maxsize, Real):
-                raise ConfigError(f"maxsize must be a number of items, not {maxsize!r}. Pass a queue's name as name=.")
-            topic["queue.max.size"] = max(0, maxsize)
-        group = {
-            "share.delivery.count.limit": max_deliveries,
-            "share.retry.backoff.ms": _milliseconds(retry_delay, "retry_delay"),
-            "share.record.lock.duration.ms": _milliseconds(lock_timeout, "lock_timeout"),
-        }
-        changes = {key: text for key, text in GroupConfig.to_changes(group).items() if text is not None}
         queue_name = f"{UNNAMED_PREFIX}{uuid.uuid4().hex}" if name is None else name
-        check_topic_name(queue_name)
-        handle = cls(
-            queue_name, format_name, settings, OpenQueueRequest(queue_name, TopicConfig.to_texts(topic), changes)
-        )
+        expiration_ms = UNNAMED_EXPIRATION_MS if name is None else None
+        request = open_queue_request(queue_name, maxsize, max_deliveries, retry_delay, lock_timeout, expiration_ms)
+        handle = cls(queue_name, format_name, settings, request)
         handle.is_unnamed = name is None
         return handle
 
@@ -167,9 +154,9 @@ class QueueHandle:
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _format=item_format(state["format_name"]))
 
-    def dead_letters(self, format_name: str | None = None) -> QueueHandle:
+    def dead_letters(self) -> QueueHandle:
         """Returns a handle for the queue's dead letters."""
-        return QueueHandle(dead_letter_queue_name(self.name), format_name or self.format_name, self._settings)
+        return QueueHandle(dead_letter_queue_name(self.name), self.format_name, self._settings)
 
     def open(self) -> Steps[QueueSession]:
         """Returns the session, after creating or looking up the queue if this handle has not done so."""
@@ -210,9 +197,7 @@ class QueueHandle:
     def put(self, items: Iterable[Any], block: bool, timeout: float | None) -> Steps[None]:
         """Appends all items or none of them."""
         timeout = _checked_timeout(block, timeout)
-        yield from self._put_encoded([self._format.encode(item) for item in items], block, timeout)
-
-    def _put_encoded(self, values: list[bytes | None], block: bool, timeout: float | None) -> Steps[None]:
+        values = [self._format.encode(item) for item in items]
         session = yield from self.open()
         if values:
             try:
@@ -266,22 +251,16 @@ class QueueHandle:
                 raise SerializationError(f"{failure}. The item was moved to the queue's dead letters.") from error
         return items
 
-    def resend_dead_letters(self, limit: int | None) -> Steps[int]:
+    def resend_dead_letters(self, limit: int | None) -> int:
         """Moves the dead letters that exist now back to the queue, without deserializing them."""
-        source = self.dead_letters("bytes")
-        available = (yield from source.size()).size
-        for moved in range(count := available if limit is None else min(limit, available)):
-            try:
-                task = yield from source.receive(False, None)
-            except Empty:
-                return moved
-            try:
-                yield from self._put_encoded([task.value], True, None)
-            except BaseException:
-                task._finalizer()
-                raise
-            yield from task._finish(AcknowledgeType.ACCEPT)
-        return count
+        run(self.size())  # This fails if the name now belongs to another queue.
+        with closing(DeadLetterClient(self._settings)) as client:
+            return client.resend(self.name, limit, None).resent
+
+    async def resend_dead_letters_async(self, limit: int | None) -> int:
+        """Works like `resend_dead_letters`, without blocking the event loop."""
+        await run_async(self.size())
+        return (await call_in_thread(self._settings, lambda client: client.resend(self.name, limit, None))).resent
 
 
 class Task:
@@ -413,11 +392,3 @@ def _checked_timeout(block: bool, timeout: float | None) -> float | None:
     if timeout is not None and not timeout >= 0:
         raise ValueError(f"timeout must be a non-negative number of seconds, or None, not {timeout!r}.")
     return None if timeout is None or timeout == float("inf") else float(timeout)
-
-
-def _milliseconds(seconds: float | None, name: str) -> int | None:
-    if seconds is None:
-        return None
-    if isinstance(seconds, bool) or not isinstance(seconds, Real) or not 0 <= seconds <= INT32_MAX / 1000:
-        raise ConfigError(f"{name} must be a non-negative number of seconds, not {seconds!r}.")
-    return round(seconds * 1000)

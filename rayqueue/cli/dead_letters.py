@@ -1,0 +1,143 @@
+"""The commands `dead-letters` and `resend`, which both `rayqueue queue` and `rayqueue group` have."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from rayqueue._internal.progress import progress_bar
+from rayqueue.cli import output
+from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option
+
+if TYPE_CHECKING:
+    from rayqueue.admin import DeadLetter
+
+PREVIEW_CHARACTERS = 60
+ERROR_CHARACTERS = 120
+
+
+@click.command("dead-letters")
+@click.argument("name")
+@click.option(
+    "-n",
+    "--count",
+    type=click.IntRange(min=1),
+    default=20,
+    show_default=True,
+    metavar="N",
+    help="Maximum number of dead letters to show.",
+)
+@json_option
+@connection_options
+def list_dead_letters(name: str, count: int, as_json: bool, connection: ConnectionOptions) -> None:
+    """Show the dead letters of a queue or a share group.
+
+    The command shows the oldest ones that have not been resent, with their source and their last error. It does not
+    remove them. It never unpickles, so a pickled item appears as bytes with its size. The table shortens values and
+    errors, and --json has all of their content.
+
+    Examples:
+
+    \b
+        rayqueue queue dead-letters thumbnails
+        rayqueue group dead-letters models -n 100 --json | jq -r '.[].error'
+    """
+    with connection.admin() as admin:
+        letters = admin.list_dead_letters(name, count + 1)
+    if as_json:
+        output.write_json([letter.to_dict() for letter in letters[:count]])
+    elif not letters:
+        output.info(f"{name} has no dead letters.")
+    else:
+        columns = ("TIME", "SOURCE", "OFFSET", "DELIVERIES", "SIZE", "VALUE", "ERROR")
+        output.table(columns, map(_letter_row, letters[:count]), right=("OFFSET", "DELIVERIES", "SIZE"))
+    if len(letters) > count:
+        output.info("There are more dead letters. Pass a higher --count to see them.")
+
+
+def _letter_row(letter: DeadLetter) -> tuple[Any, ...]:
+    return (
+        output.time_text(letter.timestamp),
+        letter.source_topic and _printable(f"{letter.source_topic}-{letter.source_partition}", ERROR_CHARACTERS),
+        letter.source_offset,
+        letter.delivery_count,
+        output.size_text(len(letter.value or b"")),
+        "(omitted)" if letter.omitted else _preview(letter.value),
+        _printable(letter.error or "", ERROR_CHARACTERS) or None,
+    )
+
+
+def _preview(value: bytes | None) -> str | None:
+    try:
+        return None if value is None else _printable(value.decode(), PREVIEW_CHARACTERS)
+    except UnicodeDecodeError:
+        return "(bytes)"
+
+
+def _printable(text: str, limit: int) -> str:
+    """Shorten a text from a record, and escape the characters that could control the terminal."""
+    escaped = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text[: limit + 1])
+    return escaped if len(escaped) <= limit else escaped[: limit - 3] + "..."
+
+
+@click.command()
+@click.argument("name")
+@click.option(
+    "-n",
+    "--count",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Maximum number of dead letters to resend. Default: all.",
+)
+@click.option("-y", "--yes", is_flag=True, help="Resend without asking for confirmation.")
+@json_option
+@connection_options
+def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
+    """Send the dead letters of a queue or a share group again.
+
+    Each dead letter is appended to the queue or the partition from which it came, with its key, value and headers.
+    Every group that reads the topic receives it. The command waits while a queue is full. After Ctrl-C, the next run
+    continues, and can repeat up to 500 records.
+
+    Examples:
+
+    \b
+        rayqueue queue resend thumbnails
+        rayqueue group resend models -n 10 --yes
+    """
+    resent = 0
+    with connection.admin() as admin:
+        is_queue = name in admin.list_queues()
+        total = admin.describe_queue(name).dead_letters if is_queue else None
+        total = min((limit for limit in (total, count) if limit is not None), default=None)
+        if not yes and admin.list_dead_letters(name, 1):
+            _confirm_resend(name, is_queue, total)
+        try:
+            with progress_bar("Resending", total) as advance:
+
+                def on_progress(letters: int) -> None:
+                    nonlocal resent
+                    resent += letters
+                    advance(letters)
+
+                result = admin.resend_dead_letters(name, count, on_progress)
+        except BaseException:
+            if resent:
+                output.info(
+                    f"Stopped after {output.count_text(resent, 'dead letter')}. Run the command again to continue."
+                )
+            raise
+    if as_json:
+        output.write_json(result.to_dict())
+        return
+    output.write(f"Resent {output.count_text(result.resent, 'dead letter')}.")
+    for reason, skipped in result.skipped.items():
+        output.info(f"Warning: Skipped {output.count_text(skipped, 'dead letter')}. {_printable(reason, 400)}")
+
+
+def _confirm_resend(name: str, is_queue: bool, total: int | None) -> None:
+    if not is_queue:
+        output.info("The records are appended to their topics, so every group that reads those topics receives them.")
+    letters = "all dead letters" if total is None else f"up to {output.count_text(total, 'dead letter')}"
+    confirm(f"Resend {letters} of {name}?", "Nothing was resent. Pass --yes to resend without confirmation.")

@@ -1,0 +1,246 @@
+"""The arguments and results of the admin client's methods for queues and dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from numbers import Real
+from typing import Any
+
+from rayqueue.client.admin.descriptions import (
+    GroupOffset,
+    Logs,
+    RecordKey,
+    Timestamps,
+    describe_offsets,
+    first_unconsumed,
+    start_offsets,
+    with_share_progress,
+)
+from rayqueue.config.group import GroupConfig
+from rayqueue.config.names import check_topic_name, dead_letter_queue_name
+from rayqueue.config.settings import INT32_MAX
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import ConfigError
+from rayqueue.format.json_columns import bytes_to_json
+from rayqueue.protocol.controller import OpenQueueRequest, TopicInfo
+from rayqueue.protocol.share import SharePartitionSummary
+
+# The stored progress of share groups by group id. A group is missing if its share coordinator did not respond.
+ShareProgress = Mapping[str, Sequence[SharePartitionSummary]]
+
+
+@dataclass(frozen=True)
+class QueueDescription:
+    """The state of a queue. A figure is `None` if a process that it depends on did not respond.
+
+    Attributes:
+        name: The name of the queue.
+        max_size: The number of waiting items at which the queue rejects further ones, or 0 if there is no limit.
+        waiting: The number of items that wait for a consumer or for the end of a retry delay.
+        in_flight: The number of items that consumers have received and have not finished.
+        dead: The number of items that the queue has ever given up.
+        dead_letters: The number of items that are in its dead-letter queue now. It is `None` without such a queue.
+        oldest_age_s: The time since the oldest unfinished item was put, in seconds, or 0 if there is no such item.
+        error: The reason why the queue's own figures are missing, or `""`.
+    """
+
+    name: str
+    max_size: int
+    waiting: int | None = None
+    in_flight: int | None = None
+    dead: int | None = None
+    dead_letters: int | None = None
+    oldest_age_s: float | None = None
+    error: str = ""
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+@dataclass(frozen=True)
+class DeadLetter:
+    """A record that a share group or a queue has given up (KIP-1191).
+
+    The attributes that describe the source are `None` if a client has written the record to the dead-letter topic.
+
+    Attributes:
+        partition: The partition of the dead-letter topic.
+        offset: The offset in that partition.
+        timestamp: The time at which the record was given up, in milliseconds since the epoch.
+        key: The key of the record.
+        value: The value as bytes, which are never deserialized. The value of a typed record is JSON.
+        headers: The headers of the record, without those that start with `__dlq.errors.`.
+        group: The group that has given up the record.
+        source_topic: The topic or the queue from which the record came.
+        source_partition: The record's partition in that topic.
+        source_offset: The record's offset in that partition.
+        delivery_count: The number of times that the record was delivered.
+        error: The last error.
+        omitted: The reason why the dead letter lacks the key, the value and the headers of the record, or `None`.
+    """
+
+    partition: int
+    offset: int
+    timestamp: int
+    key: bytes | None
+    value: bytes | None = field(repr=False)
+    headers: list[tuple[str, bytes | None]]
+    group: str | None
+    source_topic: str | None
+    source_partition: int | None
+    source_offset: int | None
+    delivery_count: int | None
+    error: str | None
+    omitted: str | None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON. Bytes have the form that `rayqueue topic consume` prints."""
+
+        def to_json(data: bytes | None) -> Any:
+            return None if data is None else bytes_to_json(data)
+
+        return {
+            **vars(self),
+            "key": to_json(self.key),
+            "value": to_json(self.value),
+            "size": len(self.value or b""),
+            "headers": [[name, to_json(value)] for name, value in self.headers],
+        }
+
+
+@dataclass(frozen=True)
+class ResendResult:
+    """The result of `AdminClient.resend_dead_letters`.
+
+    Attributes:
+        resent: The number of dead letters that were written to their source again.
+        skipped: The number of dead letters that cannot be resent, by reason. They remain in the dead-letter topic.
+    """
+
+    resent: int
+    skipped: dict[str, int]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+@dataclass(frozen=True)
+class DeadLetterBacklog:
+    """The part of a group's dead-letter topic that has not been resent.
+
+    Attributes:
+        group: The group that has given up the records.
+        queue: The topic of that group if it is a queue, or None.
+        topic: The dead-letter topic.
+        reader_group: The share group that keeps the progress of resending.
+        offsets: The progress of `reader_group` in each partition. All leaders have responded.
+    """
+
+    group: str
+    queue: TopicInfo | None
+    topic: TopicInfo
+    reader_group: str
+    offsets: list[GroupOffset]
+
+    @property
+    def waiting(self) -> int:
+        """The number of dead letters that can be taken now, including those of other groups."""
+        return sum(offset.waiting or 0 for offset in self.offsets)
+
+    def includes(self, letter: DeadLetter) -> bool:
+        """Returns whether a dead letter is the group's. A queue also owns the items that clients have put there."""
+        return letter.group == self.group or (letter.group is None and self.queue is not None)
+
+
+def resend_group_name(group: str) -> str:
+    """Returns the share group that remembers which of a group's dead letters in an ordinary topic were resent."""
+    return f"resend.{group}"
+
+
+def is_queue(topic: TopicInfo) -> bool:
+    """Returns whether a topic is a queue."""
+    return topic.configs.get("queue.enable") == "true"
+
+
+def listed_queues(topics: Mapping[str, TopicInfo]) -> list[TopicInfo]:
+    """Returns the queues in sorted order, without those that hold the dead letters of another queue."""
+    names = {name for name, topic in topics.items() if is_queue(topic)}
+    return [topics[name] for name in sorted(names - set(map(dead_letter_queue_name, names)))]
+
+
+def dead_letter_queue(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> TopicInfo | None:
+    """Returns the queue that was created for the dead letters of a queue, if it exists."""
+    topic = topics.get(dead_letter_queue_name(queue.name))
+    return topic if topic is not None and is_queue(topic) else None
+
+
+def oldest_items(queues: Sequence[TopicInfo], progress: ShareProgress, logs: Logs) -> dict[tuple[str, int], RecordKey]:
+    """Returns the position of the oldest unfinished item of each queue that has one."""
+    known = [queue for queue in queues if queue.name in progress]
+    return first_unconsumed(start_offsets([one for queue in known for one in progress[queue.name]]), known, logs)
+
+
+def describe_queue(
+    queue: TopicInfo,
+    topics: Mapping[str, TopicInfo],
+    progress: ShareProgress,
+    logs: Logs,
+    timestamps: Timestamps,
+    now_ms: int,
+) -> QueueDescription:
+    """Combines the stored progress of a queue and of its dead-letter queue with their logs.
+
+    The leader's own count is not used, because a request for it would postpone the expiration of the queue.
+    """
+
+    def describe(topic: TopicInfo | None) -> GroupOffset | None:
+        if topic is None or (shares := progress.get(topic.name)) is None:
+            return None
+        offsets = describe_offsets(start_offsets(shares), {}, [topic], logs, timestamps, now_ms)
+        return with_share_progress(offsets, [topic], shares)[0]
+
+    max_size = int(queue.configs["queue.max.size"])
+    own, letters = describe(queue), describe(dead_letter_queue(queue, topics))
+    letter_count = None if letters is None else letters.lag
+    if own is None:
+        return QueueDescription(
+            queue.name, max_size, dead_letters=letter_count, error="The share coordinator did not respond."
+        )
+    return QueueDescription(
+        queue.name, max_size, own.waiting, own.in_flight, own.dead, letter_count, own.lag_s, own.error
+    )
+
+
+def open_queue_request(
+    name: str,
+    maxsize: int | None,
+    max_deliveries: int | None,
+    retry_delay: float | None,
+    lock_timeout: float | None,
+    expiration_ms: int | None = None,
+) -> OpenQueueRequest:
+    """Validates the arguments of `rayqueue.Queue`, and returns the request that creates or changes the queue."""
+    topic: dict[str, Any] = {} if expiration_ms is None else {"queue.expiration.ms": expiration_ms}
+    if maxsize is not None:
+        if isinstance(maxsize, bool) or not isinstance(maxsize, Real):
+            raise ConfigError(f"maxsize must be a number of items, not {maxsize!r}. Pass a queue's name as name=.")
+        topic["queue.max.size"] = max(0, maxsize)
+    group = {
+        "share.delivery.count.limit": max_deliveries,
+        "share.retry.backoff.ms": _milliseconds(retry_delay, "retry_delay"),
+        "share.record.lock.duration.ms": _milliseconds(lock_timeout, "lock_timeout"),
+    }
+    changes = {key: text for key, text in GroupConfig.to_changes(group).items() if text is not None}
+    check_topic_name(name)
+    return OpenQueueRequest(name, TopicConfig.to_texts(topic), changes)
+
+
+def _milliseconds(seconds: float | None, name: str) -> int | None:
+    if seconds is None:
+        return None
+    if isinstance(seconds, bool) or not isinstance(seconds, Real) or not 0 <= seconds <= INT32_MAX / 1000:
+        raise ConfigError(f"{name} must be a non-negative number of seconds, not {seconds!r}.")
+    return round(seconds * 1000)

@@ -1,0 +1,204 @@
+"""The administration of queues and share groups, through the admin client and the command line."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import pyarrow as pa
+import pytest
+
+from rayqueue import Queue, ShareConsumer, aio, errors
+from rayqueue.testing import wait_until
+from tests.acceptance.cli_support import FAILURE, USAGE_ERROR, Cli
+from tests.acceptance.queue_support import malicious_pickle, reject, share_group
+from tests.acceptance.support import TIMEOUT, unique_name
+
+HEADERS = [("trace", b"7"), ("empty", None)]
+
+
+@pytest.fixture
+def queue(env):
+    return Queue(name=unique_name("jobs"), format="bytes", bootstrap_servers=env.servers)
+
+
+def test_share_group_shows_its_progress_and_can_be_reset(env):
+    topic, admin = env.topic(partitions=2), env.admin
+    group = share_group(env)
+    env.fill(topic, 6, timestamp=1_000)
+    with ShareConsumer(topic, group_id=group, bootstrap_servers=env.servers) as consumer:
+        _, accepted, rejected = (consumer.poll(TIMEOUT) for _ in range(3))
+        consumer.acknowledge(accepted)
+        consumer.acknowledge(rejected, "reject")
+        wait_until(lambda: admin.describe_group(group).dead == 1)
+        described = admin.describe_group(group)
+        assert (described.type, len(described.members), described.lag) == ("share", 1, 4)
+        assert [(one.waiting, one.in_flight, one.dead) for one in described.offsets] == [(3, 1, 1), (0, 0, 0)]
+        assert described.lag_s > 1e9 and described.offsets[1].lag_s == 0
+        assert Cli(env.servers).json("group", "describe", group)["waiting"] == 3
+        assert "IN-FLIGHT" in Cli(env.servers)("group", "describe", group).stdout
+        with pytest.raises(errors.GroupNotEmpty):
+            admin.reset_group_offsets(group)
+
+    assert [(one.before, one.after) for one in admin.reset_group_offsets(group, {(topic, 0): 5})] == [(0, 5)]
+    assert admin.describe_group(group).lag == 1
+    with pytest.raises(errors.ConfigError):
+        admin.delete_group_offsets(group, [(topic, 0)])
+    admin.delete_group_offsets(group, [(topic, 0), (topic, 1)])
+    assert admin.describe_group(group).offsets == []
+
+
+def test_queue_is_described_and_its_dead_letters_are_resent(env, queue):
+    admin, name = env.admin, queue.name
+    env.producer().produce(name, b"first", b"key", headers=HEADERS).result()
+    queue.put_nowait_batch([b"second", b"third", b"fourth"])
+    reject(queue, 2)
+    with queue.receive(timeout=TIMEOUT):
+        described = admin.describe_queue(name)
+    assert (described.waiting, described.in_flight, described.dead, described.dead_letters) == (1, 1, 2, 2)
+    assert described.oldest_age_s > 0
+    assert name in admin.list_queues() and f"dlq.{name}" not in admin.list_queues()
+    with pytest.raises(errors.InvalidGroup):
+        admin.reset_group_offsets(name, topics=[name])
+
+    first, _ = admin.list_dead_letters(name)
+    assert (first.key, first.value, first.headers) == (b"key", b"first", HEADERS)
+    assert (first.source_topic, first.source_offset, first.delivery_count, first.error) == (name, 0, 1, "broken")
+    assert queue.get() == b"fourth"
+    assert admin.resend_dead_letters(name, limit=1).resent == 1
+    assert [letter.value for letter in admin.list_dead_letters(name)] == [b"second"]
+    assert all(summary.group != f"dlq.{name}" for summary in admin.list_groups())
+    with ShareConsumer(name, group_id=name, bootstrap_servers=env.servers) as consumer:
+        message = consumer.poll(TIMEOUT)
+    assert (message.key, message.value, message.headers, message.delivery_count) == (b"key", b"first", HEADERS, 1)
+
+
+def test_resending_waits_for_room_and_does_not_repeat_new_failures(env, queue):
+    queue.put_nowait_batch([b"a", b"b", b"c"])
+    reject(queue, 3)
+    env.admin.create_queue(queue.name, maxsize=1, exist_ok=True)
+    with ThreadPoolExecutor(1) as pool:
+        resending = pool.submit(queue.resend_dead_letters)
+        for _ in range(3):
+            queue.receive(timeout=TIMEOUT).reject()
+        assert resending.result(TIMEOUT) == 3
+    wait_until(lambda: queue.dead_letters.qsize() == 3)
+    assert queue.empty()
+
+
+def test_cancelled_resend_loses_nothing(env, queue):
+    queue.put_nowait_batch([b"a", b"b"])
+    reject(queue, 2)
+    env.admin.create_queue(queue.name, maxsize=1, exist_ok=True)
+
+    async def main():
+        async with aio.AdminClient(env.servers) as admin:
+            progressed = asyncio.Event()
+            task = asyncio.create_task(admin.resend_dead_letters(queue.name, on_progress=lambda _: progressed.set()))
+            await progressed.wait()
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+            assert [letter.value for letter in await admin.list_dead_letters(queue.name)] == [b"b"]
+
+    asyncio.run(main())
+    assert (queue.get(), queue.dead_letters.get(timeout=TIMEOUT)) == (b"a", b"b")
+
+
+def give_up_all(env, group, topic, count):
+    with ShareConsumer(topic, group_id=group, bootstrap_servers=env.servers) as consumer:
+        before = env.admin.describe_group(group).dead
+        for _ in range(count):
+            consumer.acknowledge(consumer.poll(TIMEOUT), "reject", error="broken")
+        wait_until(lambda: env.admin.describe_group(group).dead == before + count)
+
+
+def test_groups_that_share_a_dead_letter_topic_resend_only_their_own_records(env):
+    topic, admin = env.topic(partitions=2), env.admin
+    letters = env.topic(partitions=2, config={"errors.deadletterqueue.group.enable": True})
+    ours, theirs = share_group(env, letters), share_group(env, letters)
+    for partition in range(2):
+        env.default_producer.produce(topic, b"value", b"key", partition, HEADERS).result()
+    give_up_all(env, theirs, topic, 2)
+    give_up_all(env, ours, topic, 2)
+
+    assert [admin.resend_dead_letters(ours).resent for _ in range(2)] == [2, 0]
+    assert sorted((one.partition, one.key, one.value, one.headers) for one in env.read(topic)) == [
+        (partition, b"key", b"value", HEADERS) for partition in (0, 0, 1, 1)
+    ]
+    assert all(rejection.topic != ours for rejection in admin.describe_health().rejections)
+    assert (len(admin.list_dead_letters(ours)), len(admin.list_dead_letters(theirs))) == (0, 2)
+
+    admin.alter_topic_config(topic, {"cleanup.policy": "compact"})
+    result = admin.resend_dead_letters(theirs)
+    assert (result.resent, list(result.skipped.values())) == (0, [2])
+
+
+def test_letters_that_are_not_resent_stay_in_a_dead_letter_queue(env, queue):
+    topic, group = env.topic(), share_group(env, queue.dead_letters.name)
+    env.admin.alter_group_config(group, {"errors.deadletterqueue.copy.record.enable": False})
+    env.fill(topic, 1)
+    give_up_all(env, group, topic, 1)
+    queue.put(b"item")
+    reject(queue, 1)
+
+    assert (queue.resend_dead_letters(), queue.get(), queue.qsize()) == (1, b"item", 0)
+    result = env.admin.resend_dead_letters(group)
+    assert (result.resent, list(result.skipped.values()), queue.dead_letters.qsize()) == (0, [1], 1)
+
+
+def test_typed_records_are_resent_with_their_types(env):
+    schema = pa.schema({"id": pa.int64(), "data": pa.binary(), "vector": pa.fixed_shape_tensor(pa.float32(), [2])})
+    topic = env.topic(schema=schema, key_column="id")
+    group = share_group(env, env.topic(config={"errors.deadletterqueue.group.enable": True}))
+    env.default_producer.produce(topic, {"id": 2**60, "data": b"\xff", "vector": [0.1, 2]}, headers=HEADERS)
+    env.default_producer.produce(topic, None, key=2**60).result()
+    give_up_all(env, group, topic, 2)
+    env.admin.alter_topic_schema(topic, rename={"data": "payload"})
+
+    assert env.admin.resend_dead_letters(group).resent == 2
+    records = [repr((one.key, one.value, one.headers)) for one in env.read(topic)]
+    assert len(records) == 4 and records[2:] == records[:2]
+
+
+def test_command_line_manages_a_queue_without_unpickling(env, tmp_path):
+    cli, name, marker = Cli(env.servers), unique_name("jobs"), tmp_path / "unpickled"
+    assert cli.json("queue", "create", name, "--max-size", 9, "--retry-delay", "2s")["max_size"] == 9
+    cli("queue", "create", name, status=FAILURE)
+    cli("group", "alter-config", name, "share.delivery.count.limit=2")
+    settings = cli.json("group", "config", name)
+    assert (settings["share.retry.backoff.ms"]["value"], settings["share.delivery.count.limit"]["value"]) == (
+        "2000",
+        "2",
+    )
+    queue = Queue(name=name, format="bytes", bootstrap_servers=env.servers)
+    queue.put(item := malicious_pickle(marker))
+    reject(queue, 1, "\x1b[2Jbroken")
+
+    assert [name, "0", "0", "1"] in [line.split()[:4] for line in cli.lines("queue", "list")]
+    assert "share.retry.backoff.ms" in cli("queue", "describe", name).stdout
+    shown = cli("queue", "dead-letters", name).stdout
+    assert f"{len(item)} B" in shown and "\\x1b[2Jbroken" in shown
+    assert [letter["size"] for letter in cli.json("queue", "dead-letters", name)] == [len(item)]
+    cli("queue", "resend", name, status=USAGE_ERROR)
+    assert cli.json("queue", "resend", name, "--yes") == {"resent": 1, "skipped": {}}
+    assert queue.get() == item and not marker.exists()
+
+    cli("queue", "delete", env.topic(), "--yes", status=FAILURE)
+    cli("queue", "delete", name, input="y\n")
+    assert not {name, f"dlq.{name}"} & set(env.admin.list_topics())
+    cli("queue", "dead-letters", name, status=FAILURE)
+
+
+@pytest.mark.slow
+def test_ctrl_c_ends_a_resend_that_waits_for_room(env, queue):
+    queue.put_nowait_batch([b"a", b"b"])
+    reject(queue, 2)
+    env.admin.create_queue(queue.name, maxsize=1, exist_ok=True)
+    with Cli(env.servers).process("queue", "resend", queue.name, "--yes") as process:
+        wait_until(lambda: queue.dead_letters.qsize() == 0)
+        process.send_signal(signal.SIGINT)
+        _, messages = process.communicate(timeout=TIMEOUT)
+    assert process.returncode == 130 and "Traceback" not in messages
+    assert (queue.get(), queue.dead_letters.get(timeout=TIMEOUT)) == (b"a", b"b")
