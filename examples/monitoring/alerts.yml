@@ -132,3 +132,39 @@ groups:
           severity: warning
         annotations:
           summary: "Group {{ $labels.consumergroup }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."
+
+      - alert: RayqueueQueueBehind
+        expr: |
+          rayqueue_queue_oldest_item_age_seconds > 900
+          and on (job, queue) rayqueue_queue_waiting_items > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The oldest item of queue {{ $labels.queue }} is {{ $value | humanizeDuration }} old."
+
+      - alert: RayqueueQueueHasDeadLetters
+        expr: rayqueue_queue_dead_letters > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Queue {{ $labels.queue }} has {{ $value }} dead letters."
+
+      - alert: RayqueueShareGroupBehind
+        expr: |
+          rayqueue_sharegroup_oldest_record_age_seconds > 900
+          and on (job, sharegroup, topic) rayqueue_sharegroup_waiting_records > 0
+          and on (job, sharegroup) rayqueue_sharegroup_members > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Group {{ $labels.sharegroup }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."
+
+      - alert: RayqueueShareGroupGivesUpRecords
+        expr: increase(rayqueue_sharegroup_dead_records_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Group {{ $labels.sharegroup }} has given up records of {{ $labels.topic }}."

@@ -11,11 +11,12 @@ from rayqueue.console.sample import Rates, Sample
 DURATION_MS = 3_600_000
 CLUSTER_STEP_MS = 2_000
 STEP_MS = 10_000
-# Further topics and groups have no history. A series of one topic takes 17 KB.
+# Further topics, groups and queues have no history. A series of one topic takes 17 KB.
 MAX_SERIES = 1_000
 
 _TRAFFIC = (*Rates._fields, "lag")
 _PROGRESS = ("lag", "lag_s", "consume_rate", "produce_rate")
+_QUEUE = ("waiting", "in_flight", "dead_letters", "oldest_age_s")
 _NO_RATES = (None,) * len(Rates._fields)
 
 Columns = dict[str, list[float | None]]
@@ -48,12 +49,13 @@ class Series:
 
 
 class History:
-    """The series of the cluster, its topics and its groups."""
+    """The series of the cluster, its topics, its groups and its queues."""
 
     def __init__(self) -> None:
         self._cluster = Series(_TRAFFIC, CLUSTER_STEP_MS)
         self._topics: dict[str, tuple[bytes, Series]] = {}  # A recreated topic has another id.
         self._groups: dict[str, Series] = {}
+        self._queues: dict[str, Series] = {}
 
     def cluster(self) -> Columns:
         """Returns the traffic and the total lag of the cluster."""
@@ -67,8 +69,12 @@ class History:
         """Returns the lag and the rates of a group. The columns may be empty."""
         return self._groups.get(group_id, Series(_PROGRESS, STEP_MS)).columns()
 
+    def queue(self, name: str) -> Columns:
+        """Returns the numbers of a queue's items and the age of the oldest. The columns may be empty."""
+        return self._queues.get(name, Series(_QUEUE, STEP_MS)).columns()
+
     def add(self, sample: Sample) -> None:
-        """Adds a sample, and forgets the topics and groups that no longer exist."""
+        """Adds a sample, and forgets the topics, groups and queues that no longer exist."""
         self._cluster.add(sample.time_ms, (*(sample.rates or _NO_RATES), sample.lag))
 
         for name, (topic_id, _) in list(self._topics.items()):
@@ -88,3 +94,10 @@ class History:
             if group_id in self._groups:
                 values = group.lag, group.lag_s, group.consume_rate, group.produce_rate
                 self._groups[group_id].add(sample.time_ms, values)
+
+        self._queues = {name: series for name, series in self._queues.items() if name in sample.queues}
+        for name, queue in sample.queues.items():
+            if name not in self._queues and len(self._queues) < MAX_SERIES:
+                self._queues[name] = Series(_QUEUE, STEP_MS)
+            if name in self._queues:
+                self._queues[name].add(sample.time_ms, [getattr(queue, figure) for figure in _QUEUE])

@@ -24,6 +24,7 @@ from rayqueue.console.sampler import SAMPLER
 from rayqueue.health.status import PartitionStatus
 from rayqueue.net.addresses import format_address
 from rayqueue.net.rejections import MAX_TOPICS_PER_ERROR
+from rayqueue.protocol.groups import SHARE_GROUP
 from rayqueue.protocol.metrics import BUCKETS_S, Histogram, ProcessMetrics, ReplicaMetrics
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -111,22 +112,40 @@ def _log(name: str, help: str, attribute: str) -> Family:
     return Family(name, "gauge", ("topic", "partition"), help, rows)
 
 
+def _groups(sample: Sample, share: bool) -> Iterator[GroupDescription]:
+    """Returns either the share groups or the consumer groups."""
+    return (one.description for one in sample.groups.values() if (one.description.type == SHARE_GROUP) == share)
+
+
 def _offset(name: str, help: str, value: Callable[[GroupOffset], float | None]) -> Family:
     def rows(sample: Sample) -> Rows:
-        for group_id, group in sample.groups.items():
-            for offset in group.description.offsets:
-                yield (group_id, offset.topic, offset.partition), value(offset)
+        for group in _groups(sample, share=False):
+            for offset in group.offsets:
+                yield (group.group, offset.topic, offset.partition), value(offset)
 
     return Family(name, "gauge", ("consumergroup", "topic", "partition"), help, rows)
 
 
-def _subscription(name: str, help: str, value: Callable[[GroupDescription, list[GroupOffset]], float | None]) -> Family:
+def _subscription(
+    name: str,
+    help: str,
+    value: Callable[[GroupDescription, list[GroupOffset]], float | None],
+    share: bool = False,
+    kind: str = "gauge",
+) -> Family:
     def rows(sample: Sample) -> Rows:
-        for group_id, group in sample.groups.items():
-            for topic, offsets in itertools.groupby(group.description.offsets, attrgetter("topic")):
-                yield (group_id, topic), value(group.description, list(offsets))
+        for group in _groups(sample, share):
+            for topic, offsets in itertools.groupby(group.offsets, attrgetter("topic")):
+                yield (group.group, topic), value(group, list(offsets))
 
-    return Family(name, "gauge", ("consumergroup", "topic"), help, rows)
+    return Family(name, kind, ("sharegroup" if share else "consumergroup", "topic"), help, rows)
+
+
+def _queue(name: str, help: str, attribute: str, kind: str = "gauge") -> Family:
+    def rows(sample: Sample) -> Rows:
+        return (((queue.name,), getattr(queue, attribute)) for queue in sample.queues.values())
+
+    return Family(name, kind, ("queue",), help, rows)
 
 
 def _process(name: str, kind: str, labels: tuple[str, ...], help: str, own: Callable[[ProcessMetrics], Rows]) -> Family:
@@ -173,6 +192,11 @@ def _largest_lag_s(group: GroupDescription, offsets: list[GroupOffset]) -> float
     if (group.members and not is_read) or any(offset.lag_s is None for offset in offsets):
         return None
     return max((offset.lag_s or 0.0 for offset in offsets if _has_position(offset)), default=None)
+
+
+def _oldest_age_s(group: GroupDescription, offsets: list[GroupOffset]) -> float | None:
+    ages = [offset.lag_s for offset in offsets if offset.lag_s is not None]
+    return max(ages) if len(ages) == len(offsets) else None
 
 
 def _has_position(offset: GroupOffset) -> bool:
@@ -227,7 +251,7 @@ KAFKA_FAMILIES = (
         "gauge",
         ("consumergroup",),
         "Number of members of the group.",
-        lambda sample: (((key,), len(group.description.members)) for key, group in sample.groups.items()),
+        lambda sample: (((group.group,), len(group.members)) for group in _groups(sample, share=False)),
     ),
     _offset(
         "kafka_consumergroup_current_offset",
@@ -363,6 +387,56 @@ RAYQUEUE_FAMILIES = (
         "Age of the oldest record of the topic that the group has not committed, or 0 without lag. Partitions without "
         "a committed offset in the log do not count, and neither does a topic that the members no longer read.",
         _largest_lag_s,
+    ),
+    Family(
+        "rayqueue_sharegroup_members",
+        "gauge",
+        ("sharegroup",),
+        "Number of members of the share group.",
+        lambda sample: (((group.group,), len(group.members)) for group in _groups(sample, share=True)),
+    ),
+    _subscription(
+        "rayqueue_sharegroup_waiting_records",
+        "Number of records of the topic that wait for a delivery or for the end of a retry delay.",
+        lambda _, offsets: add_known(offset.waiting for offset in offsets),
+        share=True,
+    ),
+    _subscription(
+        "rayqueue_sharegroup_in_flight_records",
+        "Number of records of the topic that the members have locked.",
+        lambda _, offsets: add_known(offset.in_flight for offset in offsets),
+        share=True,
+    ),
+    _subscription(
+        "rayqueue_sharegroup_dead_records_total",
+        "Records of the topic that the group has given up, because they were rejected or failed too often.",
+        lambda _, offsets: add_known(offset.dead for offset in offsets),
+        share=True,
+        kind="counter",
+    ),
+    _subscription(
+        "rayqueue_sharegroup_oldest_record_age_seconds",
+        "Age of the oldest record of the topic that is waiting or in flight, or 0 if there is none.",
+        _oldest_age_s,
+        share=True,
+    ),
+    _queue(
+        "rayqueue_queue_waiting_items",
+        "Number of items that wait for a consumer or for the end of a retry delay.",
+        "waiting",
+    ),
+    _queue(
+        "rayqueue_queue_in_flight_items", "Number of items that consumers have received and not finished.", "in_flight"
+    ),
+    _queue("rayqueue_queue_dead_items_total", "Items that the queue has given up.", "dead", kind="counter"),
+    _queue("rayqueue_queue_dead_letters", "Number of items that are in the dead-letter queue now.", "dead_letters"),
+    _queue(
+        "rayqueue_queue_oldest_item_age_seconds",
+        "Age of the oldest item that is waiting or in flight, or 0 if there is none.",
+        "oldest_age_s",
+    ),
+    _queue(
+        "rayqueue_queue_max_items", "Number of waiting items at which the queue is full, or 0 for no limit.", "max_size"
     ),
     _process(
         "rayqueue_request_duration_seconds",

@@ -10,6 +10,8 @@ from typing import Annotated, Any
 import msgspec
 import pyarrow as pa
 
+from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.admin.queues import DeadLetterBacklog
 from rayqueue.client.network.metadata import PartitionQuery, unknown_partition
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.records import StorageLayout
@@ -112,6 +114,11 @@ class TopicReader(RangeReader):
         queries = [PartitionQuery(topic, partition, timestamp) for partition in partitions]
         results = self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, self._core.metadata.list_offsets, queries))
         return [result.offset for result in results]
+
+    def locate_dead_letters(self, group_id: str) -> DeadLetterBacklog:
+        """Returns the offsets of the dead letters of a queue or a share group that have not been resent."""
+        locate = AdminCore(self._core.metadata).locate_dead_letters
+        return self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, locate, group_id))
 
     def _assign_partition(self, offsets: TopicRange, position: TopicPartition, refresh_metadata: bool) -> None:
         # A search reads every partition with a separate call, and the metadata of many partitions is large.

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription
+from rayqueue.client.admin.queues import QueueDescription
 from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.health import Process
@@ -90,7 +91,7 @@ class TopicSample:
 
 @dataclass(frozen=True)
 class GroupSample:
-    """The figures of a consumer group. `lag` and `lag_s` are those of the description.
+    """The figures of a group. `lag` and `lag_s` are those of the description.
 
     Attributes:
         consume_rate: The records per second by which its committed offsets advance.
@@ -122,7 +123,8 @@ class Sample:
         status: What `rayqueue status` shows, without the groups, the standbys and the console.
         processes: The response of each process, or None if it did not respond.
         topics: All topics by name, in sorted order.
-        groups: The consumer groups by id, in sorted order.
+        groups: The consumer groups and share groups by id, in sorted order.
+        queues: The queues by name, in sorted order, without their dead-letter queues.
         groups_complete: False if groups may be missing, because their coordinator did not respond.
         rates: The traffic of the replica actors that responded, without internal topics.
         logs: The leader's description of each partition, or the reason why there is none.
@@ -135,6 +137,7 @@ class Sample:
     brokers: list[BrokerSample]
     topics: dict[str, TopicSample]
     groups: dict[str, GroupSample]
+    queues: dict[str, QueueDescription]
     groups_complete: bool
     rates: Rates | None
     logs: descriptions.Logs

@@ -11,15 +11,15 @@ import contextlib
 import dataclasses
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TypeVar
 
 from aiohttp import web
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.admin import descriptions
+from rayqueue.client.admin import descriptions, queues
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, RecordKey
-from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.history import History
 from rayqueue.console.sample import (
@@ -37,10 +37,11 @@ from rayqueue.health.poller import ProcessPoller, cluster_report, expected_proce
 from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import MetadataRequest, TopicInfo
-from rayqueue.protocol.groups import DescribeGroupResponse
+from rayqueue.protocol.groups import SHARE_GROUP, DescribeGroupResponse, shard_of
 from rayqueue.protocol.health import REPORT_TIMEOUT_S, Process
 from rayqueue.protocol.metrics import METRICS, ProcessMetrics, Traffic
 from rayqueue.protocol.replica import FIND_TIMESTAMPS, FindTimestampsRequest, LogDescription, TimestampQuery
+from rayqueue.protocol.share import SharePartitionSummary
 from rayqueue.server.coordination.metadata import (
     ClusterState,
     ProducerIdsRecord,
@@ -145,10 +146,16 @@ class Sampler:
         polled = await asyncio.gather(*map(self._poll, view.processes))
         responses = dict(zip(view.processes, polled, strict=True))
         logs = view.logs(responses)
-        found, is_complete = view.groups(responses)
+        found, progress, is_complete = view.groups(responses)
         consumed = [(group, descriptions.group_topics(group, view.topics, view.topics_by_id)) for group in found]
-        await self._update_timestamps(view, (descriptions.first_unconsumed(*one, logs) for one in consumed))
-        described = [descriptions.describe_group(*one, logs, self._timestamps, time_ms) for one in consumed]
+        unconsumed = [descriptions.first_unconsumed(group.offsets, topics, logs) for group, topics in consumed]
+        await self._update_timestamps(view, [*unconsumed, queues.oldest_items(view.queues, progress, logs)])
+        described = [
+            descriptions.describe_group(
+                group, topics, logs, self._timestamps, time_ms, progress.get(group.group_id, ())
+            )
+            for group, topics in consumed
+        ]
         groups = self._progress.measure(described, time.monotonic())
 
         status = view.status(responses)
@@ -165,6 +172,10 @@ class Sampler:
             brokers=[_broker_sample(broker, responses, totals) for broker in view.brokers],
             topics=_topic_samples(view, status, logs, rates.values(), described),
             groups=groups,
+            queues={
+                q.name: queues.describe_queue(q, view.topics, progress, logs, self._timestamps, time_ms)
+                for q in view.queues
+            },
             groups_complete=is_complete,
             rates=add_rates(totals.values()) if totals else None,
             logs=logs,
@@ -209,6 +220,7 @@ class MetadataView:
     Attributes:
         processes: The processes that should be running, in the order of `rayqueue status`.
         topics: The topics by name, in sorted order.
+        queues: The topics that `rayqueue queue list` shows.
         leaders: The replica actor that leads each partition, by topic id and partition.
     """
 
@@ -219,6 +231,8 @@ class MetadataView:
         self.brokers = descriptions.describe_cluster(self._metadata).brokers
         self.topics = {topic.name: topic for topic in self._metadata.topics}
         self.topics_by_id = {topic.topic_id: topic for topic in self._metadata.topics}
+        self.queues = queues.listed_queues(self.topics)
+        self._queue_names = [name for name, topic in self.topics.items() if queues.is_queue(topic)]
         by_incarnation = {process.incarnation: process for process in self.processes if process.incarnation}
         self.leaders = {
             (topic.topic_id, info.partition): by_incarnation[info.incarnation]
@@ -251,17 +265,45 @@ class MetadataView:
             for info in topic.partitions
         }
 
-    def groups(self, responses: Responses) -> tuple[list[DescribeGroupResponse], bool]:
-        """Returns the groups in sorted order, and whether all shards have responded."""
-        shards = self.topics[GROUPS_TOPIC].partitions if GROUPS_TOPIC in self.topics else []
-        found = {
-            number: groups
-            for process, metrics in responses.items()
-            for number, groups in (metrics.shards.items() if metrics else ())
-            if number < len(shards) and shards[number].leader == process.member_id
+    def groups(self, responses: Responses) -> tuple[list[DescribeGroupResponse], queues.ShareProgress, bool]:
+        """Returns the sorted groups, the progress of the share groups and queues, and whether no group is missing.
+
+        A share group is left out while its progress is unknown.
+        """
+        shards = self._shards(GROUPS_TOPIC, responses, lambda metrics: metrics.shards)
+        found = sorted((group for groups in shards for group in groups or ()), key=lambda group: group.group_id)
+        share_groups = [group.group_id for group in found if group.group_type == SHARE_GROUP]
+        progress = self._share_progress([*share_groups, *self._queue_names], responses)
+        groups = [
+            descriptions.with_start_offsets(group, progress[group.group_id])
+            if group.group_type == SHARE_GROUP
+            else group
+            for group in found
+            if group.group_type != SHARE_GROUP or group.group_id in progress
+        ]
+        return groups, progress, None not in shards and len(groups) == len(found)
+
+    def _share_progress(self, group_ids: list[str], responses: Responses) -> dict[str, list[SharePartitionSummary]]:
+        shards = self._shards(SHARE_STATE_TOPIC, responses, lambda metrics: metrics.share_shards)
+        stored = {state.group_id: state.partitions for states in shards for state in states or ()}
+        return {
+            group_id: stored.get(group_id, [])
+            for group_id in group_ids
+            if group_id in stored or not shards or shards[shard_of(group_id, len(shards))] is not None
         }
-        groups = sorted((group for groups in found.values() for group in groups), key=lambda group: group.group_id)
-        return groups, len(found) == len(shards)
+
+    def _shards(
+        self, topic: str, responses: Responses, loaded: Callable[[ProcessMetrics], dict[int, T]]
+    ) -> list[T | None]:
+        """Returns what the owner of each shard of an internal topic has reported, or None if it has not."""
+        partitions = self.topics[topic].partitions if topic in self.topics else []
+        found = {
+            number: content
+            for process, metrics in responses.items()
+            for number, content in (loaded(metrics).items() if metrics else ())
+            if number < len(partitions) and partitions[number].leader == process.member_id
+        }
+        return [found.get(number) for number in range(len(partitions))]
 
     def status(self, responses: Responses) -> ClusterStatus:
         """Returns what `rayqueue status` shows."""
@@ -382,7 +424,8 @@ class ProgressMeter:
         if lag is not None:
             end = sum(offset.end or 0 for offset in group.offsets)
             committed = [offset.committed for offset in group.offsets if offset.committed is not None]
-            position = sum(committed)
+            # A share group finishes records out of order, so its oldest unfinished offset understates its progress.
+            position = end - lag if group.type == SHARE_GROUP else sum(committed)
             point = (len(group.offsets), len(committed)), end, position
             if window and (window[-1][1][0] != point[0] or window[-1][1][1] > end or window[-1][1][2] > position):
                 window.clear()  # The group has other partitions, or its offsets were reset.

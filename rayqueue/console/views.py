@@ -1,4 +1,4 @@
-"""The API behind the Overview, Topics and Groups pages.
+"""The API behind the Overview, Topics, Groups and Queues pages.
 
 The figures come from the sampler, so that a page responds immediately even while a broker hangs. Changes go through
 the admin client. A group id can contain any character, so it is a query parameter and not a part of the path.
@@ -7,21 +7,29 @@ the admin client. A group id can contain any character, so it is a query paramet
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import asdict, replace
+from itertools import islice
+from operator import attrgetter
 from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from aiohttp import web
 
+from rayqueue.client.admin.dead_letters import read_dead_letters
 from rayqueue.client.admin.descriptions import (
     GroupOffset,
     OffsetReset,
     describe_partition,
 )
-from rayqueue.client.admin.settings import describe_topic_config
+from rayqueue.client.admin.queues import DeadLetter, QueueDescription, is_queue
+from rayqueue.client.admin.settings import describe_group_config, describe_topic_config
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_query, send_events
+from rayqueue.console.reader import TopicReader
+from rayqueue.console.reader_threads import READERS
+from rayqueue.console.records import PREVIEW_BYTES, describe_bytes
 from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSample
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.schemas import describe_columns
@@ -30,6 +38,7 @@ from rayqueue.errors import ConfigError, GroupCoordinatorNotAvailable, GroupNotF
 from rayqueue.format.log_schema import field_tree
 from rayqueue.format.type_text import parse_schema
 from rayqueue.health.status import PartitionStatus
+from rayqueue.protocol.groups import SHARE_GROUP
 from rayqueue.types import TopicPartition
 
 T = TypeVar("T")
@@ -37,6 +46,7 @@ Json = dict[str, Any]
 
 PAGE_SIZE = 100
 MAX_EVENTS = 100
+MAX_DEAD_LETTERS = 50
 # The map shows this many topics for each broker, and this many replicas of each. Those with problems come first.
 MAP_TOPICS = 8
 MAP_REPLICAS = 32
@@ -204,6 +214,7 @@ def _summarize_topic(topic: TopicSample) -> Json:
         **{name: value(topic) for name, value in _TOPIC_COLUMNS.items()},
         "typed": topic.info.typed,
         "internal": topic.internal,
+        "queue": is_queue(topic.info),
         "offline": sum(partition.offline for partition in partitions),
         "under_replicated": sum(partition.under_replicated for partition in partitions),
     }
@@ -244,6 +255,7 @@ async def describe_topic(request: web.Request) -> web.Response:
     return json_response(
         {
             **_summarize_topic(topic),
+            "has_queue_page": name in sample.queues,
             "key_column": topic.info.key_column,
             "schema_version": topic.info.schema.version,
             "lenient": topic.info.typed and topic.info.configs.get("schema.validation") == "lenient",
@@ -350,9 +362,14 @@ async def describe_group(request: web.Request) -> web.Response:
             raise GroupCoordinatorNotAvailable(f"The coordinator of group {group_id!r} may be down. Retry later.")
         raise GroupNotFound(f"Group {group_id!r} does not exist.")
     description = group.description
+    dead_letter_topic = request.app[CONTEXT].state.group_config(group_id).errors_deadletterqueue_topic_name
     return json_response(
         {
             **_summarize_group(group),
+            "waiting": description.waiting,
+            "in_flight": description.in_flight,
+            "dead": description.dead,
+            "has_dead_letters": description.type == SHARE_GROUP and bool(dead_letter_topic),
             "epoch": description.epoch,
             "assignor": description.assignor,
             "member_list": replace(description, offsets=[]).to_dict()["members"],
@@ -393,3 +410,81 @@ async def reset_offsets(request: web.Request) -> web.Response:
     offsets = {TopicPartition(change.topic, change.partition): change.after for change in changes}
     await request.app[CONTEXT].admin.reset_group_offsets(group_id, offsets)
     return await _changed(request)
+
+
+# Queues and dead letters
+
+_QUEUE_COLUMNS = {
+    name: attrgetter(name) for name in ("name", "waiting", "in_flight", "dead_letters", "oldest_age_s", "max_size")
+}
+
+
+@routes.get("/api/queues")
+async def list_queues(request: web.Request) -> web.Response:
+    """Returns one page of queues."""
+    listing, sample = read_query(request, _Listing), await request.app[SAMPLER].sample()
+    queues = [queue for name, queue in sample.queues.items() if listing.search.lower() in name.lower()]
+    return json_response(_page(_sorted(queues, listing, _QUEUE_COLUMNS), listing, QueueDescription.to_dict))
+
+
+@routes.get("/api/queues/{queue}")
+async def describe_queue(request: web.Request) -> web.Response:
+    """Returns a queue with its history and the settings of its group."""
+    name, sampler = request.match_info["queue"], request.app[SAMPLER]
+    if (queue := (await sampler.sample()).queues.get(name)) is None:
+        raise UnknownTopicOrPartition(f"Queue {name!r} does not exist.")
+    settings = describe_group_config(request.app[CONTEXT].state.group_overrides.get(name, {}))
+    return json_response(
+        {**queue.to_dict(), "settings": list(settings.values()), "history": sampler.history.queue(name)}
+    )
+
+
+@routes.delete("/api/queues/{queue}")
+async def delete_queue(request: web.Request) -> web.Response:
+    """Deletes a queue with its dead letters."""
+    await request.app[CONTEXT].admin.delete_queue(request.match_info["queue"])
+    return await _changed(request)
+
+
+@routes.get("/api/dead-letters")
+async def list_dead_letters(request: web.Request) -> web.Response:
+    """Returns the first dead letters of a queue or a share group that have not been resent, with truncated values."""
+    group_id = read_query(request, _GroupId).id
+
+    def read(reader: TopicReader) -> Generator[web.Response]:
+        backlog = reader.locate_dead_letters(group_id)
+        rows = list(map(_describe_dead_letter, islice(read_dead_letters(reader, backlog), MAX_DEAD_LETTERS + 1)))
+        more = len(rows) > MAX_DEAD_LETTERS
+        yield json_response({"topic": backlog.topic.name, "rows": rows[:MAX_DEAD_LETTERS], "more": more})
+
+    async with aclosing(request.app[READERS].run(read)) as responses:
+        return await anext(responses)
+
+
+def _describe_dead_letter(letter: DeadLetter) -> Json:
+    numbers = ("partition", "offset", "timestamp", "source_partition", "source_offset", "delivery_count")
+    texts = {"source_topic": letter.source_topic, "error": letter.error, "omitted": letter.omitted}
+    return {
+        **{name: getattr(letter, name) for name in numbers},
+        **{name: text and text[:PREVIEW_BYTES] for name, text in texts.items()},
+        "value": describe_bytes(letter.value),
+    }
+
+
+class _Resend(msgspec.Struct, forbid_unknown_fields=True):
+    limit: Annotated[int, msgspec.Meta(ge=1)] | None = None
+
+
+@routes.post("/api/dead-letters/resend")
+async def resend_dead_letters(request: web.Request) -> web.Response:
+    """Resends dead letters. A queue receives only as many as it has room for, so that the request does not wait."""
+    group_id, limit = read_query(request, _GroupId).id, (await read_body(request, _Resend)).limit
+    context = request.app[CONTEXT]
+    queue = await context.admin.describe_queue(group_id) if context.state.is_queue(group_id) else None
+    if queue is not None and queue.max_size:
+        if (room := queue.max_size - (queue.waiting or 0)) <= 0:
+            raise web.HTTPConflict(text=f"The queue {group_id!r} is full. Retry when its consumers have taken items.")
+        limit = min(room, limit or room)
+    result = await context.admin.resend_dead_letters(group_id, limit)
+    await request.app[SAMPLER].sample(max_age_s=0)
+    return json_response(result)

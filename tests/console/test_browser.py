@@ -14,6 +14,7 @@ from playwright.sync_api import expect, sync_playwright
 
 import rayqueue
 from rayqueue.testing import InProcessCluster
+from tests.acceptance.queue_support import reject
 from tests.acceptance.support import TIMEOUT, Env, take, unique_name
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
@@ -361,3 +362,25 @@ def test_rejected_requests_are_shown(page, env):
     for path in ("/", f"/topics/{topic}"):
         page.goto(path)
         expect(page.get_by_role("row").filter(has_text="InvalidPartitions")).to_contain_text(topic)
+
+
+def test_dead_letters_of_a_queue_are_shown_and_resent(env, page):
+    queue = rayqueue.Queue(name=unique_name("jobs"), bootstrap_servers=env.servers)
+    queue.put_nowait_batch(["a", "b", "c"])
+    reject(queue, 2, HOSTILE)
+    page.goto("/queues")
+    page.get_by_role("link", name=queue.name).click()
+    expect(stat(page, "Dead letters")).to_have_text("2")
+    expect(page.get_by_text(HOSTILE)).to_have_count(2)
+    assert page.evaluate("window.attacked") is None
+
+    click(page, "Resend")
+    click(page, "Resend dead letters")
+    expect(page.get_by_text("Resent 2 dead letters.")).to_be_visible()
+    expect(page.get_by_text("No dead letters")).to_be_visible()
+    expect(stat(page, "Waiting")).to_have_text("3")
+
+    click(page, "Delete")
+    page.get_by_label("Type the name").fill(queue.name)
+    click(page, "Delete queue")
+    expect(page.get_by_text("No queues yet")).to_be_visible()

@@ -120,6 +120,9 @@ def test_prometheus_scrapes_and_alerts(tmp_path: Path) -> None:
         ):
             admin.create_topic("clicks", 3, 3, config={"flush.messages": 1})
             consumer.subscribe(["clicks"])
+            admin.create_queue("jobs")
+            admin.create_topic("prompts")
+            rayqueue.ShareConsumer("prompts", group_id="models", **settings).close()
             without_data = dashboard_queries()
 
             def all_queries_have_data() -> bool:

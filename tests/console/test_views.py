@@ -7,11 +7,13 @@ from contextlib import closing
 import pyarrow as pa
 import pytest
 
+from rayqueue import Queue, ShareConsumer
 from rayqueue.console import views
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
-from tests.acceptance.support import TIMEOUT, Env, take
-from tests.console.support import Api
+from tests.acceptance.queue_support import malicious_pickle, reject, share_group
+from tests.acceptance.support import TIMEOUT, Env, take, unique_name
+from tests.console.support import Api, Scrape
 
 
 @pytest.fixture(scope="module")
@@ -117,3 +119,47 @@ def test_reset_commits_the_offsets_of_its_preview(env, api):
     env.fill(topic, 3)
     assert api.request("POST", "/api/group/reset", preview, id=group).status == 200
     assert api.get("/api/group", id=group).json()["lag"] == 3
+
+
+def test_queue_is_shown_and_resent_without_unpickling(env, api, tmp_path):
+    name, item = unique_name("jobs"), malicious_pickle(tmp_path / "unpickled")
+    queue = Queue(3, name=name, format="bytes", bootstrap_servers=env.servers)
+    queue.put_nowait_batch([item] * 3)
+    reject(queue, 2)
+    queue.put_nowait_batch([item] * 2)
+    take_sample(api, name)
+
+    (shown,), printed = api.get("/api/queues", search=name).json()["rows"], env.admin.describe_queue(name).to_dict()
+    assert 0 < shown.pop("oldest_age_s") <= printed.pop("oldest_age_s") and shown == printed
+    scrape = Scrape(api)
+    figures = ("waiting_items", "in_flight_items", "dead_items_total", "dead_letters", "max_items")
+    assert [scrape.value(f"rayqueue_queue_{figure}", queue=name) for figure in figures] == [3, 0, 2, 2, 3]
+    assert scrape.value("rayqueue_queue_oldest_item_age_seconds", queue=name) > 0
+    letters = api.get("/api/dead-letters", id=name).json()["rows"]
+    assert [(one["source_offset"], one["error"], one["value"]["size"]) for one in letters] == [
+        (offset, "broken", len(item)) for offset in range(2)
+    ]
+    assert api.get(f"/api/topics/dlq.{name}/messages/0/0").json()["value"]["format"] == "binary"
+
+    assert api.request("POST", "/api/dead-letters/resend", {}, id=name).status == 409
+    queue.get()
+    assert api.request("POST", "/api/dead-letters/resend", {}, id=name).json() == {"resent": 1, "skipped": {}}
+    assert api.get(f"/api/queues/{name}").json()["dead_letters"] == 1
+    assert api.request("DELETE", f"/api/queues/{name}").status == 200
+    assert api.get(f"/api/queues/{name}").status == 404
+    assert not (tmp_path / "unpickled").exists()
+
+
+def test_share_group_has_its_own_figures(env, api):
+    topic, group = env.topic(), share_group(env)
+    env.fill(topic, 5)
+    with ShareConsumer(topic, group_id=group, bootstrap_servers=env.servers) as consumer:
+        consumer.poll(TIMEOUT)
+        consumer.acknowledge(consumer.poll(TIMEOUT), "reject")
+        take_sample(api, topic)
+        shown, scrape = api.get("/api/group", id=group).json(), Scrape(api)
+    assert [shown[name] for name in ("type", "lag", "waiting", "in_flight", "dead")] == ["share", 4, 3, 1, 1]
+    figures = ("members", "waiting_records", "in_flight_records", "dead_records_total")
+    assert [scrape.value(f"rayqueue_sharegroup_{figure}", sharegroup=group) for figure in figures] == [1, 3, 1, 1]
+    assert scrape.value("rayqueue_sharegroup_oldest_record_age_seconds", sharegroup=group) > 0
+    assert scrape.values("kafka_consumergroup_lag", consumergroup=group) == []

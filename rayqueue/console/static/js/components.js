@@ -90,6 +90,14 @@ export function table(columns, rows) {
   return h("div.table", { tabindex: 0 }, h("table", h("thead", h("tr", columns.map(heading))), body));
 }
 
+/** Returns a numeric column that the API sorts by `name`. */
+export const figure = (title, name, formatValue) => ({
+  title,
+  sort: name,
+  numeric: true,
+  cell: (row) => formatValue(row[name]),
+});
+
 export const tableRow = (columns, row) =>
   h(
     "tr",

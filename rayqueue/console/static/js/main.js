@@ -7,11 +7,19 @@ import { groupPage, groupsPage } from "./pages/groups.js";
 import { messagesPage } from "./pages/messages.js";
 import { overviewPage } from "./pages/overview.js";
 import { queryPage } from "./pages/query.js";
+import { queuePage, queuesPage } from "./pages/queues.js";
 import { topicPage, topicsPage } from "./pages/topics.js";
 import { parameters, refresh } from "./router.js";
 
 const RECONNECT_MS = 1000;
-const SECTIONS = { "": "Overview", topics: "Topics", messages: "Messages", query: "Query", groups: "Groups" };
+const SECTIONS = {
+  "": "Overview",
+  topics: "Topics",
+  messages: "Messages",
+  query: "Query",
+  groups: "Groups",
+  queues: "Queues",
+};
 
 const brand = () => h("span.brand", h("img", { src: "/static/logo.svg", alt: "" }), "rayqueue");
 
@@ -23,6 +31,7 @@ function page(signal) {
   if (section === "messages") return messagesPage(signal);
   if (section === "query") return queryPage(signal);
   if (section === "groups") return parameters().id ? groupPage(parameters().id, signal) : groupsPage(signal);
+  if (section === "queues") return name ? queuePage(name, signal) : queuesPage(signal);
   return [pageHeader("Page not found"), empty("This page does not exist.", link("/", "Go to the overview"))];
 }
 

@@ -24,6 +24,7 @@ export function update(changes) {
 export const refresh = () => dispatchEvent(new Event("refresh"));
 
 export const topicUrl = (topic, tab = "") => url(`/topics/${encodeURIComponent(topic)}`, { tab });
+export const queueUrl = (name) => `/queues/${encodeURIComponent(name)}`;
 export const groupUrl = (id) => url("/groups", { id });
 
 addEventListener("popstate", () => dispatchEvent(new Event("route")));

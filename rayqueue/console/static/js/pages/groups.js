@@ -1,4 +1,4 @@
-// The list of consumer groups, and the page of one group.
+// The list of consumer groups and share groups, and the page of one group.
 
 import { request, session, url } from "../api.js";
 import { chartRow, historyChart } from "../chart.js";
@@ -18,11 +18,12 @@ import {
   stat,
   table,
 } from "../components.js";
+import { deadLettersCard } from "../dead-letters.js";
 import { h, patch } from "../dom.js";
 import * as format from "../format.js";
 import { groupUrl, navigate, parameters, topicUrl } from "../router.js";
 
-const TYPES = { consumer: "KIP-848", classic: "Classic", "": format.UNKNOWN };
+const TYPES = { consumer: "KIP-848", classic: "Classic", share: "Share", "": format.UNKNOWN };
 
 const stateBadge = (state) => badge(state, { Stable: "good", Empty: "neutral" }[state] ?? "warning");
 
@@ -54,7 +55,7 @@ export function groupsPage(signal) {
     patch(warning, !listing.complete && h("div.notice.warning", message));
     if (listing.total) patch(list, pagedTable(GROUP_COLUMNS, listing));
     else if (parameters().search) patch(list, empty("No group matches your search"));
-    else patch(list, empty("No consumer groups yet", "A group appears when a consumer with a group id starts."));
+    else patch(list, empty("No groups yet", "A group appears when a consumer with a group id starts."));
   }
 
   return [
@@ -68,6 +69,7 @@ export function groupsPage(signal) {
 
 export function groupPage(id, signal) {
   const [summary, memberList, offsetList, actions] = [h("dl.stats"), h("div"), h("div"), h("div.actions")];
+  const letters = deadLettersCard(id, false, signal);
   const rates = [
     { name: "produce_rate", label: "In", color: "series-1" },
     { name: "consume_rate", label: "Out", color: "series-2" },
@@ -86,7 +88,7 @@ export function groupPage(id, signal) {
       !session.read_only && [
         group.members > 0 && h("small", "Stop the members to reset or delete the group."),
         action("button.secondary", "Reset offsets", () => chooseReset(group)),
-        action("button.danger", "Delete", () => deleteGroup(id)),
+        action("button.danger", "Delete", () => deleteGroup(id, group.type)),
       ],
     );
     patch(
@@ -95,20 +97,28 @@ export function groupPage(id, signal) {
       stat(
         "Members",
         format.number(group.members),
-        group.members > 0 && group.assignor && `${group.assignor} assignor`,
+        group.members > 0 && group.type !== "share" && group.assignor && `${group.assignor} assignor`,
       ),
-      stat("Lag", format.number(group.lag), "records"),
+      group.type === "share" ? shareStats(group) : stat("Lag", format.number(group.lag), "records"),
       stat("Lag in time", format.duration(group.lag_s), "age of the oldest record"),
       stat("Time to catch up", catchUp(group), `consuming ${format.rate(group.consume_rate)}`),
     );
     patch(memberList, members(group));
     patch(offsetList, offsets(group));
+    letters.element.hidden = !group.has_dead_letters;
+    if (group.has_dead_letters) letters.update(group.dead);
     charts.draw(group.history);
   }
 
-  const content = [summary, charts.element, card("Members", memberList), card("Offsets", offsetList)];
+  const content = [summary, charts.element, card("Members", memberList), card("Offsets", offsetList), letters.element];
   return [pageHeader(id, { parent: link("/groups", "Groups"), actions }), live("/api/group", render, content, signal)];
 }
+
+const shareStats = ({ waiting, in_flight, dead }) => [
+  stat("Waiting", format.number(waiting), "records"),
+  stat("In flight", format.number(in_flight), "records"),
+  stat("Dead", format.number(dead), "given up in total"),
+];
 
 function members({ member_list, ray_dashboard_url }) {
   if (!member_list.length) return empty("The group has no members", "Its offsets are kept, so consumers can resume.");
@@ -141,7 +151,7 @@ function members({ member_list, ray_dashboard_url }) {
   );
 }
 
-function offsets({ offset_page }) {
+function offsets({ type, offset_page }) {
   if (!offset_page.total) return empty("The group has no offsets yet");
   const next = ({ topic, partition, committed }) =>
     committed == null
@@ -150,15 +160,20 @@ function offsets({ offset_page }) {
           url("/messages", { topic, partition, order: "oldest", start_offset: committed }),
           format.number(committed),
         );
+  const count = (title, name) => ({ title, numeric: true, cell: (offset) => format.number(offset[name]) });
+  const age = { title: "Lag in time", numeric: true, cell: ({ lag_s }) => format.duration(lag_s) };
+  const member = { title: "Member", cell: ({ member_id }) => (member_id ? h("code", member_id) : format.UNKNOWN) };
+  const progress =
+    type === "share"
+      ? [count("Waiting", "waiting"), count("In flight", "in_flight"), count("Dead", "dead"), age]
+      : [count("Lag", "lag"), age, member];
   return pagedTable(
     [
       { title: "Topic", cell: ({ topic }) => link(topicUrl(topic), topic) },
       { title: "Partition", numeric: true, cell: ({ partition }) => partition },
-      { title: "Committed", numeric: true, cell: next },
-      { title: "End offset", numeric: true, cell: ({ end }) => format.number(end) },
-      { title: "Lag", numeric: true, cell: ({ lag }) => format.number(lag) },
-      { title: "Lag in time", numeric: true, cell: ({ lag_s }) => format.duration(lag_s) },
-      { title: "Member", cell: ({ member_id }) => (member_id ? h("code", member_id) : format.UNKNOWN) },
+      { title: type === "share" ? "Oldest unfinished" : "Committed", numeric: true, cell: next },
+      count("End offset", "end"),
+      ...progress,
     ],
     offset_page,
   );
@@ -211,12 +226,13 @@ function confirmReset(group, changes) {
   });
 }
 
-function deleteGroup(id) {
+function deleteGroup(id, type) {
+  const content = type === "share" ? "progress and settings" : "committed offsets";
   openForm({
     title: `Delete ${id}`,
     action: "Delete group",
     danger: true,
-    fields: h("p", "This deletes the group and its committed offsets. You cannot undo it."),
+    fields: h("p", `This deletes the group and its ${content}. You cannot undo it.`),
     async submit() {
       await request("DELETE", url("/api/group", { id }));
       navigate("/groups");

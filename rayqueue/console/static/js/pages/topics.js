@@ -9,6 +9,7 @@ import {
   empty,
   errorBox,
   field,
+  figure,
   input,
   link,
   live,
@@ -24,22 +25,16 @@ import {
 import { fill, h, patch } from "../dom.js";
 import * as format from "../format.js";
 import { rejectionsCard } from "../rejections.js";
-import { groupUrl, navigate, parameters, topicUrl, update } from "../router.js";
+import { groupUrl, navigate, parameters, queueUrl, topicUrl, update } from "../router.js";
 import { rescuedTab, schemaTab } from "./schema.js";
 
 const badges = (topic) => [
   topic.typed && badge("typed"),
+  topic.queue && badge("queue"),
   topic.internal && badge("internal"),
   topic.offline > 0 && badge(`${topic.offline} offline`, "bad"),
   topic.under_replicated > 0 && badge(`${topic.under_replicated} under-replicated`, "warning"),
 ];
-
-const figure = (title, name, formatValue) => ({
-  title,
-  sort: name,
-  numeric: true,
-  cell: (row) => formatValue(row[name]),
-});
 
 const TOPIC_COLUMNS = [
   { title: "Topic", sort: "name", cell: (topic) => [link(topicUrl(topic.name), topic.name), badges(topic)] },
@@ -153,9 +148,10 @@ export function topicPage(name, signal) {
       );
     patch(
       actions,
+      topic.has_queue_page && h("a.button.secondary", { href: queueUrl(name) }, "Queue"),
       h("a.button.secondary", { href: url("/messages", { topic: name }) }, "Messages"),
       h("a.button.secondary", { href: url("/query", { topic: name }) }, "Query"),
-      !topic.internal && writeButton("Add partitions", () => addPartitions(topic)),
+      !topic.internal && !topic.queue && writeButton("Add partitions", () => addPartitions(topic)),
       !topic.internal && writeButton("Delete", () => deleteTopic(name), "danger"),
     );
     patch(

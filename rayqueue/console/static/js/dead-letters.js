@@ -1,0 +1,94 @@
+// The dead letters of a queue or a share group, and the action that sends them again.
+
+import { get, request, url } from "./api.js";
+import { bytesCell, card, empty, errorBox, field, input, link, openForm, table, writeButton } from "./components.js";
+import { h, patch } from "./dom.js";
+import * as format from "./format.js";
+
+/** Returns a link to the dialog with a whole record. */
+const recordLink = (topic, partition, offset, text) =>
+  link(url("/messages", { topic, record: `${partition}/${offset}` }), text);
+
+function valueOf({ value, omitted }) {
+  if (omitted != null) return h("span.null", { title: omitted }, "omitted");
+  return value?.format === "binary" ? h("span.null", "bytes") : bytesCell(value);
+}
+
+const columns = (topic) => [
+  { title: "Offset", numeric: true, cell: ({ partition, offset }) => recordLink(topic, partition, offset, offset) },
+  { title: "Last error", cell: ({ error }) => h("span.error-text", { title: error }, error || format.UNKNOWN) },
+  {
+    title: "Source",
+    cell: ({ source_topic, source_partition, source_offset }) =>
+      h("span.clip", source_topic ? `${source_topic}-${source_partition} at ${source_offset}` : format.UNKNOWN),
+  },
+  { title: "Deliveries", numeric: true, cell: ({ delivery_count }) => format.number(delivery_count) },
+  { title: "Time", cell: ({ timestamp }) => h("span.clip", format.timestamp(timestamp)) },
+  { title: "Value", cell: valueOf },
+  { title: "Size", numeric: true, cell: ({ value }) => h("span.clip", format.bytes(value?.size)) },
+];
+
+/**
+ * Returns a card with the oldest dead letters that have not been resent, and the function that updates it.
+ *
+ * Reading the letters is slower than a sample, so `update` reloads them only if its argument has changed.
+ */
+export function deadLettersCard(id, isQueue, signal) {
+  const [list, outcome] = [h("div", h("p.loading.padded", "Loading…")), h("div.optional", { role: "status" })];
+  let shown;
+  let loads = Promise.resolve();
+
+  async function load() {
+    try {
+      patch(list, content(await get("/api/dead-letters", { id }, signal)));
+    } catch (error) {
+      shown = undefined; // The next sample causes another attempt.
+      if (!signal.aborted) patch(list, h("div.padded", errorBox(error)));
+    }
+  }
+
+  function content({ topic, rows, more }) {
+    if (!rows.length) return empty("No dead letters", "A record arrives here if it is rejected or fails too often.");
+    const count = format.count(rows.length, "dead letter");
+    return [
+      table(columns(topic), rows),
+      h("div.table-footer", h("span", more ? `The first ${count}` : count), writeButton("Resend", resend, "primary")),
+    ];
+  }
+
+  function resend() {
+    const effect = isQueue
+      ? "The items move to the end of the queue, as far as it has room. Their delivery counts start again."
+      : "The records are appended to their topics again. Every group that reads those topics receives them.";
+    openForm({
+      title: `Resend the dead letters of ${id}`,
+      action: "Resend dead letters",
+      fields: [
+        h("p", effect),
+        field("Limit", input("limit", { type: "number", min: 1, placeholder: "All" }), "The oldest are sent first."),
+      ],
+      async submit({ limit }) {
+        const body = { limit: limit ? Number(limit) : null };
+        const { resent, skipped } = await request("POST", url("/api/dead-letters/resend", { id }), body);
+        const reasons = Object.entries(skipped).map(([reason, count]) => ` Skipped ${count}: ${reason}`);
+        const tone = reasons.length ? "div.notice.warning" : "div.notice";
+        patch(outcome, h("div.padded", h(tone, `Resent ${format.count(resent, "dead letter")}.`, reasons)));
+        shown = undefined;
+      },
+    });
+  }
+
+  let isWaiting = false;
+  function update(version) {
+    if (version === shown) return;
+    shown = version;
+    if (isWaiting) return;
+    isWaiting = true;
+    loads = loads.then(() => {
+      isWaiting = false;
+      return load();
+    });
+  }
+
+  return { element: card("Dead letters", outcome, list), update };
+}

@@ -1,0 +1,117 @@
+// The list of queues, and the page of one queue.
+
+import { request, url } from "../api.js";
+import { chartRow, historyChart } from "../chart.js";
+import {
+  badge,
+  card,
+  empty,
+  field,
+  figure,
+  input,
+  link,
+  live,
+  openForm,
+  pagedTable,
+  pageHeader,
+  searchField,
+  stat,
+  table,
+  writeButton,
+} from "../components.js";
+import { deadLettersCard } from "../dead-letters.js";
+import { h, patch } from "../dom.js";
+import * as format from "../format.js";
+import { navigate, parameters, queueUrl } from "../router.js";
+
+const badges = ({ max_size, waiting, error }) => [
+  max_size > 0 && waiting >= max_size && badge("full", "warning"),
+  error && h("span", { title: error }, badge("unavailable", "bad")),
+];
+
+const QUEUE_COLUMNS = [
+  { title: "Queue", sort: "name", cell: (queue) => [link(queueUrl(queue.name), queue.name), badges(queue)] },
+  figure("Waiting", "waiting", format.number),
+  figure("In flight", "in_flight", format.number),
+  figure("Dead letters", "dead_letters", (count) => (count ? badge(format.number(count), "bad") : format.number(count))),
+  figure("Oldest item", "oldest_age_s", format.duration),
+  figure("Limit", "max_size", (limit) => (limit ? format.number(limit) : "None")),
+];
+
+export function queuesPage(signal) {
+  const list = h("div");
+
+  function render(listing) {
+    if (listing.total) patch(list, pagedTable(QUEUE_COLUMNS, listing));
+    else if (parameters().search) patch(list, empty("No queue matches your search"));
+    else patch(list, empty("No queues yet", "Create one with ", h("code", "rayqueue queue create NAME"), "."));
+  }
+
+  return [
+    pageHeader("Queues"),
+    h("div.toolbar", searchField("Search queues")),
+    live("/api/queues", render, card(null, list), signal),
+  ];
+}
+
+// One queue
+
+const SETTING_COLUMNS = [
+  { title: "Setting", cell: ({ name, doc }) => [h("code", name), h("small.doc", doc.replaceAll("`", ""))] },
+  { title: "Value", cell: ({ value }) => h("code", value) },
+];
+
+export function queuePage(name, signal) {
+  const [warning, summary, settings] = [h("div.status"), h("dl.stats"), h("div")];
+  const letters = deadLettersCard(name, true, signal);
+  const series = (key, label, color) => ({ name: key, label, color });
+  const items = [series("waiting", "Waiting", "series-1"), series("in_flight", "In flight", "series-2")];
+  const charts = chartRow([
+    historyChart("Items", items, format.shortNumber, signal),
+    historyChart("Age of the oldest item", [series("oldest_age_s", "Age", "series-3")], format.duration, signal),
+    historyChart("Number of dead letters", [series("dead_letters", "Dead", "series-3")], format.shortNumber, signal),
+  ]);
+
+  function render(queue) {
+    patch(warning, queue.error && h("div.notice.warning", queue.error));
+    patch(
+      summary,
+      stat("Waiting", format.number(queue.waiting), queue.max_size > 0 && `of at most ${format.number(queue.max_size)}`),
+      stat("In flight", format.number(queue.in_flight)),
+      stat("Dead letters", format.number(queue.dead_letters), `${format.number(queue.dead)} given up in total`),
+      stat("Oldest item", format.duration(queue.oldest_age_s), "waiting or in flight"),
+    );
+    patch(settings, table(SETTING_COLUMNS, queue.settings));
+    letters.update([queue.dead, queue.dead_letters].join());
+    charts.draw(queue.history);
+  }
+
+  const actions = [
+    h("a.button.secondary", { href: url("/messages", { topic: name, order: "oldest" }) }, "Messages"),
+    writeButton("Delete", () => deleteQueue(name), "danger"),
+  ];
+  const content = [warning, summary, charts.element, letters.element, card("Settings", settings)];
+  return [
+    pageHeader(name, { parent: link("/queues", "Queues"), actions }),
+    live(queuePath(name), render, content, signal),
+  ];
+}
+
+const queuePath = (name) => `/api/queues/${encodeURIComponent(name)}`;
+
+function deleteQueue(name) {
+  openForm({
+    title: `Delete ${name}`,
+    action: "Delete queue",
+    danger: true,
+    fields: [
+      h("p", "This deletes the queue with its items and its dead letters. You cannot undo it."),
+      field("Type the name of the queue to confirm", input("name", { required: true })),
+    ],
+    async submit(values) {
+      if (values.name !== name) throw new Error(`The name is not ${name}.`);
+      await request("DELETE", queuePath(name));
+      navigate("/queues");
+    },
+  });
+}
