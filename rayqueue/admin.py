@@ -5,14 +5,13 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import pyarrow as pa
 
 from rayqueue.client.admin.core import AdminCore, admin_settings
-from rayqueue.client.admin.dead_letters import DeadLetterClient
+from rayqueue.client.admin.dead_letters import DeadLetterCalls
 from rayqueue.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
@@ -81,6 +80,7 @@ class AdminClient:
         self._settings = admin_settings(config, settings)
         self._config = AdminConfig.parse(self._settings)
         self._closed = False
+        self._dead_letters = DeadLetterCalls(self._settings)
         self._session = self._open()
 
     def _open(self) -> tuple[BlockingDriver, AdminCore]:
@@ -114,6 +114,7 @@ class AdminClient:
     def close(self) -> None:
         """Closes the connections. Calls that are in progress raise `ClientClosed`. Closing twice has no effect."""
         self._closed = True
+        self._dead_letters.close()
         self._session[0].close()
 
     # Topics
@@ -563,8 +564,7 @@ class AdminClient:
             UnknownTopicOrPartition: The dead-letter topic was deleted.
         """
         self._check_open()
-        with closing(DeadLetterClient(self._settings)) as client:
-            return client.read(name, limit)
+        return self._dead_letters.run(lambda client: client.read(name, limit))
 
     def resend_dead_letters(
         self, name: str, limit: int | None = None, on_progress: Callable[[int], object] | None = None
@@ -585,8 +585,7 @@ class AdminClient:
             on_progress: A function that is called after each batch, with the number of letters that it has resent.
         """
         self._check_open()
-        with closing(DeadLetterClient(self._settings)) as client:
-            return client.resend(name, limit, on_progress)
+        return self._dead_letters.run(lambda client: client.resend(name, limit, on_progress))
 
 
 def _evaluated(argument: Any) -> Any:

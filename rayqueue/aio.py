@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, NoReturn, ParamSpec
 import pyarrow as pa
 
 from rayqueue.client.admin.core import AdminCore, admin_settings
-from rayqueue.client.admin.dead_letters import call_in_thread
+from rayqueue.client.admin.dead_letters import DeadLetterCalls
 from rayqueue.client.admin.descriptions import (
     ClusterDescription,
     GroupDescription,
@@ -104,7 +104,7 @@ class AdminClient:
     """Manages topics, partitions, groups, queues and leaders, like `rayqueue.AdminClient`.
 
     Use the client in an `async with` block or await `close`. If you cancel a call, a change that it has already sent
-    may still take effect.
+    may still take effect. Only the methods that read or resend dead letters use threads.
 
     Args:
         config: A dict of settings by their dotted names, or just the bootstrap servers as a string or a list.
@@ -118,6 +118,7 @@ class AdminClient:
         self._settings = admin_settings(config, settings)
         self._config = AdminConfig.parse(self._settings)
         self._closed = False
+        self._dead_letters = DeadLetterCalls(self._settings)
         self._open()
 
     def _open(self) -> None:
@@ -152,6 +153,7 @@ class AdminClient:
     async def close(self) -> None:
         """Closes the connections. Calls that are in progress raise `ClientClosed`. Closing twice has no effect."""
         self._closed = True
+        self._dead_letters.close()
         self._driver.close()
         await asyncio.sleep(0)  # The driver closes its sockets in the next iteration of the loop.
 
@@ -336,7 +338,7 @@ class AdminClient:
     async def list_dead_letters(self, name: str, limit: int | None = 100) -> list[DeadLetter]:
         """Returns dead letters without removing them. See `rayqueue.AdminClient.list_dead_letters`."""
         self._check_open()
-        return await call_in_thread(self._settings, lambda client: client.read(name, limit))
+        return await self._dead_letters.run_async(lambda client: client.read(name, limit))
 
     async def resend_dead_letters(
         self, name: str, limit: int | None = None, on_progress: Callable[[int], object] | None = None
@@ -352,7 +354,7 @@ class AdminClient:
             if on_progress is not None:
                 loop.call_soon_threadsafe(on_progress, count)
 
-        return await call_in_thread(self._settings, lambda client: client.resend(name, limit, report))
+        return await self._dead_letters.run_async(lambda client: client.resend(name, limit, report))
 
 
 class Consumer:

@@ -47,6 +47,13 @@ CALLS = {
     "reset_group_offsets": ["g"],
     "delete_group": ["g"],
     "delete_group_offsets": ["g", [("t", 0)]],
+    "create_queue": ["q"],
+    "delete_queue": ["q"],
+    "list_queues": [],
+    "describe_queue": ["q"],
+    "describe_queues": [],
+    "list_dead_letters": ["q"],
+    "resend_dead_letters": ["q"],
 }
 
 
@@ -95,10 +102,11 @@ def test_every_asyncio_call_times_out(unavailable):
         assert isinstance(outcome, (errors.BrokerNotAvailable, errors.RequestTimeout))
 
 
-def test_close_ends_a_call_in_another_thread(listener):
+@pytest.mark.parametrize("name", ["list_topics", "resend_dead_letters"])
+def test_close_ends_a_call_in_another_thread(listener, name):
     admin = rayqueue.AdminClient(address_of(listener), request_timeout_ms="1h")
     with ThreadPoolExecutor() as pool:
-        call = pool.submit(admin.list_topics)
+        call = pool.submit(getattr(admin, name), *CALLS[name])
         with listener.accept()[0]:
             admin.close()
             assert isinstance(call.exception(TIMEOUT), errors.ClientClosed)

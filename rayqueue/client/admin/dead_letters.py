@@ -11,7 +11,7 @@ import asyncio
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -164,10 +164,36 @@ class DeadLetterClient:
         return messages
 
 
-async def call_in_thread(settings: Mapping[str, Any], call: Callable[[DeadLetterClient], T]) -> T:
-    """Runs a call of a new client without blocking the event loop. A cancellation ends the call."""
-    with closing(DeadLetterClient(settings)) as client:
-        return await asyncio.to_thread(call, client)
+class DeadLetterCalls:
+    """Runs each call with its own `DeadLetterClient`, and can end the calls that are in progress."""
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        self._settings = settings
+        self._clients: set[DeadLetterClient] = set()
+
+    def run(self, call: Callable[[DeadLetterClient], T]) -> T:
+        """Runs a call on the calling thread."""
+        with self._client() as client:
+            return call(client)
+
+    async def run_async(self, call: Callable[[DeadLetterClient], T]) -> T:
+        """Runs a call without blocking the event loop. A cancellation ends the call."""
+        with self._client() as client:
+            return await asyncio.to_thread(call, client)
+
+    def close(self) -> None:
+        """Makes the calls that are in progress raise `ClientClosed`."""
+        for client in list(self._clients):
+            client.close()
+
+    @contextmanager
+    def _client(self) -> Iterator[DeadLetterClient]:
+        self._clients.add(client := DeadLetterClient(self._settings))
+        try:
+            yield client
+        finally:
+            self._clients.remove(client)
+            client.close()
 
 
 class _QueueTarget:

@@ -13,14 +13,14 @@ import time
 import uuid
 import weakref
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
 
 from ray.util.queue import Empty, Full
 
-from rayqueue.client.admin.dead_letters import DeadLetterClient, call_in_thread
+from rayqueue.client.admin.dead_letters import DeadLetterCalls
 from rayqueue.client.admin.queues import open_queue_request
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.drivers import BlockingDriver
@@ -254,13 +254,13 @@ class QueueHandle:
     def resend_dead_letters(self, limit: int | None) -> int:
         """Moves the dead letters that exist now back to the queue, without deserializing them."""
         run(self.size())  # This fails if the name now belongs to another queue.
-        with closing(DeadLetterClient(self._settings)) as client:
-            return client.resend(self.name, limit, None).resent
+        return DeadLetterCalls(self._settings).run(lambda client: client.resend(self.name, limit, None)).resent
 
     async def resend_dead_letters_async(self, limit: int | None) -> int:
         """Works like `resend_dead_letters`, without blocking the event loop."""
         await run_async(self.size())
-        return (await call_in_thread(self._settings, lambda client: client.resend(self.name, limit, None))).resent
+        calls = DeadLetterCalls(self._settings)
+        return (await calls.run_async(lambda client: client.resend(self.name, limit, None))).resent
 
 
 class Task:
