@@ -20,6 +20,7 @@ import msgspec
 
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.supervisor import Supervised, Supervisor
+from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
 from rayqueue.health.poller import HealthService
 from rayqueue.net.server import ServerConnection
@@ -276,4 +277,5 @@ class Broker(BrokerActor):
 
     async def _handle_find_group_coordinator(self, request: FindGroupCoordinatorRequest) -> GroupCoordinatorAddress:
         self._check_registered()
-        return await self._cluster.find_group_coordinator(request)
+        topic = TRANSACTION_STATE_TOPIC if request.is_transactional_id else GROUPS_TOPIC
+        return await self._cluster.find_group_coordinator(request, topic)

@@ -1,8 +1,9 @@
-"""The `GroupCoordinator` actor, which serves the groups of the shards that its broker leads.
+"""The `GroupCoordinator` actor, which serves the groups and the transactions of the shards that its broker leads.
 
-The actor stores all its state in two internal topics. A `CoordinatorRuntime` for each topic loads every shard from one
-partition. `server.groups.coordinator` is the state machine for the members of all groups and for committed offsets.
-`server.share.coordinator` is the one for the progress of share groups.
+The actor stores all its state in three internal topics. A `CoordinatorRuntime` for each topic loads every shard from
+one partition. `server.groups.coordinator` is the state machine for the members of all groups and for committed offsets.
+`server.share.coordinator` is the one for the progress of share groups, and `server.transactions.coordinator` the one
+for transactions.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from typing import Any
 from rayqueue._internal.clock import boot_ms
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC
-from rayqueue.errors import InvalidGroup, NotGroupCoordinator, ProtocolError
+from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.errors import InvalidGroup, NotGroupCoordinator, ProtocolError, RayQueueError
 from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import groups as rpc
-from rayqueue.protocol import kafka_groups, share
+from rayqueue.protocol import kafka_groups, share, transactions
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import (
     ALTER_GROUP_CONFIG,
@@ -46,8 +47,10 @@ from rayqueue.server.peers import PeerConnections
 from rayqueue.server.runtime.log import max_write_bytes
 from rayqueue.server.runtime.runtime import CoordinatorRuntime, Shard
 from rayqueue.server.runtime.shard import NO_EPOCH, Request
+from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.share.coordinator import ShareCoordinatorShard, TopicsDeleted
-from rayqueue.server.share.persister import Persister
+from rayqueue.server.transactions.markers import MarkerSender
+from rayqueue.server.transactions.service import TransactionService
 
 log = logging.getLogger(__name__)
 
@@ -79,9 +82,13 @@ class GroupCoordinator(BrokerActor):
 
     def __init__(self, options: BrokerOptions, **keywords: Any) -> None:
         super().__init__("groups", options, **keywords)
-        self._groups = CoordinatorRuntime(self, GROUPS_TOPIC, self._new_group_shard, self._push)
+        self._groups = CoordinatorRuntime(self, GROUPS_TOPIC, self._new_group_shard, self._perform)
         self._shares = CoordinatorRuntime(self, SHARE_STATE_TOPIC, ShareCoordinatorShard)
-        self._persister = Persister(self, ClusterService(self), PeerConnections(self))
+        cluster, peers = ClusterService(self), PeerConnections(self)
+        self._persister = ShardClient(self, cluster, peers, SHARE_STATE_TOPIC)
+        self._transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
+        markers = MarkerSender(self.metadata, peers, ShardClient(self, cluster, peers, GROUPS_TOPIC))
+        self._transactions = TransactionService(self, markers, cluster.new_producer_id)
         self._group_config = GroupCoordinatorConfig()  # It is replaced when the offsets topic exists.
         self._streams: dict[int, HeartbeatStream] = {}  # By connection number.
         self._topics: Topics = {}
@@ -104,6 +111,16 @@ class GroupCoordinator(BrokerActor):
         self.server.register(share.WRITE_SHARE_STATE, self._handle_share_state_request)
         self.server.register(share.READ_SHARE_STATE, self._handle_share_state_request)
         self.server.register(share.ALTER_SHARE_STATE, self._handle_share_state_request)
+        self.server.register(transactions.TRANSACTIONAL_COMMIT, self._handle_group_request)
+        self.server.register(transactions.WRITE_GROUP_MARKER, self._handle_group_request)
+        self.server.register(transactions.INIT_TRANSACTIONS, self._transactions.handle)
+        self.server.register(transactions.END_TRANSACTION, self._transactions.handle)
+        self.server.register(transactions.ADD_WRITER, self._transactions.handle)
+        self.server.register(transactions.RENEW_TRANSACTION, self._transactions.handle)
+        self.server.register(transactions.ADD_TO_TRANSACTION, self._transactions.handle)
+        self.server.register(transactions.DESCRIBE_TRANSACTION, self._transactions.handle)
+        self.server.register(transactions.ABORT_TRANSACTION, self._transactions.abort)
+        self.server.register(transactions.LIST_TRANSACTIONS, self._transactions.list_transactions)
         self.start()
 
     async def run(self) -> None:
@@ -117,10 +134,11 @@ class GroupCoordinator(BrokerActor):
     async def close(self) -> None:
         self._groups.close()
         self._shares.close()
+        self._transactions.runtime.close()
 
     def report(self) -> ProcessReport:
         report = super().report()
-        problems = self._groups.problems() + self._shares.problems()
+        problems = self._groups.problems() + self._shares.problems() + self._transactions.runtime.problems()
         if report.state == "running" and problems:
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem, report.error = f"{problems[0]}{others}", problems[0].code
@@ -135,6 +153,10 @@ class GroupCoordinator(BrokerActor):
             if share_shard.machine.is_loaded:
                 metrics.share_shards[number] = share_shard.machine.describe_groups()
                 await asyncio.sleep(0)
+        for number, transaction_shard in enumerate(self._transactions.runtime.shards):
+            if transaction_shard.machine.is_loaded:
+                metrics.transaction_shards[number] = transaction_shard.machine.describe_open_transactions()
+                await asyncio.sleep(0)
 
     # Metadata
 
@@ -144,6 +166,7 @@ class GroupCoordinator(BrokerActor):
 
     def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
         self._update_share_shards(state, records, is_snapshot)
+        self._transactions.on_metadata(state, self.config)
         topics = self._updated_topics(state, records, is_snapshot)
         topics_changed, self._topics = topics is not self._topics, topics
         offsets_topic = state.topics.get(GROUPS_TOPIC)
@@ -241,9 +264,22 @@ class GroupCoordinator(BrokerActor):
             return
         stream.handle(shard, request)
 
-    def _push(self, push: groups.Push) -> None:
-        if (stream := self._streams.get(push.stream)) is not None:
-            stream.push(push.response)
+    # Effects of the groups' shards
+
+    def _perform(self, effect: groups.Push | groups.VerifyTransaction) -> None:
+        if isinstance(effect, groups.VerifyTransaction):
+            self.spawn(self._verify_transaction(effect))
+        elif (stream := self._streams.get(effect.stream)) is not None:
+            stream.push(effect.response)
+
+    async def _verify_transaction(self, effect: groups.VerifyTransaction) -> None:
+        result: int | RayQueueError
+        try:
+            response = await self._transaction_coordinators.call(transactions.ADD_TO_TRANSACTION, effect.request)
+            result = response.transaction_number
+        except RayQueueError as error:
+            result = error
+        self._groups.shard_for(effect.group_id).step(groups.TransactionVerified(effect.verification, result))
 
 
 class HeartbeatStream:

@@ -21,6 +21,7 @@ import pyarrow as pa
 
 from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue.actors.actor import BrokerActor
+from rayqueue.config.names import SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import BrokerNotAvailable, StorageError
 from rayqueue.net.addresses import nonce_path
 from rayqueue.protocol.controller import DELETE_TOPICS, REGISTER_REPLICA_ACTOR, RegisterReplicaActor
@@ -41,12 +42,13 @@ from rayqueue.server.peers import PeerConnections
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.replica_manager import ReplicaManager, stored_logs
+from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.share.active_partition import ShareServices
 from rayqueue.server.share.apis import ShareApis
 from rayqueue.server.share.dead_letters import DeadLetterWriter
 from rayqueue.server.share.manager import SharePartitionManager
-from rayqueue.server.share.persister import Persister
 from rayqueue.server.share.reader import ShareReader
+from rayqueue.server.transactions.verifier import TransactionVerifier
 
 log = logging.getLogger(__name__)
 
@@ -137,8 +139,9 @@ class PartitionReplica(BrokerActor):
         self.probe_disk(self._files, f"probe-{self.slot}", context.disk_space.check_room)
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
-        cluster = ClusterService(self)
-        self.share_manager = self._serve_share_groups(manager, cluster)
+        cluster, peers = ClusterService(self), PeerConnections(self)
+        TransactionVerifier(context, self.metadata, ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC))
+        self.share_manager = self._serve_share_groups(manager, cluster, peers)
         self._serve_kafka_clients(manager, self.share_manager, cluster)
         await self.listen(f"replica-{self.slot}", options.replica_port(self.slot))
 
@@ -160,12 +163,13 @@ class PartitionReplica(BrokerActor):
         self._serving = True
         self.on_metadata(self.metadata.state, [], self.metadata.index, True)
 
-    def _serve_share_groups(self, manager: ReplicaManager, cluster: ClusterService) -> SharePartitionManager:
-        context, peers, reader = manager.context, PeerConnections(self), ShareReader(manager.context)
+    def _serve_share_groups(
+        self, manager: ReplicaManager, cluster: ClusterService, peers: PeerConnections
+    ) -> SharePartitionManager:
+        context, reader = manager.context, ShareReader(manager.context)
+        store = ShardClient(self, cluster, peers, SHARE_STATE_TOPIC)
         dead_letters = DeadLetterWriter(self, context, peers, reader)
-        services = ShareServices(
-            context, Persister(self, cluster, peers), dead_letters.write, partial(secrets.token_hex, 8)
-        )
+        services = ShareServices(context, store, dead_letters.write, partial(secrets.token_hex, 8))
         delete_topics = partial(self.coordinator.call, DELETE_TOPICS, timeout_s=COORDINATOR_TIMEOUT_S)
         shares = SharePartitionManager(manager, services, reader, delete_topics)
         ShareApis(shares, self.server)

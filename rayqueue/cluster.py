@@ -20,7 +20,7 @@ from rayqueue.actors.deployment.status import collect_status
 from rayqueue.admin import AdminClient, with_groups
 from rayqueue.client.network import discovery
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
-from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC
+from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.settings import byte_size
 from rayqueue.errors import ConfigError, NotEnoughReplicas, RequestTimeout
 from rayqueue.health.status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
@@ -265,7 +265,7 @@ def _plan_rebalance(overview: ClusterOverview) -> dict[tuple[str, int], list[int
         if partition.leader_online and not partition.suspect and locations.keys() >= set(partition.replicas)
     }
     factor = config.offsets_topic_replication_factor or config.default_replication_factor or DEFAULT_REPLICAS_MAX
-    return plan_rebalance(assignment, locations, dict.fromkeys((GROUPS_TOPIC, SHARE_STATE_TOPIC), factor))
+    return plan_rebalance(assignment, locations, dict.fromkeys(sorted(INTERNAL_TOPICS), factor))
 
 
 def _check_broker_id(broker_id: int) -> int:

@@ -338,9 +338,40 @@ class OutOfOrderSequence(RayQueueError):
 
 
 class ProducerFenced(RayQueueError):
-    """A producer with the same id and a newer epoch has written to the partition."""
+    """The producer's epoch is outdated, because another producer has replaced it or its transaction has ended."""
 
     code = 47
+
+
+class InvalidTransactionState(RayQueueError):
+    """The operation is not allowed in the current state of the transaction, or needs a transaction (KIP-98)."""
+
+    code = 48
+
+
+class InvalidProducerIdMapping(RayQueueError):
+    """The transactional id has expired, or does not belong to this producer."""
+
+    code = 49
+
+
+class InvalidTransactionTimeout(RayQueueError, ValueError):
+    """`transaction.timeout.ms` exceeds the cluster's `transaction.max.timeout.ms`."""
+
+    code = 50
+
+
+class ConcurrentTransactions(RayQueueError):
+    """The coordinator is still writing the markers of the previous transaction. Retriable."""
+
+    code = 51
+    retriable = True
+
+
+class TransactionalIdNotFound(RayQueueError):
+    """No producer has used the transactional id, or the id has expired."""
+
+    code = 105
 
 
 class TooManyProducers(RayQueueError):

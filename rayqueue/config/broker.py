@@ -221,6 +221,17 @@ class BrokerConfig(Config, kind="broker"):
         "Number of idempotent producers whose duplicates a partition detects. One connection can take half of the free "
         "places, and one host nine tenths. Its further producers wait until others have been idle for five minutes.",
     )
+    transaction_max_timeout_ms: int = setting(
+        900_000,
+        milliseconds(1, INT32_MAX),
+        "Largest `transaction.timeout.ms` that a producer may request, in milliseconds. It limits the time for which "
+        "an abandoned transaction can block the readers of its partitions.",
+    )
+    transactional_id_expiration_ms: int = setting(
+        7 * 24 * 3600 * 1000,
+        milliseconds(1),
+        "Time without a transaction after which the cluster forgets a transactional id, in milliseconds.",
+    )
     replica_lag_time_max_ms: int = setting(
         10_000,
         milliseconds(100),
@@ -257,13 +268,13 @@ class BrokerConfig(Config, kind="broker"):
     offsets_topic_num_partitions: int = setting(
         16,
         integer(1, 1000),
-        "Number of partitions of `__consumer_offsets` and `__share_group_state`, the topics that store the groups.",
+        "Number of partitions of each internal topic: `__consumer_offsets`, `__share_group_state` and "
+        "`__transaction_state`.",
     )
     offsets_topic_replication_factor: int | None = setting(
         None,
         optional(integer(1, 1000)),
-        "Replication factor of `__consumer_offsets` and `__share_group_state`. If it is not set, it follows "
-        "`default.replication.factor`.",
+        "Replication factor of the internal topics. If it is not set, it follows `default.replication.factor`.",
     )
     offsets_retention_minutes: int = setting(
         7 * 24 * 60, integer(1), "Time that the offsets of a group without members are kept, in minutes."

@@ -85,9 +85,10 @@ class GroupConfig(Config, kind="group"):
         "is used.",
     )
     share_isolation_level: str = setting(
-        "read_uncommitted",
+        "read_committed",
         one_of("read_uncommitted", "read_committed"),
-        "Accepted for compatibility with Kafka. It has no effect, because rayqueue has no transactions.",
+        "With `read_committed`, the group receives the records of a transaction only after it has been committed. With "
+        "`read_uncommitted`, which is Kafka's default, it also receives those of open and aborted transactions.",
     )
     errors_deadletterqueue_topic_name: str = setting(
         "",

@@ -11,8 +11,10 @@ MAX_NAME_LENGTH = 249
 GROUPS_TOPIC = "__consumer_offsets"
 # Stores the delivery state of share groups. Each partition is the log of one shard of the share coordinator.
 SHARE_STATE_TOPIC = "__share_group_state"
+# Stores the state of transactions. Each partition is the log of one shard of the transaction coordinator.
+TRANSACTION_STATE_TOPIC = "__transaction_state"
 # Only the cluster's own processes may create these topics or write to them.
-INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, SHARE_STATE_TOPIC, "__transaction_state"})
+INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC})
 
 _NAME = re.compile(rf"[a-zA-Z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
 

@@ -42,7 +42,7 @@ TRANSACTIONAL = 1 << 4
 CONTROL_BATCH = 1 << 5
 DELETE_HORIZON = 1 << 6  # min_timestamp holds the time at which compaction may remove the batch's tombstones.
 # A transactional control batch is a marker, which commits unless it has this bit. A marker has no sequence number, so
-# its base_sequence holds the epoch of the transaction's coordinator.
+# its base_sequence holds the number of its transaction.
 ABORT_MARKER = 1 << 7
 SPARSE_BATCH = 1 << 8  # The batch was compacted, and an additional column holds the offset of each row.
 # The optional columns of a typed topic that the batch has. `log_schema` describes them.

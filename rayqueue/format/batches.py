@@ -303,7 +303,12 @@ def gap_batch(
         0,
         layout.schema_version,
     )
-    return ipc.to_log_batch(_empty_message(serialize_schema(schema)), header)
+    return ipc.to_log_batch(empty_message(schema), header)
+
+
+def empty_message(schema: pa.Schema) -> ipc.IpcMessage:
+    """Returns the message of a batch without rows, such as a gap batch or a marker."""
+    return _empty_message(serialize_schema(schema))
 
 
 @lru_cache(maxsize=256)

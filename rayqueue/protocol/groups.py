@@ -60,11 +60,13 @@ class FindGroupCoordinatorRequest(ApiMessage):
         failed_epoch: The leader epoch of a coordinator that has failed the client, or -1. The broker waits briefly
             for a newer one.
         shard: A shard to look up instead of the group's, or -1.
+        is_transactional_id: Whether `group_id` is a transactional id, whose transaction coordinator is wanted.
     """
 
     group_id: Name
     failed_epoch: int = -1
     shard: int = -1
+    is_transactional_id: bool = False
 
 
 class GroupCoordinatorAddress(ApiMessage):
@@ -237,10 +239,13 @@ class OffsetFetchResponse(ApiMessage):
     Attributes:
         new_partitions: The requested partitions that have no committed offset and were created after the group
             subscribed. The member must read them from the beginning. The list is empty in a response to a non-member.
+        unstable_partitions: The requested partitions for which an unfinished transaction has stored an offset. A
+            consumer must request their offsets again before it starts to read them (KIP-447).
     """
 
     offsets: list[CommittedOffset]
     new_partitions: list[GroupPartition] = []
+    unstable_partitions: list[GroupPartition] = []
 
 
 # Administration

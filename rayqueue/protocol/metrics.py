@@ -14,6 +14,7 @@ from rayqueue.protocol.groups import DescribeGroupResponse
 from rayqueue.protocol.health import ProcessHealth
 from rayqueue.protocol.replica import LogDescription
 from rayqueue.protocol.share import ShareGroupState
+from rayqueue.protocol.transactions import TransactionDescription
 from rayqueue.protocol.versions import ApiMessage
 
 # The inclusive upper bounds of the buckets of every histogram, in seconds.
@@ -101,6 +102,7 @@ class ProcessMetrics(ApiMessage):
         disk: Only for a broker whose disk has responded.
         shards: For a group coordinator, the groups of each shard that it has loaded.
         share_shards: For a group coordinator, the progress of the share groups in each loaded shard of the share state.
+        transaction_shards: For a group coordinator, the unfinished transactions of each shard that it has loaded.
     """
 
     health: ProcessHealth
@@ -113,6 +115,7 @@ class ProcessMetrics(ApiMessage):
     client_bytes: dict[str, int] = {}
     evictions: int = 0
     share_shards: dict[int, list[ShareGroupState]] = {}
+    transaction_shards: dict[int, list[TransactionDescription]] = {}
 
 
 METRICS = Api(10_500, "Metrics", Empty, ProcessMetrics, members_only=True)

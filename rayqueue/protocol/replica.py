@@ -5,11 +5,12 @@ A result for one partition has an `error` code, which is 0 on success, and a `me
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
 
-from rayqueue.protocol.api import Api, Empty, LongList, ShortList, TopicId
+from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.versions import ApiMessage
 
 # Group coordinators use the producer ids from here on. The leader treats them like any others.
@@ -51,6 +52,9 @@ class ProduceBatch(ApiMessage, gc=False):
         size: The size of the message in the shared memory, or 0 if the message is in the frame.
         is_pipelined: Whether the producer is idempotent and sends further batches before its first one is acknowledged.
             Kafka clients do so, and rayqueue's producer does not.
+        transactional_id: The id of the transaction that the batch belongs to, or "".
+        adds_partition: Whether the producer uses version 2 of the transaction protocol (KIP-890). The batch then adds
+            its partition to the transaction, and each transaction starts with the sequence number 0.
     """
 
     topic_id: TopicId
@@ -68,6 +72,8 @@ class ProduceBatch(ApiMessage, gc=False):
     position: Int64 = 0
     size: Int64 = 0
     is_pipelined: bool = False
+    transactional_id: Name = ""
+    adds_partition: bool = False
 
 
 class ProduceRequest(ApiMessage, gc=False):
@@ -136,6 +142,8 @@ class FetchPartition(ApiMessage):
         mapped: Whether the consumer maps the segment files and only needs the watermarks. An in-sync follower also
             accepts such a subscription (KIP-392).
         end: The consumer wants no batch that starts at or after this offset. It is -1 for no limit.
+        read_committed: Whether the consumer reads only up to the last stable offset, and skips aborted records. The
+            server replaces the aborted batches that it sends with control batches.
     """
 
     subscription: int
@@ -145,6 +153,7 @@ class FetchPartition(ApiMessage):
     leader_epoch: int
     mapped: bool
     end: int = -1
+    read_committed: bool = False
 
 
 class MappedReads(ApiMessage):
@@ -175,14 +184,18 @@ class FetchPart(ApiMessage, gc=False):
     """The new batches and watermarks of one subscription. An error ends the subscription.
 
     Attributes:
+        readable_end: The consumer may read the records below this offset. It is the high watermark, or the last stable
+            offset for `read_committed`.
         entries: The index entries of the batches, or empty if the part has no batches.
         path: The directory of the log, for a mapped subscription.
         generation: A number that changes when existing bytes of the log are replaced, for a mapped subscription.
         cost: The credit that the batches have used, in bytes.
+        aborted: For a mapped subscription with `read_committed`, the fields of the next `AbortedTransaction`s. The
+            parts so far have all that overlap the offsets from the subscription's first one up to `readable_end`.
     """
 
     subscription: int
-    high_watermark: int
+    readable_end: int
     log_start: int
     leader_epoch: int
     entries: bytes = b""
@@ -191,6 +204,7 @@ class FetchPart(ApiMessage, gc=False):
     error: int = 0
     message: str = ""
     cost: int = 0
+    aborted: Sequence[tuple[int, int, int]] | None = None
 
 
 class FetchResponse(ApiMessage, gc=False):
@@ -327,12 +341,14 @@ class OffsetQuery(ApiMessage):
     Attributes:
         leader_epoch: The latest leader epoch that the client knows, or -1. A leader of an older epoch rejects the
             query.
+        read_committed: Whether the log ends at the last stable offset instead of the high watermark.
     """
 
     topic_id: TopicId
     partition: int
     timestamp: int
     leader_epoch: int = -1
+    read_committed: bool = False
 
 
 class ListOffsetsRequest(ApiMessage):
@@ -377,12 +393,18 @@ class FindTimestampsRequest(ApiMessage):
 
 
 class MeasureQuery(ApiMessage):
-    """Measures the committed records from `start` up to but excluding `end`."""
+    """Measures the committed records from `start` up to but excluding `end`.
+
+    Attributes:
+        read_committed: Whether the range ends at the last stable offset at the latest, and aborted records do not
+            count.
+    """
 
     topic_id: TopicId
     partition: int
     start: int
     end: int
+    read_committed: bool = False
 
 
 class MeasureRequest(ApiMessage):
@@ -494,6 +516,7 @@ class LogDescription(ApiMessage):
     log_end: int
     high_watermark: int
     leader_epoch: int
+    last_stable_offset: int
 
 
 class DescribeLogsResponse(ApiMessage):

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC
+from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS
 from rayqueue.errors import GroupCoordinatorNotAvailable, TopicAlreadyExists
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST
@@ -62,7 +62,7 @@ class ClusterService:
         self._producer_ids = range(0)
         self._allocation = _SharedCall(self.allocate_producer_ids)
         self._topic_creations = {
-            name: _SharedCall(partial(self._create_internal_topic, name)) for name in (GROUPS_TOPIC, SHARE_STATE_TOPIC)
+            name: _SharedCall(partial(self._create_internal_topic, name)) for name in INTERNAL_TOPICS
         }
 
     # Topics

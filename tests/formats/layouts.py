@@ -35,9 +35,10 @@ from rayqueue.server.coordination.settings import StartSettings
 from rayqueue.server.groups import records as group_records
 from rayqueue.server.raft import messages as raft_messages
 from rayqueue.server.raft import storage as raft_storage
-from rayqueue.server.replication.producer_state import ProducerStateEntry
+from rayqueue.server.replication.producer_state import ProducerSnapshot
 from rayqueue.server.runtime.records import BarrierKey, OwnerKey, ShardOwner
 from rayqueue.server.share import coordinator as share_coordinator
+from rayqueue.server.transactions import records as transaction_records
 
 SNAPSHOT = Path(__file__).with_name("snapshot.json")
 # An older coordinator would ignore a new field of these requests. A new method must carry it instead.
@@ -114,13 +115,14 @@ def _layouts() -> Iterator[tuple[str, str]]:
     for value in (ShardOwner, *filter(_is_tagged, vars(group_records).values())):
         if isinstance(_tag(value), int):
             yield f"offsets topic value {value.__name__}, version {_tag(value)}", describe(value)
-    for stored in filter(_is_tagged, vars(share_coordinator).values()):
-        if isinstance(_tag(stored), int):
-            yield f"share state value {stored.__name__}, version {_tag(stored)}", describe(stored)
-        else:
-            yield f"share state key {_tag(stored)!r}", describe(stored)
+    for topic, module in (("share state", share_coordinator), ("transaction state", transaction_records)):
+        for stored in filter(_is_tagged, vars(module).values()):
+            if isinstance(_tag(stored), int):
+                yield f"{topic} value {stored.__name__}, version {_tag(stored)}", describe(stored)
+            else:
+                yield f"{topic} key {_tag(stored)!r}", describe(stored)
     yield f"checkpoint, version {checkpoint.VERSION}", describe(checkpoint.Checkpoint)
-    yield f"producer snapshot, version {checkpoint.VERSION}", describe(ProducerStateEntry)
+    yield f"producer snapshot, version {checkpoint.VERSION}", describe(ProducerSnapshot)
     yield f"index entry, version {checkpoint.VERSION}", batch_header._ENTRY.format
     yield f"batch header, version {batch_header.FORMAT_VERSION}", ipc._HEADER.format
     for content in JSON_FILES:

@@ -17,7 +17,8 @@ from rayqueue.data.connection import MetadataClient
 from rayqueue.format.batches import decode, unpack_entries
 from rayqueue.format.log_schema import UNTYPED_SCHEMA
 from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
-from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, TopicInfo, TopicSpec
+from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, Endpoint, TopicInfo, TopicSpec
+from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest
 from rayqueue.protocol.replica import (
     FETCH,
     PRODUCE,
@@ -82,6 +83,8 @@ class Batch:
     attributes: int = 0
     crc: int | None = None
     schema_version: int = 0
+    transactional_id: str = ""
+    adds_partition: bool = True
 
     def header(self) -> ProduceBatch:
         crc = crc_of(self.message) if self.crc is None else self.crc
@@ -95,6 +98,8 @@ class Batch:
             self.attributes,
             crc,
             self.schema_version,
+            transactional_id=self.transactional_id,
+            adds_partition=self.adds_partition,
         )
 
 
@@ -136,6 +141,18 @@ class WireClient:
     def call_coordinator(self, api: Any, request: Any) -> Any:
         return self.client.run(self.client.metadata.call_coordinator(api, request))
 
+    def call_shard(self, key: str, is_transactional_id: bool, api: Any, request: Any) -> Any:
+        """Sends a request to the coordinator of a group or a transactional id, and retries while that is loading."""
+        metadata = self.client.metadata
+
+        async def attempt() -> Any:
+            lookup = FindGroupCoordinatorRequest(key, is_transactional_id=is_transactional_id)
+            found = await metadata.call_broker(FIND_GROUP_COORDINATOR, lookup)
+            endpoint = Endpoint(found.broker_id, found.host, found.port, found.incarnation)
+            return await metadata.network.call(endpoint, api, request)
+
+        return self.client.run(metadata.network.retry(attempt))
+
     def create(self, name: str, partitions: int = 1, **configs: str) -> TopicInfo:
         spec = TopicSpec(name, partitions, -1, {k.replace("_", "."): v for k, v in configs.items()}, b"", "")
         response = self.call_coordinator(CREATE_TOPICS, CreateTopicsRequest([spec]))
@@ -149,9 +166,10 @@ class WireClient:
         self._connections.append(connection)
         return connection
 
-    def subscribe(self, topic: TopicInfo, offset: int, credit: int = 1 << 30) -> Reader:
+    def subscribe(self, topic: TopicInfo, offset: int, credit: int = 1 << 30, **options: Any) -> Reader:
         connection = self.connect(topic)
-        connection.send(FETCH, FetchRequest([FetchPartition(1, topic.topic_id, 0, offset, -1, False)], [], credit))
+        partition = FetchPartition(1, topic.topic_id, 0, offset, -1, **{"mapped": False, **options})
+        connection.send(FETCH, FetchRequest([partition], [], credit))
         return Reader(connection)
 
     def close(self) -> None:

@@ -34,7 +34,7 @@ def test_offset_outside_the_log_is_rejected_with_the_valid_range(wire: WireClien
     produce(wire.connect(topic), batch_of(topic, [b"a", b"b"]))
     for offset in (-1, 3, 10**12):
         (part,) = wire.subscribe(topic, offset).receive()
-        assert (error_of(part), part.log_start, part.high_watermark) == (errors.OffsetOutOfRange, 0, 2)
+        assert (error_of(part), part.log_start, part.readable_end) == (errors.OffsetOutOfRange, 0, 2)
 
 
 def test_each_invalid_partition_of_a_fetch_gets_its_own_error(wire: WireClient, topic: TopicInfo):

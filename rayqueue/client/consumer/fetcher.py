@@ -535,7 +535,7 @@ class Fetcher:
             if part.error or part.leader_epoch < state.leader_epoch:
                 self._on_part_error(session, state, part)
                 continue
-            state.leader_epoch, state.high_watermark = part.leader_epoch, part.high_watermark
+            state.leader_epoch, state.high_watermark = part.leader_epoch, part.readable_end
             state.log_start = part.log_start
             self.ready[state] = None
             if part.entries:
@@ -569,9 +569,9 @@ class Fetcher:
             self._discard(state)
             self._mark_changed(state)
             return
-        state.mapped_end = part.high_watermark
+        state.mapped_end = part.readable_end
         # A follower may still have to learn that the position is committed. Only the leader knows the log's range.
-        is_ahead = state.position > part.high_watermark and not self._reads_from_follower(state, session)
+        is_ahead = state.position > part.readable_end and not self._reads_from_follower(state, session)
         if is_ahead:
             self._stop_mapping(state)
 
@@ -595,7 +595,7 @@ class Fetcher:
             self._leave_replica(state, session)
         else:
             if isinstance(error, OffsetOutOfRange):
-                state.log_start, state.high_watermark = part.log_start, part.high_watermark
+                state.log_start, state.high_watermark = part.log_start, part.readable_end
             self._on_fetch_error(state, error)
 
     def _on_fetch_error(self, state: TopicPartitionState, error: RayQueueError) -> None:

@@ -385,17 +385,17 @@ class ClassicGroup:
         if self._metadata.state == PREPARING_REBALANCE:
             raise self._rebalance_error()
 
-    def accept_commit(self, request: KafkaCommitRequest) -> None:
+    def accept_commit(self, request: KafkaCommitRequest, is_transactional: bool) -> None:
         """Checks that a member may commit, and renews its session.
 
         A member may commit while a rebalance is being prepared, because that is when it gives up its partitions.
 
         Raises:
             UnknownMember, FencedInstance, IllegalGeneration: The sender is not a member of this generation.
-            RebalanceInProgress: The generation has no assignments yet.
+            RebalanceInProgress: The generation has no assignments yet. As in Kafka, a transaction is exempt from this.
         """
         self._check_generation(request.member_id, request.instance_id, request.epoch)
-        if self._metadata.state == COMPLETING_REBALANCE:
+        if self._metadata.state == COMPLETING_REBALANCE and not is_transactional:
             raise self._rebalance_error()
         self._renew_session(request.member_id)
 

@@ -26,6 +26,7 @@ from rayqueue.errors import (
     GroupNotFound,
     InconsistentGroupProtocol,
     InvalidGroup,
+    InvalidTransactionState,
     ProtocolError,
     RayQueueError,
     RecordTooLarge,
@@ -63,6 +64,13 @@ from rayqueue.protocol.kafka_groups import (
     SyncGroupRequest,
 )
 from rayqueue.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse
+from rayqueue.protocol.transactions import (
+    NO_TRANSACTION,
+    AddToTransactionRequest,
+    TransactionalCommitRequest,
+    WriteGroupMarkerRequest,
+    has_ended,
+)
 from rayqueue.server.groups import consumer_protocol, offsets
 from rayqueue.server.groups.assignors import Topics
 from rayqueue.server.groups.classic_group import STABLE, ClassicGroup, ShardContext
@@ -72,6 +80,7 @@ from rayqueue.server.groups.records import (
     GroupKey,
     KafkaSubscription,
     MemberMetadata,
+    OffsetKey,
     Record,
     ShareGroupKey,
     by_topic,
@@ -171,7 +180,15 @@ class StreamClosed:
     stream: int
 
 
-GroupEvent = TopicsChanged | ConfigChanged | StreamOpened | StreamClosed
+@dataclass(frozen=True, slots=True)
+class TransactionVerified:
+    """The outcome of a `VerifyTransaction`, which is the number of the transaction or an error."""
+
+    verification: int
+    result: int | RayQueueError
+
+
+GroupEvent = TopicsChanged | ConfigChanged | StreamOpened | StreamClosed | TransactionVerified
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +209,28 @@ class Push:
 
     stream: int
     response: GroupHeartbeatResponse
+
+
+@dataclass(frozen=True, slots=True)
+class VerifyTransaction:
+    """Sends a request to the transaction coordinator. The driver must always follow it with `TransactionVerified`."""
+
+    verification: int
+    group_id: str
+    request: AddToTransactionRequest
+
+
+@dataclass(slots=True)
+class UnverifiedCommit:
+    """A transactional commit that waits for the transaction coordinator.
+
+    Attributes:
+        last_ended: The transaction number of the latest marker that its producer has got in the meantime.
+    """
+
+    call: Any
+    request: TransactionalCommitRequest
+    last_ended: int = NO_TRANSACTION
 
 
 class MemberStreams:
@@ -263,6 +302,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         self._classic_groups: dict[str, ClassicGroup] = {}  # The classic groups that have members.
         self._next_assignment_ms: dict[str, int] = {}  # By group id.
         self._share_heartbeats_ms: dict[GroupMember, int] = {}  # The time of each share member's last heartbeat.
+        self._unverified: dict[int, UnverifiedCommit] = {}
+        self._last_verification = 0
         # The remaining attributes describe the current step.
         self._reassigned: dict[GroupMember, None] = {}
         self._freed: dict[str, list[GroupPartition]] = {}  # By group id.
@@ -284,6 +325,8 @@ class GroupCoordinatorShard(CoordinatorShard):
                 self._update_topics(event.topics)
             case ConfigChanged():
                 self._config = event.config
+            case TransactionVerified():
+                self._transaction_verified(event)
 
     def _finish_step(self) -> None:
         self._push_assignments()
@@ -325,6 +368,8 @@ class GroupCoordinatorShard(CoordinatorShard):
             for call in classic.waiting_calls:
                 self._abandon(call)
         self._classic_groups.clear()
+        while self._unverified:
+            self._abandon(self._unverified.popitem()[1].call)
 
     def _update_topics(self, topics: Topics) -> None:
         previous, previous_ids = self._topics, self._topic_names.keys()
@@ -388,8 +433,12 @@ class GroupCoordinatorShard(CoordinatorShard):
                 self._respond(request.call, self._share_heartbeat(message))
             case AlterShareOffsetsRequest():
                 self._respond(request.call, self._prepare_share_offsets(message))
+            case WriteGroupMarkerRequest():
+                self._respond(request.call, self._write_marker(message))
             case _ if share_group is not None:
                 self._respond(request.call, self._dispatch_to_share_group(share_group, message))
+            case TransactionalCommitRequest():
+                self._verify_transaction(request.call, message)
             case JoinGroupRequest():
                 with self._classic_group(message.group_id) as classic:
                     classic.join(request.call, message)
@@ -569,24 +618,97 @@ class GroupCoordinatorShard(CoordinatorShard):
     def _commit(
         self, group: ConsumerGroup, request: OffsetCommitRequest, check_ownership: offsets.OwnershipCheck | None
     ) -> OffsetCommitResponse:
-        max_bytes = self._config.max_metadata_bytes
-        records, response = offsets.commit_offsets(
-            group, request, check_ownership, self._topics, self._topic_names, max_bytes, self._wall_ms
-        )
+        records, response = self._commit_records(group, request, check_ownership)
+        if group.pending_offsets:
+            records += offsets.superseded_pending(group, records)
         self._write_if_small(records, RecordTooLarge)
         return response
 
+    def _commit_records(
+        self, group: ConsumerGroup, request: OffsetCommitRequest, check_ownership: offsets.OwnershipCheck | None
+    ) -> tuple[list[Record], OffsetCommitResponse]:
+        max_bytes = self._config.max_metadata_bytes
+        return offsets.commit_offsets(
+            group, request, check_ownership, self._topics, self._topic_names, max_bytes, self._wall_ms
+        )
+
     def _kafka_commit(self, request: KafkaCommitRequest) -> OffsetCommitResponse:
         group = self.state.group_or_empty(request.group_id)
+        return self._commit(group, *self._check_any_committer(group, request, is_transactional=False))
+
+    def _check_any_committer(
+        self, group: ConsumerGroup, request: KafkaCommitRequest, is_transactional: bool
+    ) -> tuple[OffsetCommitRequest, offsets.OwnershipCheck | None]:
+        """Checks a sender that may be a member of either protocol. Returns its commit and the check for partitions."""
         if request.epoch < 0 and not group.size:
             commit = OffsetCommitRequest(request.group_id, "", 0, request.offsets)
-            return self._commit(group, commit, offsets.check_committer(group, commit, self._topic_names))
+            return commit, offsets.check_committer(group, commit, self._topic_names)
         commit = OffsetCommitRequest(request.group_id, request.member_id, request.epoch, request.offsets)
         if request.member_id in group.members:
-            return self._commit(group, commit, offsets.check_committer(group, commit, self._topic_names))
+            return commit, offsets.check_committer(group, commit, self._topic_names)
         with self._classic_group(request.group_id) as classic:
-            classic.accept_commit(request)
-        return self._commit(group, commit, None)  # The assignments are opaque, so only the generation is checked.
+            classic.accept_commit(request, is_transactional)
+        return commit, None  # The assignments are opaque, so only the generation is checked.
+
+    # Transactions
+
+    def _verify_transaction(self, call: Any, request: TransactionalCommitRequest) -> None:
+        """Has the transaction coordinator confirm that the group will receive the marker of the transaction."""
+        check_id("group id", request.group_id)
+        self._last_verification += 1
+        self._unverified[self._last_verification] = UnverifiedCommit(call, request)
+        addition = AddToTransactionRequest(
+            request.transactional_id, request.producer, groups=[request.group_id], verify_only=not request.adds_group
+        )
+        self._effects.append(VerifyTransaction(self._last_verification, request.group_id, addition))
+
+    def _transaction_verified(self, event: TransactionVerified) -> None:
+        commit = self._unverified.pop(event.verification, None)
+        if commit is None:
+            return  # The shard has been unloaded since, so another owner may have received the marker.
+        try:
+            if isinstance(event.result, RayQueueError):
+                raise event.result
+            if has_ended(event.result, commit.last_ended):
+                raise InvalidTransactionState(f"The transaction of {commit.request.transactional_id!r} has ended.")
+            self._respond(commit.call, self._transactional_commit(commit.request, event.result))
+        except RayQueueError as error:
+            self._respond(commit.call, error)
+
+    def _transactional_commit(self, request: TransactionalCommitRequest, number: int) -> OffsetCommitResponse:
+        group_id, producer_id = request.group_id, request.producer.producer_id
+        if (share_group := self.state.share_groups.get(group_id)) is not None:
+            self._dispatch_to_share_group(share_group, request)  # It raises the error for this case.
+        group = self.state.group_or_empty(group_id)
+        if request.member_id:
+            sender = KafkaCommitRequest(
+                group_id, request.member_id, request.member_epoch, request.offsets, request.instance_id
+            )
+            commit, check_ownership = self._check_any_committer(group, sender, is_transactional=True)
+        else:
+            commit, check_ownership = OffsetCommitRequest(group_id, "", 0, request.offsets), None
+            if request.requires_empty_group:
+                offsets.check_committer(group, commit, self._topic_names)
+        records, response = self._commit_records(group, commit, check_ownership)
+        records = offsets.as_pending(records, producer_id, number)
+        # The marker writes all offsets of the transaction in one append, with a tombstone for each pending one.
+        stored = {key: value for key, value in group.pending_offsets.items() if key.producer_id == producer_id}
+        self._check_size(2 * list((stored | dict(records)).items()), RecordTooLarge)
+        self._write(records)
+        return response
+
+    def _write_marker(self, request: WriteGroupMarkerRequest) -> Empty:
+        marker = request.marker
+        for commit in self._unverified.values():
+            is_affected = commit.request.producer.producer_id == marker.producer_id
+            if is_affected and not has_ended(marker.transaction_number, commit.last_ended):
+                commit.last_ended = marker.transaction_number
+        records = offsets.resolve_pending(self.state.group_or_empty(request.group_id), marker)
+        self._write(records)
+        for key, _ in records:
+            if isinstance(key, OffsetKey) and key.topic_id not in self._topic_names:
+                self._timers.set(("deleted topic", key.topic_id), self._now_ms + self._config.unknown_topic_grace_ms)
+        return Empty()
 
     # Descriptions
 
@@ -910,7 +1032,7 @@ class GroupCoordinatorShard(CoordinatorShard):
 
         def tombstones(group: ConsumerGroup) -> list[Record]:
             expired = offsets.expired_offsets(group, self._topics, cutoff_ms)
-            if not group.size and len(expired) == len(group.offsets):
+            if not group.size and not group.pending_offsets and len(expired) == len(group.offsets):
                 return offsets.delete_group(group)
             unused = offsets.expired_subscriptions(group, cutoff_ms)
             return offsets.offset_tombstones(group, expired) + offsets.subscription_tombstones(group, unused)

@@ -60,6 +60,8 @@ from rayqueue.server.groups.records import (
     MemberMetadata,
     OffsetAndMetadata,
     OffsetKey,
+    PendingOffset,
+    PendingOffsetKey,
     Record,
     ShareGroupKey,
     ShareMemberKey,
@@ -114,6 +116,7 @@ class ConsumerGroup:
         target: The target assignment of each member.
         current: The current assignment of each member.
         offsets: The committed offsets.
+        pending_offsets: The offsets of unfinished transactions.
         classic: The state of the classic protocol. It has no members while `members` has any.
         subscriptions: The initial partitions of each topic name and pattern that the group has subscribed to.
         owners: An index of the member that owns each partition, whether it is assigned or being revoked.
@@ -128,6 +131,7 @@ class ConsumerGroup:
         self.target: dict[str, frozenset[GroupPartition]] = {}
         self.current: dict[str, MemberAssignment] = {}
         self.offsets: dict[GroupPartition, OffsetAndMetadata] = {}
+        self.pending_offsets: dict[PendingOffsetKey, PendingOffset] = {}
         self.classic = ClassicState()
         self.subscriptions: dict[str, InitialPartitions] = {}
         self.owners: dict[GroupPartition, str] = {}
@@ -137,7 +141,7 @@ class ConsumerGroup:
     @property
     def exists(self) -> bool:
         """Whether the log has any live record of this group."""
-        tables = self.members, self.target, self.current, self.offsets, self.subscriptions
+        tables = self.members, self.target, self.current, self.offsets, self.pending_offsets, self.subscriptions
         return self.metadata is not NO_METADATA or any(tables) or self.classic != ClassicState()
 
     @property
@@ -541,6 +545,10 @@ class ShardState:
                 group.offsets.pop(GroupPartition(key.topic_id, key.partition), None)
             case OffsetKey():
                 group.offsets[GroupPartition(key.topic_id, key.partition)] = value
+            case PendingOffsetKey() if value is None:
+                group.pending_offsets.pop(key, None)
+            case PendingOffsetKey():
+                group.pending_offsets[key] = value
             case CurrentAssignmentKey():
                 group.replay_current(key.member_id, value)
             case TargetAssignmentKey():

@@ -32,6 +32,7 @@ from rayqueue.protocol.groups import (
     OffsetFetchRequest,
     OffsetFetchResponse,
 )
+from rayqueue.protocol.transactions import Marker
 from rayqueue.server.groups.assignors import Topics
 from rayqueue.server.groups.group import NO_METADATA, ConsumerGroup, check_id
 from rayqueue.server.groups.records import (
@@ -40,6 +41,8 @@ from rayqueue.server.groups.records import (
     InitialPartitions,
     OffsetAndMetadata,
     OffsetKey,
+    PendingOffset,
+    PendingOffsetKey,
     Record,
     SubscriptionKey,
 )
@@ -164,6 +167,40 @@ def _is_superseded(stored: OffsetAndMetadata | None, committer_id: str, sequence
     return stored.committer_id == committer_id and sequence < stored.sequence
 
 
+# Transactions
+
+
+def as_pending(records: list[Record], producer_id: int, transaction_number: int) -> list[Record]:
+    """Converts the records of a commit to those that store its offsets until a transaction ends."""
+    pending: list[Record] = []
+    for key, value in records:
+        assert isinstance(key, OffsetKey) and isinstance(value, OffsetAndMetadata)
+        pending_key = PendingOffsetKey(key.group_id, producer_id, key.topic_id, key.partition)
+        pending.append((pending_key, PendingOffset(transaction_number, value)))
+    return pending
+
+
+def resolve_pending(group: ConsumerGroup, marker: Marker) -> list[Record]:
+    """Commits or discards the offsets of a transaction. A marker that arrives again finds none."""
+    records: list[Record] = []
+    for key, pending in group.pending_offsets.items():
+        if (key.producer_id, pending.transaction_number) == (marker.producer_id, marker.transaction_number):
+            if marker.is_commit:
+                records.append((OffsetKey(key.group_id, key.topic_id, key.partition), pending.offset))
+            records.append((key, None))
+    return records
+
+
+def superseded_pending(group: ConsumerGroup, commit: list[Record]) -> list[Record]:
+    """Discards the pending offsets of the partitions in a later commit, which they must not overwrite."""
+    committed = {key for key, _ in commit}
+    return [
+        (key, None)
+        for key in group.pending_offsets
+        if OffsetKey(key.group_id, key.topic_id, key.partition) in committed
+    ]
+
+
 # New partitions
 
 
@@ -213,6 +250,9 @@ def fetch_offsets(group: ConsumerGroup, request: OffsetFetchRequest) -> OffsetFe
         _check_member(group, request.member_id)
     partitions = sorted(group.offsets) if request.partitions is None else dict.fromkeys(request.partitions)
     response = OffsetFetchResponse(committed_offsets(group, partitions))
+    if group.pending_offsets:
+        unstable = {GroupPartition(key.topic_id, key.partition) for key in group.pending_offsets}
+        response.unstable_partitions = sorted(unstable if request.partitions is None else unstable & set(partitions))
     if request.member_id and group.members[request.member_id].expressions:
         counts = _initial_counts(group)
         response.new_partitions = [
@@ -261,8 +301,10 @@ def delete_group(group: ConsumerGroup) -> list[Record]:
     """Deletes a group with all its offsets.
 
     Raises:
-        GroupNotEmpty: The group has members.
+        GroupNotEmpty: The group has members, or offsets in an unfinished transaction.
     """
+    if group.pending_offsets:
+        raise GroupNotEmpty(f"An open transaction includes offsets of group {group.group_id!r}. Wait until it ends.")
     if group.size:
         has_stopped_member = any(member.left_temporarily for member in group.members.values())
         hint = " A stopped static member counts until its session.timeout.ms expires." if has_stopped_member else ""

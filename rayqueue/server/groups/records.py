@@ -9,6 +9,8 @@
     ["current", group id, member id]             CurrentAssignment
     ["subscription", group id, expression]       InitialPartitions
     ["offset", group id, topic id, partition]    OffsetAndMetadata
+    ["pending offset", group id, producer id,
+                       topic id, partition]      PendingOffset
     ["classic", group id]                        ClassicGroupMetadata
     ["classic member", group id, member id]      ClassicMember
     ["classic assignment", group id, member id]  ClassicAssignment
@@ -59,6 +61,13 @@ class SubscriptionKey(StoredStruct, tag="subscription", frozen=True):
 
 class OffsetKey(StoredStruct, tag="offset", frozen=True):
     group_id: str
+    topic_id: bytes
+    partition: int
+
+
+class PendingOffsetKey(StoredStruct, tag="pending offset", frozen=True):
+    group_id: str
+    producer_id: int
     topic_id: bytes
     partition: int
 
@@ -211,6 +220,13 @@ class OffsetAndMetadata(StoredStruct, tag=VERSION, frozen=True):
     sequence: int = 0
 
 
+class PendingOffset(StoredStruct, tag=VERSION, frozen=True):
+    """An offset that becomes the committed one if the producer's transaction with this number commits."""
+
+    transaction_number: int
+    offset: OffsetAndMetadata
+
+
 class ClassicGroupMetadata(StoredStruct, tag=VERSION, frozen=True):
     """The state of a group whose current or most recent members use the classic protocol.
 
@@ -287,6 +303,7 @@ Key = (
     | CurrentAssignmentKey
     | SubscriptionKey
     | OffsetKey
+    | PendingOffsetKey
     | ClassicGroupKey
     | ClassicMemberKey
     | ClassicAssignmentKey
@@ -300,6 +317,7 @@ Value = (
     | CurrentAssignment
     | InitialPartitions
     | OffsetAndMetadata
+    | PendingOffset
     | ClassicGroupMetadata
     | ClassicMember
     | ClassicAssignment
@@ -319,6 +337,7 @@ _CODEC = RecordCodec(
         CurrentAssignmentKey: CurrentAssignment,
         SubscriptionKey: InitialPartitions,
         OffsetKey: OffsetAndMetadata,
+        PendingOffsetKey: PendingOffset,
         ClassicGroupKey: ClassicGroupMetadata,
         ClassicMemberKey: ClassicMember,
         ClassicAssignmentKey: ClassicAssignment,

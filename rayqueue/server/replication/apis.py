@@ -33,7 +33,9 @@ from rayqueue.net.shared_memory import ServerMemory
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
+from rayqueue.protocol.transactions import WRITE_MARKERS, WriteMarkersRequest
 from rayqueue.server.replication.fetch_session import ConsumerSession, ReplicationSession
+from rayqueue.server.replication.partition import FetchIsolation, Partition, ReadBounds
 from rayqueue.server.replication.pending_appends import AppendOrigin, DelayedProduce
 from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.storage.log import Log
@@ -146,6 +148,7 @@ class ReplicaApis:
         server.register_callback(rpc.SHARE_MEMORY, self._share_memory)
         server.register_callback(rpc.FETCH, self._start_fetching)
         server.register_callback(rpc.REPLICATE, self._start_replicating)
+        server.register(WRITE_MARKERS, self._write_markers)
         server.register(rpc.LOCATE_DATA, lambda _: data_directory)
         server.register(rpc.VERIFY_BATCH, self._verify_batch)
         server.register(rpc.LIST_OFFSETS, self._list_offsets)
@@ -196,6 +199,9 @@ class ReplicaApis:
         connection.callbacks[rpc.REPLICATE.key] = session.handle
         session.handle(connection, correlation_id, request, buffers)
 
+    async def _write_markers(self, request: WriteMarkersRequest) -> rpc.ProduceResponse:
+        return rpc.ProduceResponse(await self._manager.write_markers(request.markers, request.timeout_ms))
+
     # Queries
 
     async def _verify_batch(self, request: rpc.VerifyBatchRequest) -> Empty:
@@ -207,14 +213,15 @@ class ReplicaApis:
 
     async def _find_offset(self, query: rpc.OffsetQuery) -> rpc.OffsetResult:
         partition = self._manager.get_partition(query.topic_id, query.partition)
-        log, high_watermark = partition.leader_log(), partition.high_watermark
+        log = partition.leader_log()
+        limit = partition.read_bounds(FetchIsolation.of_consumer(query.read_committed)).limit
         if query.leader_epoch > partition.leader_epoch:
             raise FencedLeaderEpoch(f"The leader of partition {partition} has not seen epoch {query.leader_epoch}.")
         if query.timestamp == rpc.EARLIEST_TIMESTAMP:
             return rpc.OffsetResult(log.start_offset)
         if query.timestamp == rpc.LATEST_TIMESTAMP:
-            return rpc.OffsetResult(high_watermark)
-        found = await partition.read_log(lambda log: log.offset_for_timestamp(query.timestamp, high_watermark))
+            return rpc.OffsetResult(limit)
+        found = await partition.read_log(lambda log: log.offset_for_timestamp(query.timestamp, limit))
         return rpc.OffsetResult(*found) if found else rpc.OffsetResult()
 
     async def _find_timestamps(self, request: rpc.FindTimestampsRequest) -> rpc.ListOffsetsResponse:
@@ -256,16 +263,7 @@ class ReplicaApis:
     async def _describe_logs(self, _: Empty) -> rpc.DescribeLogsResponse:
         return rpc.DescribeLogsResponse(
             [
-                rpc.LogDescription(
-                    *partition.key,
-                    partition.directory,
-                    log.size_bytes,
-                    log.segment_count,
-                    log.start_offset,
-                    log.end_offset,
-                    partition.high_watermark,
-                    partition.leader_epoch,
-                )
+                partition.describe_log(log, partition.directory, log.size_bytes)
                 async for partition in in_steps(self._manager.partitions.values())
                 if (log := partition.log) is not None
             ]
@@ -291,29 +289,33 @@ class ReplicaApis:
         splits = max(1, min(request.splits, MAX_SPLITS_PER_RESPONSE // max(1, len(request.queries))))
 
         async def measure(query: rpc.MeasureQuery) -> rpc.MeasureResult:
-            return await self._search(query, query.start, partial(_measure_range, query, splits))
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+            isolation = FetchIsolation.of_consumer(query.read_committed)
+            return await _search(partition, query.start, isolation, partial(_measure_range, query, splits, partition))
 
         return rpc.MeasureResponse(await _run_queries(request.queries, measure, rpc.MeasureResult))
 
     async def _find_written(self, request: rpc.FindWrittenRequest) -> rpc.FindWrittenResponse:
         async def find(query: rpc.WrittenQuery) -> rpc.WrittenResult:
-            return await self._search(query, query.offset, partial(_find_producer_ranges, query))
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+            search = partial(_find_producer_ranges, query)
+            return await _search(partition, query.offset, FetchIsolation.HIGH_WATERMARK, search)
 
         return rpc.FindWrittenResponse(await _run_queries(request.queries, find, rpc.WrittenResult))
 
-    async def _search(
-        self, query: rpc.MeasureQuery | rpc.WrittenQuery, offset: int, search: Callable[[int, int, Log], Result]
-    ) -> Result:
-        """Runs `search` on the committed range from `offset` on, and repeats it if retention interferes."""
-        partition = self._manager.get_partition(query.topic_id, query.partition)
-        while True:
-            log = partition.leader_log()
-            start = max(offset, log.start_offset)
-            try:
-                return await partition.read_log(partial(search, start, partition.high_watermark))
-            except (OffsetOutOfRange, StorageError):
-                if log.start_offset <= start:
-                    raise
+
+async def _search(
+    partition: Partition, offset: int, isolation: FetchIsolation, search: Callable[[int, ReadBounds, Log], Result]
+) -> Result:
+    """Runs `search` on the readable range from `offset` on, and repeats it if retention interferes."""
+    while True:
+        log = partition.leader_log()
+        start = max(offset, log.start_offset)
+        try:
+            return await partition.read_log(partial(search, start, partition.read_bounds(isolation)))
+        except (OffsetOutOfRange, StorageError):
+            if log.start_offset <= start:
+                raise
 
 
 async def _run_queries(
@@ -343,13 +345,14 @@ def _find_timestamps(lookups: list[TimestampLookup | RayQueueError]) -> list[rpc
 
 
 def _measure_range(
-    query: rpc.MeasureQuery, splits: int, start: int, high_watermark: int, log: Log
+    query: rpc.MeasureQuery, splits: int, partition: Partition, start: int, bounds: ReadBounds, log: Log
 ) -> rpc.MeasureResult:
-    end = min(query.end, high_watermark)
+    end = min(query.end, bounds.limit)
     if start >= end:
         return rpc.MeasureResult([start], [0], [0])
-    points = log.measure(start, end, splits)
-    return rpc.MeasureResult(points.offsets, points.records, points.sizes, _column_widths(log, start, high_watermark))
+    has_markers = partition.unified_log.producers.transactions.last_marker_offset >= start
+    points = log.measure(start, end, splits, bounds.aborted if has_markers else None)
+    return rpc.MeasureResult(points.offsets, points.records, points.sizes, _column_widths(log, start, bounds.limit))
 
 
 def _column_widths(log: Log, offset: int, high_watermark: int) -> dict[str, float]:
@@ -367,14 +370,14 @@ def _column_widths(log: Log, offset: int, high_watermark: int) -> dict[str, floa
     return {}
 
 
-def _find_producer_ranges(query: rpc.WrittenQuery, start: int, high_watermark: int, log: Log) -> rpc.WrittenResult:
+def _find_producer_ranges(query: rpc.WrittenQuery, start: int, bounds: ReadBounds, log: Log) -> rpc.WrittenResult:
     intervals: list[tuple[int, int]] = []
     searched = 0
     for entries in log.entries_from(start):
         if searched >= MAX_SEARCHED_BATCHES or len(intervals) >= MAX_INTERVALS:
             return rpc.WrittenResult(intervals, int(entries["base_offset"][0]))
         searched += len(entries)
-        for first, end in _adjacent_ranges(entries[entries["last_offset"] < high_watermark], query, start):
+        for first, end in _adjacent_ranges(entries[entries["last_offset"] < bounds.limit], query, start):
             if intervals and intervals[-1][1] == first:
                 intervals[-1] = intervals[-1][0], end
             else:

@@ -13,7 +13,9 @@ from typing import Any, TypeVar
 
 from rayqueue._internal.files import FileSystem
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.errors import NotLeaderOrFollower, RayQueueError
 from rayqueue.protocol.metrics import ReplicationCounters
+from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.client_reads import ClientReadQueue
 from rayqueue.server.storage.disk_space import DiskSpace
 
@@ -21,6 +23,7 @@ T = TypeVar("T")
 
 # A set of callbacks that keeps their order.
 Callbacks = dict[Callable[[], None], None]
+OnVerified = Callable[[int | RayQueueError], None]
 
 TICK_INTERVAL_S = 0.05
 WRITE_SLICE_S = 0.02
@@ -97,6 +100,8 @@ class ReplicaContext:
         counters: The metrics that all partitions share.
         check_queue_room: Raises an error if a queue must reject a batch. It receives the topic id, the offset of the
             batch and its number of records. The manager of the share partitions sets it.
+        verify_transaction: Starts the verification of a transactional batch. Its callback later receives the number of
+            the transaction or an error. `TransactionVerifier` sets it.
         on_queue_leadership: Called with the topic id of a queue when this process becomes its leader.
     """
 
@@ -125,6 +130,7 @@ class ReplicaContext:
         self.counters = ReplicationCounters()
         self.check_queue_room: Callable[[bytes, int, int], None] = lambda topic_id, offset, count: None
         self.on_queue_leadership: Callable[[bytes], None] = lambda topic_id: None
+        self.verify_transaction: Callable[[ProduceBatch, OnVerified], None] = _reject_transaction
         self.writes: Callbacks = {}
         self.sends: Callbacks = {}
         self.responses: Callbacks = {}
@@ -213,6 +219,10 @@ class ReplicaContext:
         self.client_reads.close()
         for pool in (self.write_pool, self.read_pool, self.validation_pool, self.conversion_pool, self.cleaner_pool):
             pool.shutdown(wait=False, cancel_futures=True)
+
+
+def _reject_transaction(batch: ProduceBatch, on_verified: OnVerified) -> None:
+    raise NotLeaderOrFollower("This replica actor is starting, and cannot verify transactions yet.")
 
 
 def _lower_thread_priority() -> None:

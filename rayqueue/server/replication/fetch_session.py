@@ -39,7 +39,7 @@ from rayqueue.protocol.replica import (
 from rayqueue.server.replication.context import TICK_INTERVAL_S
 from rayqueue.server.replication.isr import FollowerState
 from rayqueue.server.replication.leader import MAX_INLINE_BYTES, Leader
-from rayqueue.server.replication.partition import FetchIsolation, Partition
+from rayqueue.server.replication.partition import FetchIsolation, Partition, ReadBounds
 from rayqueue.server.replication.replica_manager import ReplicaManager
 
 MAX_SUBSCRIPTIONS = 100_000
@@ -49,6 +49,7 @@ MAX_SUBSCRIPTIONS_PER_PARTITION = 8
 # Consumers are served at the end of an iteration, while the new batches are in memory. They may therefore exceed the
 # scheduler's round by this time before they wait for their turns.
 SEND_OVERTIME_S = 0.02
+MAX_ABORTED_PER_PART = 5_000
 
 
 class PartitionSubscription(ABC):
@@ -84,6 +85,10 @@ class PartitionSubscription(ABC):
             self.detach()
             if error is not None:
                 self.session.send_final_part(self.error_part(error))
+
+    def without_aborted(self, batches: LogSlice) -> LogSlice:
+        """Returns recent batches as the reader may receive them."""
+        return batches
 
     @abstractmethod
     def limit(self) -> int:
@@ -253,7 +258,8 @@ class FetchSession(Generic[S]):
             is_large = self._is_client and batches.decompressed_size > SMALL_FRAME_BYTES
             lacks_memory = is_large and self._connection.charges.account.responses_are_full
             if (fits or len(batches.entries) == ENTRY_SIZE) and not is_throttled and not lacks_memory:
-                return batches
+                has_aborts = subscription.partition.unified_log.producers.transactions.aborted.ordered
+                return subscription.without_aborted(batches) if has_aborts else batches
         self._behind[subscription] = None
         return None
 
@@ -307,13 +313,16 @@ class ConsumerSubscription(PartitionSubscription):
     def __init__(self, session: ConsumerSession, partition: Partition, request: FetchPartition) -> None:
         super().__init__(session, request.subscription, partition, request.offset)
         self.mapped = request.mapped
-        self._isolation = FetchIsolation.HIGH_WATERMARK
+        self._isolation = FetchIsolation.of_consumer(request.read_committed)
         self._end = request.end
+        self._bounds = ReadBounds(0, 0, 0)  # As of the last call of `limit`.
+        # A mapped consumer has received the aborted transactions whose markers are below this offset, or needs none.
+        self._aborted_end = request.offset
         self._counts = session.subscription_counts
 
     def limit(self) -> int:
         partition, log = self.partition, self.partition.unified_log.log
-        bounds = partition.read_bounds(self._isolation)
+        bounds = self._bounds = partition.read_bounds(self._isolation)
         if log is None or (partition.leader is None and not self._follower_can_serve(bounds.log_end)):
             raise partition.not_leader_error()
         if self.mapped:
@@ -354,11 +363,13 @@ class ConsumerSubscription(PartitionSubscription):
     def part(self, batches: LogSlice | None) -> FetchPart | None:
         partition, log = self.partition, self.partition.unified_log.log
         assert log is not None
-        state = partition.unified_log.high_watermark, log.start_offset, partition.leader_epoch, log.generation
+        state = self._bounds.limit, log.start_offset, partition.leader_epoch, log.generation
         if batches is None and state == self.sent_state:
             return None
         self.sent_state = state
         part = FetchPart(self.id, state[0], state[1], state[2])
+        if self.mapped and self._bounds.aborted.ordered:
+            self._add_aborted_transactions(part)
         if batches is not None:
             part.entries, part.cost = batches.entries, batches.decompressed_size
             traffic = partition.topic.traffic
@@ -368,11 +379,25 @@ class ConsumerSubscription(PartitionSubscription):
             part.path, part.generation = partition.directory, state[3]
         return part
 
+    def _add_aborted_transactions(self, part: FetchPart) -> None:
+        """Adds those that are new to the consumer. If they do not fit into one part, it may not read further yet."""
+        aborted = self._bounds.aborted
+        first, end = aborted.position_of(self._aborted_end), aborted.position_of(self.partition.high_watermark)
+        if first < end:
+            part.aborted = aborted.ordered[first : min(end, first + MAX_ABORTED_PER_PART)]
+            self._aborted_end = part.aborted[-1].marker_offset + 1
+        if end - first > MAX_ABORTED_PER_PART:
+            part.readable_end, self.sent_state = part.log_start, ()
+            self.wake()
+
+    def without_aborted(self, batches: LogSlice) -> LogSlice:
+        return self._bounds.aborted.remove_from(batches, self.partition.topic.schemas)
+
     def error_part(self, error: RayQueueError) -> FetchPart:
         partition = self.partition
         start = -1 if partition.log is None else partition.log.start_offset
         return FetchPart(
-            self.id, partition.high_watermark, start, partition.leader_epoch, error=error.code, message=str(error)
+            self.id, self._bounds.limit, start, partition.leader_epoch, error=error.code, message=str(error)
         )
 
     def detach(self) -> None:

@@ -198,9 +198,8 @@ class Follower:
             first = batches[0].header
             if log.start_offset == log.end_offset and first.base_offset < log.end_offset <= first.last_offset:
                 # The leader's log starts inside this batch, but a log stores only whole batches.
-                self._rewrite_log(
-                    partial(self._reset, log, first.base_offset, self._unified.producers.snapshot(), batches)
-                )
+                producers = self._unified.producers.snapshot(log.end_offset)
+                self._rewrite_log(partial(self._reset, log, first.base_offset, producers, batches))
                 return
             try:
                 self._append_replicated(log, batches)

@@ -3,6 +3,9 @@
 The leader assigns offsets, appends batches and streams them to its followers. The high watermark is the
 lowest offset that the maximal ISR holds durably (see `isr`), and it never decreases. An `acks=all` request completes
 when the high watermark passes it.
+
+The first batch of a transaction waits until the transaction coordinator has confirmed it. Only the later batches of the
+same producer wait behind it.
 """
 
 from __future__ import annotations
@@ -15,18 +18,29 @@ from functools import partial
 
 from rayqueue.errors import (
     FencedLeaderEpoch,
+    InvalidRecord,
+    InvalidTransactionState,
     NotEnoughReplicas,
     NotEnoughReplicasAfterAppend,
     NotLeaderOrFollower,
+    OutOfOrderSequence,
     RayQueueError,
     RequestTimeout,
     StorageError,
     UnknownLeaderEpoch,
 )
-from rayqueue.format.batch_header import LOG_APPEND_TIME, NO_PRODUCER, NO_TIMESTAMP, BatchHeader, BatchLayout
+from rayqueue.format.batch_header import (
+    LOG_APPEND_TIME,
+    NO_PRODUCER,
+    NO_TIMESTAMP,
+    TRANSACTIONAL,
+    BatchHeader,
+    BatchLayout,
+)
 from rayqueue.format.ipc import LogBatch
 from rayqueue.protocol.controller import AlterPartition
 from rayqueue.protocol.replica import Divergence, FollowerIdentity, ProduceBatch, ProduceResult, ReplicatePartition
+from rayqueue.protocol.transactions import NO_TRANSACTION
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.isr import FollowerState, FollowerSubscription, IsrTracker
@@ -86,6 +100,7 @@ class Leader:
         self._awaiting_flush: deque[PendingAck] = deque()
         self._awaiting_commit: deque[PendingAck] = deque()
         self._followers_need_watermark = False
+        self._unverified: dict[int, list[PendingBatch]] = {}  # By producer id. The first batch is being verified.
 
     def apply_metadata(self) -> None:
         """Adopts the partition's current ISR, replicas and settings."""
@@ -105,6 +120,9 @@ class Leader:
         """Ends the role. Waiting requests and the followers receive `error`."""
         self._active = False
         self._fail_acks(error, lambda _offset, _request: True)
+        while self._unverified:
+            for pending in self._unverified.popitem()[1]:
+                pending.request.fail(pending.index, error)
         for follower in self.tracker.followers.values():
             follower.close_subscription(error)
         self._unified.drop_recent()
@@ -116,13 +134,15 @@ class Leader:
         wall_ms = int(self._context.wall_clock() * 1000)
         old_end = next_offset = self._log.end_offset
         batches: list[LogBatch] = []
-        decompressed_size = 0
+        decompressed_size = record_count = 0
         for pending in ready:
             request, batch, validated = pending.request, pending.batch, pending.validated
             assert validated is not None
             try:
                 if isinstance(validated, RayQueueError):
                     raise validated
+                if batch.transactional_id and not self._check_transaction(pending):
+                    continue
                 duplicate = self._check_append(pending, next_offset)
             except RayQueueError as error:
                 request.fail(pending.index, error.with_traceback(None))
@@ -139,6 +159,7 @@ class Leader:
                 self._unified.producers.append(header, wall_ms, old_end)
                 batches.append(validated.to_log_batch(header))
                 decompressed_size += validated.decompressed_size
+                record_count += batch.record_count
                 base_offset, end_offset, timestamp = next_offset, header.last_offset + 1, wall_ms
                 next_offset = end_offset
             if self._partition.config.message_timestamp_type != "LogAppendTime":
@@ -155,13 +176,66 @@ class Leader:
                 self._append_failed(error)
                 return
             traffic = self._partition.topic.traffic
-            traffic.records_in += next_offset - old_end
+            traffic.records_in += record_count
             for written in batches:
                 traffic.bytes_in += len(written.metadata) + len(written.body)
             self._stream_new_batches(batches, entries, decompressed_size)
         self.advance()
         if self._unified.high_watermark < next_offset:
             self._context.tick(self._tick)
+
+    def _check_transaction(self, pending: PendingBatch) -> bool:
+        """Returns whether a transactional batch may be appended now. Otherwise it waits for its verification.
+
+        Raises:
+            RayQueueError: The batch is rejected.
+        """
+        batch, producers = pending.batch, self._unified.producers
+        producer_id = batch.producer_id
+        if producer_id == NO_PRODUCER:
+            raise InvalidRecord("A transactional batch must have a producer id.")
+        if self._partition.config.queue_enable:
+            raise InvalidRecord(f"The queue {self._partition.topic.name!r} does not accept transactions. Use a topic.")
+        if producer_id in self._unverified:
+            self._unverified[producer_id].append(pending)
+            return False
+        if producers.is_in_transaction(producer_id, batch.producer_epoch):
+            return True
+        if pending.transaction_number is None:
+            self._context.verify_transaction(batch, partial(self._verified, producer_id))
+            self._unverified[producer_id] = [pending]
+            return False
+        producers.check_transaction_start(producer_id, pending.transaction_number)
+        if batch.adds_partition and batch.base_sequence and producer_id not in producers.entries:
+            raise OutOfOrderSequence(
+                f"Producer {producer_id} started a transaction with sequence number {batch.base_sequence}, not 0."
+            )
+        return True
+
+    def _verified(self, producer_id: int, result: int | RayQueueError) -> None:
+        waiting = self._unverified.pop(producer_id, None)
+        if waiting is None:
+            return  # The role has ended.
+        if isinstance(result, int):
+            waiting[0].transaction_number = result
+        else:
+            # A permanent error may not apply to the other batches, which can have another epoch.
+            for pending in waiting if result.retriable else waiting[:1]:
+                pending.validated = result
+        self.append(waiting)
+
+    def _check_marker(self, marker: ProduceBatch) -> BatchMetadata | None:
+        """Works like `_check_append` for a marker, whose `base_sequence` is the number of its transaction."""
+        if len(self.tracker.isr) < self._partition.config.min_insync_replicas:
+            raise NotEnoughReplicas(self._describe_small_isr())
+        producers = self._unified.producers
+        if marker.base_sequence != NO_TRANSACTION:
+            return producers.find_marker(marker.producer_id, marker.base_sequence)
+        if marker.producer_id not in producers.transactions.open:
+            raise InvalidTransactionState(
+                f"Producer {marker.producer_id} has no open transaction in partition {self._partition}."
+            )
+        return None
 
     def _check_append(self, pending: PendingBatch, offset: int) -> BatchMetadata | None:
         """Returns the original if the batch is a duplicate, or None if it may be appended at `offset`.
@@ -170,6 +244,8 @@ class Leader:
             RayQueueError: The batch is rejected.
         """
         request, batch, producers = pending.request, pending.batch, self._unified.producers
+        if pending.origin is AppendOrigin.MARKER:
+            return self._check_marker(batch)
         if batch.leader_epoch > self.epoch:
             raise NotLeaderOrFollower(
                 f"Partition {self._partition} has a newer leader than broker {self._context.broker_id}."
@@ -192,6 +268,10 @@ class Leader:
             duplicate = producers.check(
                 batch.producer_id, batch.producer_epoch, batch.base_sequence, batch.record_count
             )
+            if duplicate is None and batch.producer_id in producers.transactions.open and not batch.transactional_id:
+                raise InvalidTransactionState(
+                    f"Producer {batch.producer_id} has an open transaction, so it cannot write outside of it."
+                )
         if duplicate is None and self._partition.config.queue_enable:
             self._context.check_queue_room(batch.topic_id, offset, batch.record_count)
         return duplicate
@@ -201,13 +281,13 @@ class Leader:
         return f"Partition {self._partition} has {size} in-sync replicas, but min.insync.replicas is {required}."
 
     def _new_header(self, batch: ProduceBatch, layout: BatchLayout, base_offset: int, wall_ms: int) -> BatchHeader:
-        attributes = batch.attributes | layout.attributes
+        attributes = batch.attributes | layout.attributes | (TRANSACTIONAL if batch.transactional_id else 0)
         min_timestamp, max_timestamp = batch.min_timestamp, batch.max_timestamp
         if self._partition.config.message_timestamp_type == "LogAppendTime":
             attributes, min_timestamp, max_timestamp = attributes | LOG_APPEND_TIME, wall_ms, wall_ms
         return BatchHeader(
             base_offset=base_offset,
-            last_offset=base_offset + batch.record_count - 1,
+            last_offset=base_offset + (batch.record_count or 1) - 1,  # A marker has no record, but takes an offset.
             record_count=batch.record_count,
             leader_epoch=self.epoch,
             producer_id=batch.producer_id,

@@ -48,7 +48,7 @@ from rayqueue.format.batch_header import (
     BatchLayout,
     parse_valid_entries,
 )
-from rayqueue.format.batches import encode_batch, int64_values
+from rayqueue.format.batches import empty_message, encode_batch, int64_values
 from rayqueue.format.column_types import offset_width
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log_schema import LogSchema, SchemaHistory
@@ -190,6 +190,13 @@ class LogValidator:
                 "schema.validation to lenient."
             )
         return validated if target == layout else self._convert(validated, records, compression, target)
+
+    def empty_batch(self, layout: BatchLayout) -> ValidatedBatch:
+        """Returns a batch without rows, for a marker."""
+        message = empty_message(self._schemas.stored(layout))
+        template = ipc.metadata_template(message)
+        size = ipc.CRC_END + len(template[1]) + message.body.size
+        return ValidatedBatch(template, message.body, ipc.crc_of(message.body), size, layout)
 
     def _convert(
         self, batch: ValidatedBatch, records: pa.RecordBatch, compression: str, target: BatchLayout

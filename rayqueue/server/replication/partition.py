@@ -35,7 +35,8 @@ from rayqueue.errors import (
     UnknownLeaderEpoch,
 )
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.protocol.replica import ProduceBatch
+from rayqueue.format.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.protocol.replica import LogDescription, ProduceBatch
 from rayqueue.server.coordination.metadata import NO_LEADER, PartitionRecord
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
@@ -57,11 +58,18 @@ class FetchIsolation(enum.Enum):
 
     Attributes:
         LOG_END: All records that the replica has written. Only followers read this far.
-        HIGH_WATERMARK: The committed records.
+        HIGH_WATERMARK: The committed records, including those of open and aborted transactions.
+        TXN_COMMITTED: The records below the last stable offset, without those of aborted transactions.
     """
 
     LOG_END = enum.auto()
     HIGH_WATERMARK = enum.auto()
+    TXN_COMMITTED = enum.auto()
+
+    @staticmethod
+    def of_consumer(read_committed: bool) -> FetchIsolation:
+        """Returns the isolation for a consumer's isolation level."""
+        return FetchIsolation.TXN_COMMITTED if read_committed else FetchIsolation.HIGH_WATERMARK
 
 
 class ReadBounds(msgspec.Struct, frozen=True, gc=False):
@@ -71,11 +79,14 @@ class ReadBounds(msgspec.Struct, frozen=True, gc=False):
         log_start: A reader's position is out of range below this offset.
         limit: The reader may receive the records below this offset.
         log_end: A reader's position is out of range above this offset. A reader between `limit` and this offset waits.
+        aborted: The transactions whose records the reader must not receive. It is complete for the records below
+            `limit` only if they are read after this object was created, because compaction removes both.
     """
 
     log_start: int
     limit: int
     log_end: int
+    aborted: AbortedTransactions = NO_ABORTED_TRANSACTIONS
 
 
 class Partition:
@@ -193,6 +204,20 @@ class Partition:
         follower = self.follower  # Other threads read this property.
         return self.health.problem or ("" if follower is None else follower.problem)
 
+    def describe_log(self, log: Log, path: str, size: int) -> LogDescription:
+        """Describes the open log, with the given path and size in bytes."""
+        return LogDescription(
+            *self.key,
+            path=path,
+            size=size,
+            segments=log.segment_count,
+            log_start=log.start_offset,
+            log_end=log.end_offset,
+            high_watermark=self.high_watermark,
+            leader_epoch=self.leader_epoch,
+            last_stable_offset=max(log.start_offset, self.unified_log.last_stable_offset),
+        )
+
     def not_leader_error(self) -> RayQueueError:
         """Returns the error for a request that needs the leader, while this replica does not serve as one."""
         if self.closed is not None:
@@ -280,6 +305,9 @@ class Partition:
         log = self.unified_log.log
         if log is None:
             raise self.not_leader_error()
+        if isolation is FetchIsolation.TXN_COMMITTED:
+            limit = max(log.start_offset, self.unified_log.last_stable_offset)
+            return ReadBounds(log.start_offset, limit, log.end_offset, self.unified_log.producers.transactions.aborted)
         limit = log.end_offset if isolation is FetchIsolation.LOG_END else self.unified_log.high_watermark
         return ReadBounds(log.start_offset, limit, log.end_offset)
 
@@ -357,7 +385,7 @@ class Partition:
     # Deleting records
 
     def run_periodic_tasks(self) -> None:
-        """Expires producers, rolls an old segment, and retries opening the log or deleting records."""
+        """Expires producers and transactions, rolls an old segment, and retries opening the log or deleting records."""
         log = self.log
         if self.unified_log.busy or self.closed is not None:
             return
@@ -369,6 +397,7 @@ class Partition:
         self.unified_log.producers.expire(
             wall_ms - limits.producer_id_expiration_ms, limits.max_producers_per_partition
         )
+        self.unified_log.producers.transactions.forget_before(max(log.start_offset, log.compacted_offset))
         try:
             log.roll_if_due(wall_ms)
         except StorageError as error:

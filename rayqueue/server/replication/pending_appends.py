@@ -23,6 +23,7 @@ class AppendOrigin(enum.Enum):
         CLIENT: A producer. Its batches are hostile input.
         CONVERTER: This process, which has converted the batch of a Kafka producer with `from_kafka_inline`.
         MEMBER: Another process of the cluster.
+        MARKER: This process, which has built the marker that a transaction coordinator requested.
         COORDINATOR: A member that writes to an internal topic. It owns the partition's state for one leader epoch, so
             the leader rejects its batches in any other.
     """
@@ -30,6 +31,7 @@ class AppendOrigin(enum.Enum):
     CLIENT = enum.auto()
     CONVERTER = enum.auto()
     MEMBER = enum.auto()
+    MARKER = enum.auto()
     COORDINATOR = enum.auto()
 
 
@@ -70,10 +72,16 @@ class DelayedProduce:
 
 
 class PendingBatch(msgspec.Struct):
-    """A batch that waits to be appended. `validated` is None while the validation runs on another thread."""
+    """A batch that waits to be appended.
+
+    Attributes:
+        validated: The result of the validation, or None while it runs on another thread.
+        transaction_number: The number under which the transaction coordinator has confirmed the batch, or None.
+    """
 
     request: DelayedProduce
     index: int
     batch: ProduceBatch
     origin: AppendOrigin
     validated: ValidatedBatch | RayQueueError | None
+    transaction_number: int | None = None

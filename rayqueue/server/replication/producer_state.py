@@ -1,17 +1,28 @@
 """The recent batches of each idempotent producer, by which a partition detects duplicates and gaps.
 
-The design follows Kafka's `ProducerStateManager` (KIP-98, KIP-360).
+The design follows Kafka's `ProducerStateManager` (KIP-98, KIP-360). A transaction's marker counts as a batch without
+records, so one rule restores a producer's state at an earlier offset.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import islice, takewhile
 
 import msgspec
 
-from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OutOfOrderSequence, ProducerFenced, TooManyProducers
-from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS, BatchHeader
+from rayqueue.errors import (
+    CorruptRecord,
+    InvalidTransactionState,
+    NotLeaderOrFollower,
+    OutOfOrderSequence,
+    ProducerFenced,
+    TooManyProducers,
+)
+from rayqueue.format.batch_header import CONTROL_BATCH, NO_PRODUCER, SEQUENCE_MODULUS, TRANSACTIONAL, BatchHeader
+from rayqueue.protocol.transactions import NO_TRANSACTION, has_ended
 from rayqueue.server.replication.producer_quota import Origin, ProducerQuota
+from rayqueue.server.replication.transaction_index import TransactionIndex, TransactionSnapshot
 
 RETAINED_BATCHES = 5  # An idempotent producer has at most this many batches in flight.
 MAX_DEFERRED_BATCHES = 1_000
@@ -21,7 +32,11 @@ MIN_IDLE_MS = 300_000
 
 
 class BatchMetadata(msgspec.Struct, array_like=True, gc=False):
-    """Identifies a batch in the log, and holds what the response to a duplicate needs."""
+    """Identifies a batch in the log, and holds what the response to a duplicate needs.
+
+    Attributes:
+        last_transaction: The transaction number of the producer's last marker up to and including this batch.
+    """
 
     producer_epoch: int
     base_sequence: int
@@ -29,6 +44,7 @@ class BatchMetadata(msgspec.Struct, array_like=True, gc=False):
     base_offset: int
     last_offset: int
     timestamp: int
+    last_transaction: int = NO_TRANSACTION
 
 
 class ProducerStateEntry(msgspec.Struct, array_like=True):
@@ -47,7 +63,14 @@ class ProducerStateEntry(msgspec.Struct, array_like=True):
     last_append_ms: int
 
 
-_decode_snapshot = msgspec.msgpack.Decoder(dict[int, ProducerStateEntry]).decode
+class ProducerSnapshot(msgspec.Struct, array_like=True):
+    """The stored form of the states below an offset."""
+
+    entries: dict[int, ProducerStateEntry] = {}
+    transactions: TransactionSnapshot = msgspec.field(default_factory=TransactionSnapshot)
+
+
+_decode_snapshot = msgspec.msgpack.Decoder(ProducerSnapshot).decode
 
 
 class ProducerStateManager:
@@ -59,6 +82,7 @@ class ProducerStateManager:
     Attributes:
         entries: The states by producer id, in the order of their last batches. Expiration therefore looks only at the
             first entries, and a truncation only at the last ones.
+        transactions: The open and the aborted transactions. A producer with an open one is never forgotten.
 
     Raises:
         CorruptRecord: The snapshot is not valid.
@@ -66,9 +90,11 @@ class ProducerStateManager:
 
     def __init__(self, snapshot: bytes = b"") -> None:
         try:
-            self.entries = _in_order(_decode_snapshot(snapshot)) if snapshot else {}
+            stored = _decode_snapshot(snapshot) if snapshot else ProducerSnapshot()
         except msgspec.DecodeError as error:
             raise CorruptRecord(f"Failed to decode a producer snapshot: {error}") from error
+        self.entries = _in_order(stored.entries)
+        self.transactions = TransactionIndex(stored.transactions)
         self._deferred: list[tuple[int, int]] = []  # The producer ids and sequences that `check_first` has rejected.
         self._quota = ProducerQuota()
 
@@ -97,8 +123,8 @@ class ProducerStateManager:
             TooManyProducers: The client has used its share, and all producers may still retry a batch.
         """
         while not self._quota.allows(origin, limit - len(self.entries)):
-            oldest_id, oldest = next(iter(self.entries.items()))
-            if wall_ms - oldest.last_append_ms < MIN_IDLE_MS:
+            oldest_id = next(self._forgettable(), None)
+            if oldest_id is None or wall_ms - self.entries[oldest_id].last_append_ms < MIN_IDLE_MS:
                 raise TooManyProducers(
                     f"The partition has had {len(self.entries)} producers in the last {MIN_IDLE_MS // 1000} s, and "
                     f"this connection or its host has used its share of max.producers.per.partition ({limit}). "
@@ -106,6 +132,10 @@ class ProducerStateManager:
                 )
             self._forget(oldest_id)
         self._quota.add(producer_id, origin)
+
+    def _forgettable(self) -> Iterator[int]:
+        """Yields the producers without an open transaction, starting with the one that has been idle longest."""
+        return (producer_id for producer_id in self.entries if producer_id not in self.transactions.open)
 
     def _forget(self, producer_id: int) -> None:
         del self.entries[producer_id]
@@ -129,10 +159,7 @@ class ProducerStateManager:
             if same_records and batch.producer_epoch == producer_epoch:
                 return batch
         if producer_epoch < entry.producer_epoch:
-            raise ProducerFenced(
-                f"Producer {producer_id} has epoch {producer_epoch}, but another instance has written with epoch "
-                f"{entry.producer_epoch}. Close this producer."
-            )
+            raise _fenced_error(producer_id, producer_epoch, entry)
         expected = 0 if producer_epoch > entry.producer_epoch else entry.next_sequence
         if base_sequence != expected:
             raise OutOfOrderSequence(
@@ -141,8 +168,36 @@ class ProducerStateManager:
             )
         return None
 
+    def is_in_transaction(self, producer_id: int, producer_epoch: int) -> bool:
+        """Returns whether a producer has an open transaction under this epoch, which its next batch may continue.
+
+        Raises:
+            ProducerFenced: A marker or a batch with a newer epoch has ended the transactions of this one.
+        """
+        entry = self.entries.get(producer_id)
+        if entry is not None and producer_epoch < entry.producer_epoch:
+            raise _fenced_error(producer_id, producer_epoch, entry)
+        return entry is not None and producer_epoch == entry.producer_epoch and producer_id in self.transactions.open
+
+    def check_transaction_start(self, producer_id: int, number: int) -> None:
+        """Checks that a producer may start the transaction with a number that its coordinator has confirmed.
+
+        Raises:
+            InvalidTransactionState: The marker of the transaction has overtaken the confirmation. Or an earlier
+                transaction is still open, which happens only if its coordinator has lost its state.
+        """
+        if self.find_marker(producer_id, number) is not None:
+            raise InvalidTransactionState(f"The transaction of producer {producer_id} has already ended.")
+        if producer_id in self.transactions.open:
+            raise InvalidTransactionState(f"An earlier transaction of producer {producer_id} is still open.")
+
+    def find_marker(self, producer_id: int, number: int) -> BatchMetadata | None:
+        """Returns a producer's last batch if the log already has the marker of a transaction, or else None."""
+        entry = self.entries.get(producer_id)
+        return entry.batches[-1] if entry and has_ended(number, entry.batches[-1].last_transaction) else None
+
     def append(self, header: BatchHeader, wall_ms: int, written_offset: int) -> None:
-        """Records a batch that has been assigned its offsets.
+        """Records a batch or a marker that has been assigned its offsets.
 
         Args:
             header: The header of the batch.
@@ -155,25 +210,33 @@ class ProducerStateManager:
         entry = self.entries.pop(header.producer_id, None) or ProducerStateEntry(header.producer_epoch, 0, [], wall_ms)
         self.entries[header.producer_id] = entry
         batches = entry.batches
-        batches.append(
-            BatchMetadata(
-                header.producer_epoch,
-                header.base_sequence,
-                header.record_count,
-                header.base_offset,
-                header.last_offset,
-                header.max_timestamp,
-            )
+        batch = BatchMetadata(
+            header.producer_epoch,
+            header.base_sequence,
+            header.record_count,
+            header.base_offset,
+            header.last_offset,
+            header.max_timestamp,
+            batches[-1].last_transaction if batches else NO_TRANSACTION,
         )
+        if header.attributes & TRANSACTIONAL:
+            self.transactions.append(header)
+        if header.attributes & CONTROL_BATCH:
+            if header.base_sequence != NO_TRANSACTION:
+                batch.last_transaction = header.base_sequence
+            batch.base_sequence = 0 if header.producer_epoch > entry.producer_epoch else entry.next_sequence
+            batch.producer_epoch = max(header.producer_epoch, entry.producer_epoch)
+        batches.append(batch)
         while len(batches) > RETAINED_BATCHES and batches[RETAINED_BATCHES].last_offset < written_offset:
             del batches[0]
-        entry.producer_epoch = header.producer_epoch
-        entry.next_sequence = (header.base_sequence + header.record_count) % SEQUENCE_MODULUS
+        entry.producer_epoch = batch.producer_epoch
+        entry.next_sequence = (batch.base_sequence + batch.record_count) % SEQUENCE_MODULUS
         entry.last_append_ms = wall_ms
 
     def truncate(self, end_offset: int) -> None:
         """Forgets the batches from `end_offset` on, and restores each producer from its remaining batches."""
         self.entries = self._entries_below(end_offset)
+        self.transactions = TransactionIndex(self.transactions.snapshot(end_offset))
         for producer_id in self._quota.origins.keys() - self.entries.keys():
             self._quota.remove(producer_id)
 
@@ -203,14 +266,22 @@ class ProducerStateManager:
         A follower appends whatever its leader has accepted, so only this method limits the number of its producers.
         """
         entries = self.entries
-        for producer_id in list(islice(entries, max(0, len(entries) - limit))):
+        for producer_id in list(islice(self._forgettable(), max(0, len(entries) - limit))):
             self._forget(producer_id)
-        for producer_id in list(takewhile(lambda key: entries[key].last_append_ms < before_ms, entries)):
+        for producer_id in list(takewhile(lambda key: entries[key].last_append_ms < before_ms, self._forgettable())):
             self._forget(producer_id)
 
-    def snapshot(self, end_offset: int | None = None) -> bytes:
-        """Serializes the states. With `end_offset`, only the batches below that offset are included."""
-        return msgspec.msgpack.encode(self.entries if end_offset is None else self._entries_below(end_offset))
+    def snapshot(self, end_offset: int) -> bytes:
+        """Serializes the states as they were before the batch at `end_offset` was appended."""
+        stored = ProducerSnapshot(self._entries_below(end_offset), self.transactions.snapshot(end_offset))
+        return msgspec.msgpack.encode(stored)
+
+
+def _fenced_error(producer_id: int, producer_epoch: int, entry: ProducerStateEntry) -> ProducerFenced:
+    return ProducerFenced(
+        f"Producer {producer_id} has epoch {producer_epoch}, but the partition has seen epoch {entry.producer_epoch}. "
+        "Another instance has replaced the producer, or its transaction has ended."
+    )
 
 
 def _in_order(entries: dict[int, ProducerStateEntry]) -> dict[int, ProducerStateEntry]:

@@ -29,7 +29,7 @@ from rayqueue.errors import (
     StorageError,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.batch_header import COMPRESSION_MASK
+from rayqueue.format.batch_header import ABORT_MARKER, COMPRESSION_MASK, CONTROL_BATCH, TRANSACTIONAL, BatchLayout
 from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.format.segment import LogSlice
@@ -38,7 +38,13 @@ from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.metrics import ReplicaMetrics
-from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, LogDescription, MappedReads, ProduceBatch
+from rayqueue.protocol.replica import (
+    MAX_DECOMPRESSED_REQUEST_BYTES,
+    MappedReads,
+    ProduceBatch,
+    ProduceResult,
+)
+from rayqueue.protocol.transactions import PartitionMarker
 from rayqueue.server.coordination.metadata import (
     ClusterState,
     ConfigRecord,
@@ -54,8 +60,8 @@ from rayqueue.server.replication.context import ReplicaContext, TokenBucket
 from rayqueue.server.replication.controller_channel import CallController, ControllerChannel, PartitionKey
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
 from rayqueue.server.replication.partition import FetchIsolation, Partition
-from rayqueue.server.replication.partition_state import Assignment, TopicMetadata
-from rayqueue.server.replication.pending_appends import AppendOrigin, DelayedProduce, PendingBatch
+from rayqueue.server.replication.partition_state import NO_EPOCH, Assignment, TopicMetadata
+from rayqueue.server.replication.pending_appends import ACKS_ALL, AppendOrigin, DelayedProduce, PendingBatch
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcherManager
 from rayqueue.server.storage.cleaner import LogCleaner, needs_cleaning
 from rayqueue.server.storage.log import Log, delete_log, marker_path
@@ -267,6 +273,46 @@ class ReplicaManager:
         elif on_written is not None:
             context.defer(context.writes, on_written)
 
+    async def write_markers(self, markers: Sequence[PartitionMarker], timeout_ms: int) -> list[ProduceResult]:
+        """Appends the markers of transactions, and returns the result for each when it is committed or has failed."""
+        if not markers:
+            return []
+        completed = asyncio.Event()
+        deadline_s = self.context.loop.time() + timeout_ms / 1000
+        request = DelayedProduce(len(markers), ACKS_ALL, deadline_s, completed.set, ("", 0))
+        for index, marker in enumerate(markers):
+            if index and not index % BATCHES_PER_STEP:
+                await asyncio.sleep(0)
+            self._queue_marker(request, index, marker)
+        await completed.wait()
+        return request.results
+
+    def _queue_marker(self, request: DelayedProduce, index: int, target: PartitionMarker) -> None:
+        try:
+            partition = self.get_partition(target.topic_id, target.partition)
+        except RayQueueError as error:
+            request.fail(index, error)
+            return
+        marker, schemas, wall_ms = target.marker, partition.topic.schemas, self.context.wall_ms()
+        batch = ProduceBatch(
+            topic_id=target.topic_id,
+            partition=target.partition,
+            leader_epoch=NO_EPOCH,
+            producer_id=marker.producer_id,
+            producer_epoch=marker.producer_epoch,
+            base_sequence=marker.transaction_number,
+            record_count=0,
+            min_timestamp=wall_ms,
+            max_timestamp=wall_ms,
+            attributes=TRANSACTIONAL | CONTROL_BATCH | (0 if marker.is_commit else ABORT_MARKER),
+            crc=0,
+        )
+        # With the columns of the batch before it, the marker does not start a new segment.
+        layout = BatchLayout(schemas.latest, partition.optional_columns(batch, 0))
+        validated = partition.topic.validator.empty_batch(layout)
+        partition.pending.append(PendingBatch(request, index, batch, AppendOrigin.MARKER, validated))
+        self.context.defer(self.context.writes, partition.write_pending)
+
     async def _validate_on_pool(
         self,
         deferred: list[_DeferredValidation],
@@ -321,15 +367,18 @@ class ReplicaManager:
             CorruptRecord: The only copy of the log is corrupt at this offset.
             NotLeaderOrFollower: This replica does not lead the partition.
         """
-        limit, for_follower = partition.read_bounds(isolation).limit, isolation is FetchIsolation.LOG_END
+        bounds, for_follower = partition.read_bounds(isolation), isolation is FetchIsolation.LOG_END
+        limit = bounds.limit
 
         def read(log: Log) -> LogSlice | None:
             if for_follower:  # The end of the log may have advanced while the read waited for a thread.
                 return log.read_for_follower(offset, max_bytes, log.end_offset)
             if 0 <= end < limit:
                 # If no batch ends below `end`, only the batch that contains `end` is returned.
-                return log.read(offset, max_bytes, end) or log.read(offset, 1, limit)
-            return log.read(offset, max_bytes, limit)
+                found = log.read(offset, max_bytes, end) or log.read(offset, 1, limit)
+            else:
+                found = log.read(offset, max_bytes, limit)
+            return found and bounds.aborted.remove_from(found, log.schemas)
 
         return await partition.read_log(read, for_follower=for_follower)
 
@@ -550,13 +599,15 @@ class ReplicaManager:
                 continue
             self._cleaning_user_topic = partition.topic.name not in INTERNAL_TOPICS
             producer_ids = frozenset(partition.unified_log.producers.entries)
+            bounds = partition.read_bounds(FetchIsolation.TXN_COMMITTED)
             clean = partial(
                 self._cleaner.clean,
                 log,
                 wall_ms,
-                partition.high_watermark,
+                bounds.limit,
                 producer_ids,
                 partition.tombstone_limit(),
+                bounds.aborted,
             )
             try:
                 await context.loop.run_in_executor(context.cleaner_pool, clean)
@@ -601,15 +652,14 @@ class ReplicaManager:
     async def metrics(self) -> ReplicaMetrics:
         """Returns the counters, and describes the logs that this process leads according to the metadata."""
         broker_id, logs, log_bytes = self.context.broker_id, [], 0
-        for number, (key, partition) in enumerate(list(self.partitions.items()), 1):
+        for number, partition in enumerate(list(self.partitions.values()), 1):
             if not number % PARTITIONS_PER_STEP:
                 await asyncio.sleep(0)
             if (log := partition.log) is not None:
                 size = log.size_bytes
                 log_bytes += size
                 if partition.record.leader == broker_id:
-                    offsets = log.start_offset, log.end_offset, partition.high_watermark
-                    logs.append(LogDescription(*key, "", size, log.segment_count, *offsets, partition.leader_epoch))
+                    logs.append(partition.describe_log(log, "", size))
         led = {description.topic_id for description in logs}
         traffic = {
             topic_id: topic.traffic

@@ -11,7 +11,7 @@ from typing import Any
 
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import CorruptRecord, RayQueueError, StorageError
-from rayqueue.format.batch_header import parse_entries
+from rayqueue.format.batch_header import CONTROL_BATCH, parse_entries
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.segment import NEVER_MS, LogSlice
 from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
@@ -41,6 +41,7 @@ class UnifiedLog:
         log: The open log, or None while it is being opened or cannot be opened.
         busy: Whether the log is being opened, truncated or replaced. This defers changes of the role.
         high_watermark: All records below this offset are committed.
+        last_stable_offset: All transactions with records below this offset have committed markers.
         durable_offset: The log is as durable as the topic requires below this offset. That means written, and also
             flushed if `flush.messages` has made a flush due.
         recent_batches: The leader's uncommitted writes by their first offset.
@@ -59,6 +60,7 @@ class UnifiedLog:
         self.busy = False
         self.producers = ProducerStateManager()
         self.high_watermark = 0
+        self.last_stable_offset = 0
         self.durable_offset = 0
         self.recent_batches: dict[int, LogSlice] = {}
         self._context = context
@@ -94,9 +96,11 @@ class UnifiedLog:
     # Offsets
 
     def set_high_watermark(self, offset: int) -> None:
-        """Sets the high watermark and wakes the consumers."""
+        """Sets the high watermark and the last stable offset, and wakes the consumers."""
         assert self.log is not None
         self.high_watermark = self.log.high_watermark = offset
+        transactions = self.producers.transactions
+        self.last_stable_offset = transactions.advance(offset) if transactions.unstable else offset
         for consumer in self._partition.consumers:
             consumer.wake()
         if self.recent_batches:
@@ -113,7 +117,9 @@ class UnifiedLog:
         self._required_flush_offset = min(self._required_flush_offset, log.end_offset)
         self.durable_offset = min(self.durable_offset, log.end_offset)
         self.update_durable_offset(log)
-        self.set_high_watermark(max(log.start_offset, min(high_watermark, log.end_offset)))
+        high_watermark = max(log.start_offset, min(high_watermark, log.end_offset))
+        self.producers.transactions.rewind(high_watermark)
+        self.set_high_watermark(high_watermark)
         if self._required_flush_offset > log.flushed_offset:
             self._schedule_flush()
 
@@ -131,13 +137,15 @@ class UnifiedLog:
         context, config = self._context, self._partition.config
         size = 0
         for batch in batches:
-            size += len(batch.metadata) + len(batch.body)
+            if not batch.header.attributes & CONTROL_BATCH:  # A marker may use the reserve, because it frees readers.
+                size += len(batch.metadata) + len(batch.body)
         try:
-            if self._partition.topic.name not in INTERNAL_TOPICS:
+            if size and self._partition.topic.name not in INTERNAL_TOPICS:
                 context.disk_space.claim(size)
             entries = log.append(batches, wall_ms)
         except StorageError as error:
             self.producers.truncate(log.end_offset)
+            self.producers.transactions.rewind(self.high_watermark)
             context.on_write_failure(size, str(error))
             raise
         context.defer(context.cleanups, self.after_sends)
@@ -198,7 +206,7 @@ class UnifiedLog:
 
     async def save_producers(self, log: Log, offset: int, durable: bool) -> None:
         """Writes a snapshot of the producer states below `offset`. The caller must hold the disk's lock."""
-        if self.producers.entries:
+        if self.producers.entries or self.producers.transactions.last_marker_offset >= log.start_offset:
             try:
                 await self._disk.run(log.write_snapshot, offset, self.producers.snapshot(offset), durable)
             except StorageError as error:  # A full disk must not stop retention. The index is the fallback.

@@ -124,7 +124,7 @@ class ShardLog:
             if part.error:
                 raise from_code(part.error, part.message)
             if end_offset is None:
-                end_offset = part.high_watermark
+                end_offset = part.readable_end
             if not part.entries:
                 continue
             self._send_fetch(rpc.FetchRequest([], [], part.cost))

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.condition import Condition
@@ -19,7 +19,6 @@ from rayqueue._internal.validation import validate
 from rayqueue.config.clients import BY_DURATION
 from rayqueue.config.group import GroupConfig
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, RequestTimeout
-from rayqueue.protocol.api import Api, Response
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import (
     LOAD_SHARE_STATE,
@@ -30,6 +29,7 @@ from rayqueue.protocol.share import (
 )
 from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
 from rayqueue.server.replication.partition import FetchIsolation, Partition
+from rayqueue.server.shard_client import CoordinatorCaller
 from rayqueue.server.share.share_partition import Now, SharePartition
 
 log = logging.getLogger(__name__)
@@ -45,12 +45,6 @@ FAILURES_TO_LOG = 10
 COORDINATOR_WAIT_S = 5.0
 
 
-class StateStore(Protocol):
-    """Reaches the share coordinators. `Persister` implements it."""
-
-    async def call(self, api: Api[Any, Response], request: Any) -> Response: ...
-
-
 @dataclass(frozen=True)
 class ShareServices:
     """What the share partitions of one process use.
@@ -61,7 +55,7 @@ class ShareServices:
     """
 
     context: ReplicaContext
-    store: StateStore
+    store: CoordinatorCaller
     write_dead_letters: Callable[[str, Partition, StateBatch], Awaitable[int]]
     new_owner_id: Callable[[], str]
 
@@ -143,9 +137,14 @@ class ActiveSharePartition:
         return Now(int(self._context.loop.time() * 1000), self._context.wall_ms())
 
     @property
+    def isolation(self) -> FetchIsolation:
+        """The records that the group receives."""
+        return FetchIsolation.of_consumer(self._config.share_isolation_level == "read_committed")
+
+    @property
     def readable_end(self) -> int:
         """The offset below which records can be delivered."""
-        return self.partition.read_bounds(FetchIsolation.HIGH_WATERMARK).limit
+        return self.partition.read_bounds(self.isolation).limit
 
     @property
     def is_serving(self) -> bool:

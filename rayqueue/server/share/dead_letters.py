@@ -25,7 +25,7 @@ from rayqueue.server.coordination.queues import check_dead_letter_topic
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.share.reader import ShareReader
 from rayqueue.server.share.share_partition import last_error
 
@@ -81,7 +81,8 @@ class DeadLetterWriter:
             return batch.end_offset
         if not config.errors_deadletterqueue_copy_record_enable:
             omission = "errors.deadletterqueue.copy.record.enable is false."
-        piece = await self._reader.read(partition, batch.first_offset, end, MAX_BYTES_PER_WRITE)
+        isolation = FetchIsolation.HIGH_WATERMARK  # The group has received these records, whatever its own isolation.
+        piece = await self._reader.read(partition, batch.first_offset, end, MAX_BYTES_PER_WRITE, isolation)
         if piece.batches is None:
             return min(piece.end_offset, batch.end_offset)
         wall_ms = context.wall_ms()

@@ -579,7 +579,7 @@ class SharePartitionManager:
             for offset, end, delivery_count in ranges:
                 while offset < end and (result.size < limit or not result.size):
                     share.serving_machine()
-                    piece = await self._reader.read(partition, offset, end, limit - result.size)
+                    piece = await self._reader.read(partition, offset, end, limit - result.size, share.isolation)
                     if piece.batches is None:
                         share.serving_machine().skip(offset, min(piece.end_offset, share.readable_end))
                         share.changed(store=True)

@@ -30,7 +30,7 @@ from rayqueue.format.batches import decode, encode_batch, message_size, offsets_
 from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.format.segment import LogSlice
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.server.replication.partition import FetchIsolation, Partition
+from rayqueue.server.replication.partition import FetchIsolation, Partition, ReadBounds
 from rayqueue.server.replication.read_cache import ExpiringCache, RecentWrites, content_of
 from rayqueue.server.storage.log import Log
 
@@ -156,25 +156,29 @@ class ShareReader:
         """Keeps the small writes of a partition in memory for a while, because a member is at the end of its log."""
         self._writes.watch(partition)
 
-    async def read(self, partition: Partition, first: int, end: int, max_bytes: int) -> Piece:
+    async def read(
+        self, partition: Partition, first: int, end: int, max_bytes: int, isolation: FetchIsolation
+    ) -> Piece:
         """Returns the next piece of a range of committed offsets, as `StoredBatches.cut` does.
 
         Raises:
             RayQueueError: See `Partition.read_log`.
         """
-        bounds, content = partition.read_bounds(FetchIsolation.HIGH_WATERMARK), content_of(partition)
+        bounds, content = partition.read_bounds(isolation), (content_of(partition), isolation)
         if first < bounds.log_start:
             return Piece(first, bounds.log_start, None)
         if end >= bounds.limit:
             self.watch(partition)
         stored = self._remainders.take((content, first))
-        if stored is None and (write := self._writes.get(partition, first)) is not None and write.next_offset >= end:
-            stored = StoredBatches(write, partition.topic.schemas)
+        write = self._writes.get(partition, first) if stored is None else None
+        if write is not None and end <= write.next_offset <= bounds.limit:
+            schemas = partition.topic.schemas
+            stored = StoredBatches(bounds.aborted.remove_from(write, schemas), schemas)
         if stored is not None and stored.is_cheap(first, end):
             piece = stored.cut(first, end, max_bytes)
         else:
             try:
-                stored, piece = await partition.read_log(partial(_cut, stored, first, end, max_bytes, bounds.limit))
+                stored, piece = await partition.read_log(partial(_cut, stored, first, end, max_bytes, bounds))
             except OffsetOutOfRange:
                 if (log_start := partition.read_bounds(FetchIsolation.HIGH_WATERMARK).log_start) <= first:
                     raise
@@ -185,13 +189,13 @@ class ShareReader:
 
 
 def _cut(
-    stored: StoredBatches | None, first: int, end: int, max_bytes: int, limit: int, log: Log
+    stored: StoredBatches | None, first: int, end: int, max_bytes: int, bounds: ReadBounds, log: Log
 ) -> tuple[StoredBatches, Piece]:
     """Reads the batches from `first` on, unless `stored` has them, and cuts a piece. This runs on the read pool."""
     if stored is None:
         # A gap batch can end above the high watermark.
-        found = log.read(first, READ_AHEAD_BYTES, limit) or log.read(first, 1, log.end_offset)
+        found = log.read(first, READ_AHEAD_BYTES, bounds.limit) or log.read(first, 1, log.end_offset)
         if found is None:
             raise OffsetOutOfRange(f"The log has no batch at offset {first}.")
-        stored = StoredBatches(found, log.schemas)
+        stored = StoredBatches(bounds.aborted.remove_from(found, log.schemas), log.schemas)
     return stored, stored.cut(first, end, max_bytes)

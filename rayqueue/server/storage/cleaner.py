@@ -2,7 +2,7 @@
 
 ::
 
-    start offset    compacted offset                      high watermark      end offset
+    start offset    compacted offset                    last stable offset    end offset
         |---- clean ----|------- dirty -------|-- too young --|-- active segment --|
 
 The cleaner considers only closed segments that are committed and durable. If it removed a record in favour of one that
@@ -18,6 +18,11 @@ column that one of the group's segments has.
 A tombstone is removed in two steps. The first pass gives its batch a delete horizon, `delete.retention.ms` in the
 future, and a pass after that time removes it (KIP-534). A leader also keeps the tombstones that a connected follower
 has yet to copy, because that follower would otherwise have to start again.
+
+The cleaner stops at the last stable offset, so it knows the outcome of every transaction that it sees. It removes the
+aborted records, whose keys replace nothing, and turns the committed batches into ordinary ones. No batch then depends
+on a marker, which is removed like a tombstone. A follower that has copied the batches earlier still needs the marker,
+and the rules for tombstones protect it.
 
 The last committed record always remains, even if it is a tombstone, as in Kafka. A consumer that is behind the high
 watermark therefore receives a record. Some Kafka clients lose their position after a response without any.
@@ -48,6 +53,7 @@ from rayqueue.format.batch_header import (
     MAX_BATCH_OFFSETS,
     NO_PRODUCER,
     SPARSE_BATCH,
+    TRANSACTIONAL,
     BatchHeader,
     BatchLayout,
     parse_entries,
@@ -66,6 +72,7 @@ from rayqueue.format.batches import (
 from rayqueue.format.column_types import boolean_array, validity, value_offsets
 from rayqueue.format.projection import layout_converter
 from rayqueue.format.segment import NEVER_MS, LogSlice, Segment, SegmentWriter
+from rayqueue.format.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
 from rayqueue.server.storage.log import Log
 
 NO_LIMIT = 2**63 - 1
@@ -99,9 +106,9 @@ def needs_cleaning(log: Log, now_ms: int) -> bool:
     return _cleaning_end(log, segments, now_ms, NO_LIMIT) is not None
 
 
-def _cleanable_segments(log: Log, high_watermark: int) -> list[Segment]:
+def _cleanable_segments(log: Log, stable_offset: int) -> list[Segment]:
     # The log's own value is lower than the caller's if the log was truncated after the caller read it.
-    limit = high_watermark if log.high_watermark < 0 else min(high_watermark, log.high_watermark)
+    limit = stable_offset if log.high_watermark < 0 else min(stable_offset, log.high_watermark)
     segments = log.segments
     # Only the last segment can be active. It is closed if the log has no active segment and has not grown since.
     if log.active_segment is not None or log.segments is not segments:
@@ -284,9 +291,10 @@ class LogCleaner:
         self,
         log: Log,
         now_ms: int,
-        high_watermark: int,
+        stable_offset: int,
         producer_ids: Collection[int] | None,
         tombstone_limit: int = NO_LIMIT,
+        aborted: AbortedTransactions = NO_ABORTED_TRANSACTIONS,
     ) -> bool:
         """Compacts a log if that is due, and returns whether any segment was replaced.
 
@@ -295,10 +303,11 @@ class LogCleaner:
         Args:
             log: The log.
             now_ms: The wall clock, in milliseconds since the epoch.
-            high_watermark: Only records below this offset are considered.
+            stable_offset: The last stable offset. Only records below it are considered.
             producer_ids: The producers whose last batch header must remain, so that a replica can rebuild their
                 sequence numbers from the log. None keeps it for all producers.
             tombstone_limit: Tombstones at or above this offset do not expire.
+            aborted: The aborted transactions with records below `stable_offset`.
 
         Raises:
             CorruptRecord: A batch is corrupt. Its segment is unchanged.
@@ -306,7 +315,7 @@ class LogCleaner:
         """
         if not log.config.compacted:
             return False
-        cleaning = _Cleaning(self, log, now_ms, high_watermark, producer_ids, tombstone_limit)
+        cleaning = _Cleaning(self, log, now_ms, stable_offset, producer_ids, tombstone_limit, aborted)
         try:
             cleaning.run()
         except (_Interrupted, OffsetOutOfRange):
@@ -330,6 +339,7 @@ class _Chunk(NamedTuple):
 
     Attributes:
         starts: The index of each batch's first record in the record arrays, followed by the number of records.
+        keys: The keys of the records. An aborted record has none.
     """
 
     entries: Entries
@@ -338,6 +348,7 @@ class _Chunk(NamedTuple):
     offsets: Offsets
     keys: KeyHashes
     is_tombstone: Flags
+    is_aborted: Flags
 
 
 class _Decision(NamedTuple):
@@ -345,14 +356,16 @@ class _Decision(NamedTuple):
 
     Attributes:
         keep: Whether each record remains.
+        resolve: Whether each batch stops being transactional, because the outcome of its transaction has been applied.
         remove: Whether each batch becomes part of a gap batch.
-        set_horizon: Whether each batch gets a delete horizon for its tombstones.
+        set_horizon: Whether each batch gets a delete horizon, because it has tombstones or is a marker.
         clear_horizon: Whether each batch loses its delete horizon because it has no tombstones left.
-        tombstone_horizon: One more than the highest offset of an expired tombstone, or 0.
+        tombstone_horizon: One more than the highest offset of an expired tombstone or marker, or 0.
         changed: Whether the chunk must be rewritten.
     """
 
     keep: Flags
+    resolve: Flags
     remove: Flags
     set_horizon: Flags
     clear_horizon: Flags
@@ -368,18 +381,20 @@ class _Cleaning:
         cleaner: LogCleaner,
         log: Log,
         now_ms: int,
-        high_watermark: int,
+        stable_offset: int,
         producer_ids: Collection[int] | None,
         tombstone_limit: int,
+        aborted: AbortedTransactions,
     ) -> None:
         self.replaced = False
         self._cleaner = cleaner
         self._log = log
         self._generation = log.generation
         self._now_ms = now_ms
-        self._high_watermark = high_watermark
+        self._stable_offset = stable_offset
         self._producer_ids = producer_ids
         self._tombstone_limit = tombstone_limit
+        self._aborted = aborted
         # The state of the current pass.
         self._offset_map = OffsetMap(0)
         self._end = 0
@@ -388,7 +403,7 @@ class _Cleaning:
     def run(self) -> None:
         log = self._log
         with self._locked():
-            segments = _cleanable_segments(log, self._high_watermark)
+            segments = _cleanable_segments(log, self._stable_offset)
         for segment in segments:
             log.with_segment(segment.next_offset - 1, Segment.load_timestamps)
         end = _cleaning_end(log, segments, self._now_ms, self._tombstone_limit)
@@ -420,18 +435,20 @@ class _Cleaning:
             yield
 
     def _find_last_batches(self, end: int) -> Offsets:
-        """Returns the base offset of each producer's last batch below `end`.
+        """Returns the base offsets of each producer's last batch and last marker below `end`.
 
         Later batches do not count, because a truncation can remove them.
         """
-        last: dict[int, int] = {}
+        last: dict[tuple[int, int], int] = {}
         for entries in self._log.entries_from(0):
             if entries["base_offset"][0] >= end:
                 break
             entries = entries[(entries["producer_id"] != NO_PRODUCER) & (entries["base_offset"] < end)]
-            last.update(zip(entries["producer_id"].tolist(), entries["base_offset"].tolist(), strict=True))
+            keys = zip(entries["producer_id"].tolist(), (entries["attributes"] & CONTROL_BATCH).tolist(), strict=True)
+            last.update(zip(keys, entries["base_offset"].tolist(), strict=True))
         wanted = self._producer_ids
-        return np.array([base for producer, base in last.items() if wanted is None or producer in wanted], np.int64)
+        bases = [base for (producer, _), base in last.items() if wanted is None or producer in wanted]
+        return np.array(bases, np.int64)
 
     def _build_offset_map(self, segments: Sequence[Segment], dirty: int, end: int) -> int:
         """Fills the map with the records from `dirty` on, and returns the offset up to which they fit."""
@@ -490,9 +507,11 @@ class _Cleaning:
         else:
             offsets = np.repeat(entries["base_offset"] - starts[:-1], counts) + np.arange(starts[-1])
         keys = hash_keys(schema.record_keys(rows), self._cleaner.seed)
+        is_aborted = np.repeat(self._aborted.mask(entries), counts)
+        keys = keys._replace(has_key=keys.has_key & ~is_aborted)
         is_tombstone = keys.has_key & schema.tombstones(rows)
-        is_tombstone &= offsets != self._high_watermark - 1  # A later pass starts the horizon of the last record.
-        return _Chunk(entries, data, starts, offsets, keys, is_tombstone)
+        is_tombstone &= offsets != self._stable_offset - 1  # A later pass starts the horizon of the last record.
+        return _Chunk(entries, data, starts, offsets, keys, is_tombstone, is_aborted)
 
     def _decide(self, chunk: _Chunk) -> _Decision:
         entries, rows = chunk.entries, np.diff(chunk.starts)
@@ -500,19 +519,23 @@ class _Cleaning:
         def count_per_batch(flags: Flags) -> Offsets:
             return np.diff(np.concatenate([[0], np.cumsum(flags)])[chunk.starts])
 
-        cleanable = (entries["last_offset"] < self._end) & (entries["attributes"] & CONTROL_BATCH == 0)
-        has_horizon = entries["attributes"] & DELETE_HORIZON != 0
+        cleanable, attributes = entries["last_offset"] < self._end, entries["attributes"]
+        is_last = np.isin(entries["base_offset"], self._last_batches)
+        is_marker, has_horizon = attributes & CONTROL_BATCH != 0, attributes & DELETE_HORIZON != 0
         is_due = cleanable & has_horizon & (entries["min_timestamp"] <= self._now_ms)
         expired = chunk.is_tombstone & np.repeat(is_due, rows) & (chunk.offsets < self._tombstone_limit)
-        keep = ~(expired | (self._offset_map.superseded(chunk.keys, chunk.offsets) & np.repeat(cleanable, rows)))
-        has_tombstones = count_per_batch(keep & chunk.is_tombstone) > 0
-        remove = cleanable & (count_per_batch(keep) == 0) & ~np.isin(entries["base_offset"], self._last_batches)
-        set_horizon = cleanable & has_tombstones & ~has_horizon
-        clear_horizon = cleanable & has_horizon & ~has_tombstones
+        expired_marker = is_marker & ~is_last & is_due & (entries["base_offset"] < self._tombstone_limit)
+        obsolete = chunk.is_aborted | self._offset_map.superseded(chunk.keys, chunk.offsets)
+        keep = ~(expired | (obsolete & np.repeat(cleanable, rows)))
+        resolve = cleanable & ~is_marker & (attributes & TRANSACTIONAL != 0)
+        remove = expired_marker | (cleanable & ~is_marker & ~is_last & (count_per_batch(keep) == 0))
+        needs_horizon = (count_per_batch(keep & chunk.is_tombstone) > 0) | (is_marker & ~is_last)
+        set_horizon = cleanable & needs_horizon & ~has_horizon
+        clear_horizon = cleanable & has_horizon & ~needs_horizon
         is_gap = (entries["record_count"] == 0) & (entries["producer_id"] == NO_PRODUCER)
-        changed = not keep.all() or bool((set_horizon | clear_horizon | (remove & ~is_gap)).any())
-        horizon = int(chunk.offsets[expired].max(initial=-1)) + 1
-        return _Decision(keep, remove, set_horizon, clear_horizon, horizon, changed)
+        changed = not keep.all() or bool((resolve | set_horizon | clear_horizon | (remove & ~is_gap)).any())
+        removed = np.concatenate([chunk.offsets[expired], entries["base_offset"][expired_marker]])
+        return _Decision(keep, resolve, remove, set_horizon, clear_horizon, int(removed.max(initial=-1)) + 1, changed)
 
     def _clean_group(self, group: list[Segment]) -> None:
         """Replaces adjacent segments by one, unless the group is a single segment with nothing to remove."""
@@ -582,13 +605,15 @@ class _Cleaning:
         was_sparse = old_attributes & SPARSE_BATCH
         keeps_columns = old_attributes | SPARSE_BATCH == layout.attributes
         keeps_all = keeps_columns and keep.all()
+        if decision.resolve[row]:
+            header.attributes &= ~TRANSACTIONAL
         if decision.set_horizon[row]:
             header.attributes |= DELETE_HORIZON
             header.min_timestamp = min(self._now_ms + self._log.config.delete_retention_ms, NEVER_MS)
         elif decision.clear_horizon[row]:
             header.attributes &= ~DELETE_HORIZON
             header.min_timestamp = header.max_timestamp  # The horizon replaced the original value.
-        elif was_sparse and keeps_all:
+        elif was_sparse and keeps_all and not decision.resolve[row]:
             whole = ipc.split_message(message)
             return ipc.LogBatch(header, whole.header, whole.body)
         header.attributes |= layout.attributes

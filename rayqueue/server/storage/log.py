@@ -96,6 +96,7 @@ from rayqueue.format.segment import (
     SegmentWriter,
     SplitPoints,
 )
+from rayqueue.format.transactions import AbortedTransactions
 from rayqueue.server.storage.disk_space import FULL_DISK_ADVICE
 from rayqueue.server.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recover
 
@@ -825,8 +826,15 @@ class Log:
         offsets = int64_values(batch.column(1)) if segment.sparse else found.base_offset + np.arange(batch.num_rows)
         return offsets, int64_values(batch.column(0))
 
-    def measure(self, start: int, end: int, splits: int) -> SplitPoints:
+    def measure(self, start: int, end: int, splits: int, aborted: AbortedTransactions | None = None) -> SplitPoints:
         """Counts the records and bytes from `start` up to `end`, and splits them into about `splits` equal parts.
+
+        Args:
+            start: The first offset.
+            end: The offset after the last one.
+            splits: The approximate number of parts.
+            aborted: The transactions whose records do not count. None promises that the range has no marker, so that
+                a sample of the index is enough.
 
         Raises:
             OffsetOutOfRange: The range is not within the log.
@@ -836,7 +844,8 @@ class Log:
         total = sum(one.size for one in self.segments if one.base_offset < end and start < one.next_offset)
         parts = [np.array([[start], [0], [0]])]
         while start < end:
-            part = self.with_segment(start, functools.partial(self._measure_segment, start, end, splits, total))
+            measure = functools.partial(self._measure_segment, start, end, splits, total, aborted)
+            part = self.with_segment(start, measure)
             part[1:] += parts[-1][1:, -1:]
             parts.append(part)
             start = int(part[0, -1])
@@ -846,12 +855,15 @@ class Log:
         chosen = np.unique(np.concatenate([[0, last], np.searchsorted(sizes, targets)]))
         return SplitPoints(*points[:, chosen].tolist())
 
-    def _measure_segment(self, start: int, end: int, splits: int, total_size: int, segment: Segment) -> Offsets:
+    def _measure_segment(
+        self, start: int, end: int, splits: int, total_size: int, aborted: AbortedTransactions | None, segment: Segment
+    ) -> Offsets:
         """Returns the ends of batches from `start` on as three rows: offsets, records since `start`, and bytes."""
         end = min(end, segment.next_offset)
         first, last = segment.find_row(start), segment.find_row(end - 1)
-        if last - first < _MEASURE_MAX_ENTRIES or segment.sparse:
-            entries = segment.entries(first, last - first + 1)
+        if last - first < _MEASURE_MAX_ENTRIES or segment.sparse or aborted is not None:
+            entries = segment.entries(first, min(_MEASURE_MAX_ENTRIES, last - first + 1))
+            end = min(end, int(entries["last_offset"][-1]) + 1)
         else:
             # A sample with a few entries for each cut is enough, because the offsets count the records.
             share = (last - first) / segment.batch_count
@@ -860,11 +872,14 @@ class Log:
             entries = np.concatenate([segment.entries(row) for row in rows.tolist()])
         offsets = np.minimum(entries["last_offset"] + 1, end)
         sizes = entries["position"] + entries["length"] - entries["position"][0]
-        if not segment.sparse:
-            return np.stack([offsets, offsets - start, sizes])
-        counts = self._count_sparse_rows(segment, entries)
-        counts[0] -= np.count_nonzero(self._read_timestamps(segment, start)[0] < start)
-        counts[-1] -= np.count_nonzero(self._read_timestamps(segment, end - 1)[0] >= end)
+        if segment.sparse:
+            counts = self._count_sparse_rows(segment, entries)
+            counts[0] -= np.count_nonzero(self._read_timestamps(segment, start)[0] < start)
+            counts[-1] -= np.count_nonzero(self._read_timestamps(segment, end - 1)[0] >= end)
+        else:
+            counts = np.diff(offsets, prepend=start)
+        if aborted is not None:
+            counts[(entries["record_count"] == 0) | aborted.mask(entries)] = 0
         return np.stack([offsets, np.cumsum(counts), sizes])
 
     def _count_sparse_rows(self, segment: Segment, entries: Entries) -> Offsets:

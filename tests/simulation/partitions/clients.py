@@ -270,7 +270,7 @@ class Consumer(Client):
         assert self.offset < part.log_start or self._history.had_unclean_election, (
             f"The leader of partition {self.index} has lost offset {self.offset}, which {self.name} has reached."
         )
-        self.offset = max(part.log_start, min(self.offset, part.high_watermark))
+        self.offset = max(part.log_start, min(self.offset, part.readable_end))
 
     def _consume(self, part: rpc.FetchPart, data: Any) -> None:
         records = decode_records(part.entries, data, self._checker.schemas)

@@ -1,7 +1,7 @@
 """The brokers of the share simulation. Each has a process that leads partitions, and a share coordinator.
 
 A leader's process runs the real `Server`, `ShareApis`, `SharePartitionManager`, `ActiveSharePartition` and
-`SharePartition`. Models replace the partitions, their reader, the writer of dead letters and the `Persister`.
+`SharePartition`. Models replace the partitions, their reader, the writer of dead letters and the `ShardClient`.
 """
 
 from __future__ import annotations
@@ -240,7 +240,7 @@ class ModelPartition:
 
 
 class LeaderProcess:
-    """One run of a replica actor. It is also the reader and the `StateStore` of its manager."""
+    """One run of a replica actor. It is also the reader and the `CoordinatorCaller` of its manager."""
 
     def __init__(self, cluster: Cluster, broker_id: int) -> None:
         self.loop = cluster.new_loop()
@@ -272,7 +272,7 @@ class LeaderProcess:
     def watch(self, partition: ModelPartition) -> None:
         """Does nothing, because the model has no cache."""
 
-    async def read(self, partition: ModelPartition, first: int, end: int, max_bytes: int) -> Piece:
+    async def read(self, partition: ModelPartition, first: int, end: int, max_bytes: int, _: object) -> Piece:
         """Returns some records from `first` on. Each of them has one byte."""
         log, epoch, read_us = partition.log, partition.leader_epoch, self._scheduler.now_us
         if self._random.random() < 0.5:

@@ -65,12 +65,12 @@ def test_undoing_a_failed_write_restores_all_retained_batches() -> None:
     for number in range(8):
         states.append(header(10 + 2 * number, 2 * number, epoch=1), 1000, written_offset=10)
     states.truncate(10)
-    assert states.snapshot() == with_batches(RETAINED_BATCHES).snapshot()
+    assert states.entries == with_batches(RETAINED_BATCHES).entries
 
 
 def test_snapshot_has_only_the_batches_below_its_offset() -> None:
     states = with_batches(3)
-    positions = [ProducerStateManager(states.snapshot(offset)).position(PRODUCER) for offset in (None, 5, 1)]
+    positions = [ProducerStateManager(states.snapshot(offset)).position(PRODUCER) for offset in (6, 5, 1)]
     assert positions == [(6, 6), (4, 4), (0, 0)]
     assert states.position(PRODUCER) == (6, 6)
 

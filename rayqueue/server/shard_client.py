@@ -1,11 +1,11 @@
-"""The connection from a partition leader or a group coordinator to the share coordinators."""
+"""The connection from a process of the cluster to the coordinators of one internal topic."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, Protocol
 
-from rayqueue.config.names import SHARE_STATE_TOPIC
+from rayqueue.config.names import TRANSACTION_STATE_TOPIC
 from rayqueue.errors import GroupCoordinatorNotAvailable, NotGroupCoordinator
 from rayqueue.protocol.api import Api, Response
 from rayqueue.protocol.groups import FindGroupCoordinatorRequest, GroupCoordinatorAddress
@@ -18,23 +18,31 @@ REQUEST_TIMEOUT_S = 20.0
 MOVE_CHECK_INTERVAL_S = 0.25
 
 
-class Persister:
-    """Sends the requests of `protocol.share` about the stored state. The first request creates the state topic."""
+class CoordinatorCaller(Protocol):
+    """Reaches the coordinators of an internal topic. `ShardClient` implements it, and the simulator replaces it."""
 
-    def __init__(self, process: ServerProcess, cluster: ClusterService, peers: PeerConnections) -> None:
+    async def call(self, api: Api[Any, Response], request: Any) -> Response: ...
+
+
+class ShardClient:
+    """Sends each request to the owner of its shard. The first request creates the internal topic."""
+
+    def __init__(self, process: ServerProcess, cluster: ClusterService, peers: PeerConnections, topic: str) -> None:
         self._metadata = process.metadata
         self._loop = process.loop
         self._cluster = cluster
         self._peers = peers
+        self._topic = topic
 
     async def call(self, api: Api[Any, Response], request: Any) -> Response:
-        """Makes one attempt to send a request to the coordinator of the group `request.group_id`.
+        """Makes one attempt to send a request to the coordinator of its group id or its transactional id.
 
         Raises:
             RayQueueError: The attempt failed. After a retriable error, the request may have taken effect.
         """
-        lookup = FindGroupCoordinatorRequest(request.group_id)
-        address = await self._cluster.find_group_coordinator(lookup, SHARE_STATE_TOPIC)
+        key = request.transactional_id if self._topic == TRANSACTION_STATE_TOPIC else request.group_id
+        lookup = FindGroupCoordinatorRequest(key)
+        address = await self._cluster.find_group_coordinator(lookup, self._topic)
         timer: asyncio.TimerHandle
 
         def check() -> None:
@@ -51,12 +59,12 @@ class Persister:
         except TimeoutError:
             if not deadline.expired():
                 raise
-            raise NotGroupCoordinator(f"The share coordinator of group {request.group_id!r} has moved.") from None
+            raise NotGroupCoordinator(f"The coordinator of {key!r} has moved.") from None
         finally:
             timer.cancel()
 
     def _has_moved(self, lookup: FindGroupCoordinatorRequest, address: GroupCoordinatorAddress) -> bool:
         try:
-            return find_group_coordinator(self._metadata.state, lookup, SHARE_STATE_TOPIC) != address
+            return find_group_coordinator(self._metadata.state, lookup, self._topic) != address
         except GroupCoordinatorNotAvailable:
             return True

@@ -1,0 +1,84 @@
+"""Runs the transaction coordinator's shards in a process, and performs their effects."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.errors import NotGroupCoordinator
+from rayqueue.protocol.transactions import ListTransactionsRequest, TransactionRequest
+from rayqueue.server.coordination.metadata import ClusterState
+from rayqueue.server.runtime.runtime import SYSTEM_SOURCES, CoordinatorRuntime, Host, Sources
+from rayqueue.server.transactions.coordinator import (
+    AbortTransaction,
+    TransactionCoordinatorConfig,
+    TransactionCoordinatorShard,
+    WithProducerId,
+    WriteMarkers,
+    needs_producer_id,
+)
+from rayqueue.server.transactions.markers import MarkerSender
+
+
+class TransactionService:
+    """Serves the transactional ids of the shards that the local broker leads.
+
+    Args:
+        host: The process.
+        markers: Writes the markers.
+        new_producer_id: Returns an id that no producer has.
+        sources: The clocks and the attempt ids.
+
+    Attributes:
+        runtime: The shards.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        markers: MarkerSender,
+        new_producer_id: Callable[[], Awaitable[int]],
+        sources: Sources = SYSTEM_SOURCES,
+    ) -> None:
+        self.runtime = CoordinatorRuntime(host, TRANSACTION_STATE_TOPIC, self._new_shard, self._write_markers, sources)
+        self._host = host
+        self._markers = markers
+        self._new_producer_id = new_producer_id
+        self._config = TransactionCoordinatorConfig()
+
+    def on_metadata(self, state: ClusterState, settings: BrokerConfig) -> None:
+        """Adopts the leaders of the shards, and the cluster's settings."""
+        expiration_ms = settings.transactional_id_expiration_ms
+        check_interval_ms = min(expiration_ms, TransactionCoordinatorConfig.expiration_check_interval_ms)
+        config = TransactionCoordinatorConfig(settings.transaction_max_timeout_ms, expiration_ms, check_interval_ms)
+        if config != self._config:
+            self._config = config
+            for shard in self.runtime.shards:
+                shard.step(config)
+        self.runtime.on_metadata(state)
+
+    def _new_shard(self) -> TransactionCoordinatorShard:
+        return TransactionCoordinatorShard(self._config)
+
+    async def handle(self, request: Any) -> Any:
+        """Returns the response to a request of `protocol.transactions` that names a transactional id."""
+        shard = self.runtime.shard_for(request.transactional_id)
+        if needs_producer_id(request):
+            request = WithProducerId(request, await self._new_producer_id())
+        return await shard.call(request)
+
+    async def abort(self, request: TransactionRequest) -> Any:
+        """Aborts a transaction for an operator."""
+        return await self.handle(AbortTransaction(request.transactional_id))
+
+    async def list_transactions(self, request: ListTransactionsRequest) -> Any:
+        if not 0 <= request.shard < len(self.runtime.shards):
+            raise NotGroupCoordinator(f"This coordinator does not know {TRANSACTION_STATE_TOPIC}-{request.shard}.")
+        return await self.runtime.shards[request.shard].call(request)
+
+    def _write_markers(self, effect: WriteMarkers) -> None:
+        shard = self.runtime.shard_for(effect.transactional_id)
+        owner = shard.machine.owner  # The next load of the shard has another one, and writes the markers again.
+        self._host.spawn(self._markers.write(effect, shard.step, lambda: shard.machine.owner is owner))
