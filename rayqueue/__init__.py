@@ -25,7 +25,14 @@ from rayqueue import errors
 from rayqueue._internal import fork_detection  # noqa: F401
 from rayqueue._internal.version import __version__
 from rayqueue.errors import ConfigError, RayQueueError
-from rayqueue.types import OFFSET_BEGINNING, OFFSET_END, RecordMetadata, TopicPartition, Watermarks
+from rayqueue.types import (
+    OFFSET_BEGINNING,
+    OFFSET_END,
+    ConsumerGroupMetadata,
+    RecordMetadata,
+    TopicPartition,
+    Watermarks,
+)
 
 if TYPE_CHECKING:
     from rayqueue import aio, testing
@@ -50,6 +57,7 @@ __all__ = [
     "AdminClient",
     "ConfigError",
     "Consumer",
+    "ConsumerGroupMetadata",
     "Empty",
     "Full",
     "Message",

@@ -77,7 +77,7 @@ from rayqueue.config.clients import AdminConfig, ConsumerConfig, ShareConsumerCo
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.health.status import ClusterStatus
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
-from rayqueue.types import RecordMetadata, TopicPartition, Watermarks
+from rayqueue.types import ConsumerGroupMetadata, RecordMetadata, TopicPartition, Watermarks
 
 if TYPE_CHECKING:
     from rayqueue.client.share.async_queue import Queue
@@ -615,6 +615,10 @@ class Consumer:
         """Seeks to the current end of the given partitions, or of all assigned partitions."""
         await self._run(self._core.seek, parse_partitions(partitions), "latest")
 
+    async def seek_to_committed(self) -> None:
+        """Seeks back to the group's offsets. See `rayqueue.Consumer.seek_to_committed`."""
+        await self._run(self._core.seek_to_committed)
+
     def pause(self, *partitions: Any) -> None:
         """Stops returning records from the given partitions, or from all assigned partitions, until `resume`."""
         self._set_paused(partitions, True)
@@ -674,6 +678,12 @@ class Consumer:
         future: asyncio.Future[None] = loop.create_future()
         self._driver.start(self._core.commit(commit), partial(resolve, future))
         return future
+
+    def consumer_group_metadata(self) -> ConsumerGroupMetadata:
+        """Returns the consumer's membership and positions. See `rayqueue.Consumer.consumer_group_metadata`."""
+        self._driver.check_usable()
+        with self._driver.lock:
+            return self._core.group_metadata()
 
     def store_offsets(self, message: Message | None = None, offsets: Any = None) -> None:
         """Marks records as processed. Any thread may call it. See `rayqueue.Consumer.store_offsets`."""
@@ -966,6 +976,49 @@ class Producer(BaseProducer[AsyncioDriver]):
                 # Arrow imports pandas when it first converts Python values, which would block the loop.
                 await asyncio.to_thread(pa.array, [])
                 self._arrow_is_loaded = True
+
+    async def init_transactions(self, timeout: float | None = None) -> None:
+        """Prepares the producer for transactions. See `rayqueue.Producer.init_transactions`."""
+        await self._driver.run(self._transactions().initialize(timeout_seconds(timeout)))
+
+    async def begin_transaction(self) -> None:
+        """Opens a transaction. See `rayqueue.Producer.begin_transaction`."""
+        await self._driver.run(self._transactions().begin())
+
+    async def send_offsets_to_transaction(
+        self, offsets: Any, group_metadata: ConsumerGroupMetadata | str, timeout: float | None = None
+    ) -> None:
+        """Adds a group's offsets to the transaction. See `rayqueue.Producer.send_offsets_to_transaction`."""
+        await self._driver.run(self._sending_offsets(offsets, group_metadata, timeout))
+
+    async def commit_transaction(self, timeout: float | None = None) -> None:
+        """Commits the transaction. See `rayqueue.Producer.commit_transaction`.
+
+        If you cancel the call, the transaction may still commit. Call this method again to learn its outcome.
+        """
+        await self._driver.run(self._transactions().commit(timeout_seconds(timeout)))
+
+    async def abort_transaction(self, timeout: float | None = None) -> None:
+        """Aborts the transaction. See `rayqueue.Producer.abort_transaction`."""
+        await self._driver.run(self._transactions().abort(timeout_seconds(timeout)))
+
+    @asynccontextmanager
+    async def transaction(self, consumer: Consumer | None = None) -> AsyncIterator[None]:
+        """Runs an `async with` block in a transaction. See `rayqueue.Producer.transaction`."""
+        transactions = self._transactions()
+        await self._driver.run(transactions.initialize_and_begin())
+        try:
+            yield
+            group = None if consumer is None else consumer.consumer_group_metadata()
+            await self._driver.run(self._ending_block(group))
+        except BaseException as error:
+            if transactions.can_abort:
+                if consumer is not None:
+                    with suppress(ClientClosed):
+                        await consumer.seek_to_committed()
+                with suppress(ClientClosed):
+                    await self._driver.run(self._aborting_block(transactions, error))
+            raise
 
     async def flush(self, timeout: float | None = None) -> int:
         """Waits for all accepted records, and returns how many are still in flight. See `rayqueue.Producer.flush`."""

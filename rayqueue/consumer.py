@@ -46,7 +46,7 @@ from rayqueue.client.network.drivers import BlockingDriver, CallbackThread
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import ClientClosed, RayQueueError, RequestTimeout
-from rayqueue.types import OffsetAndTimestamp, TopicPartition, Watermarks
+from rayqueue.types import ConsumerGroupMetadata, OffsetAndTimestamp, TopicPartition, Watermarks
 
 __all__ = ["Consumer", "Message", "OffsetAndTimestamp"]
 
@@ -486,6 +486,16 @@ class Consumer:
         """Seeks to the current end of the given partitions, or of all assigned partitions."""
         self._driver.run(self._core.seek(parse_partitions(partitions), "latest"))
 
+    def seek_to_committed(self) -> None:
+        """Seeks back to the group's offsets in all assigned partitions, for example after an aborted transaction.
+
+        A partition without a committed offset returns to where this consumer started to read it.
+
+        Raises:
+            ConfigError: The consumer has no `group.id`.
+        """
+        self._driver.run(self._core.seek_to_committed())
+
     def pause(self, *partitions: Any) -> None:
         """Stops returning records from the given partitions, or from all assigned partitions, until `resume`."""
         self._driver.run(self._core.set_paused(parse_partitions(partitions), True))
@@ -632,6 +642,18 @@ class Consumer:
                 "call while its thread was inside this consumer."
             )
         return future
+
+    def consumer_group_metadata(self) -> ConsumerGroupMetadata:
+        """Returns the consumer's membership and positions, for `Producer.send_offsets_to_transaction` (KIP-447).
+
+        Call it after you have processed the records, once for each transaction. It does not wait for the network.
+
+        Raises:
+            ConfigError: The consumer has no `group.id`, or `enable.auto.commit` is not false.
+        """
+        self._driver.check_usable()
+        with self._driver.lock:
+            return self._core.group_metadata()
 
     def store_offsets(self, message: Message | None = None, offsets: Any = None) -> None:
         """Marks records as processed, so that the next automatic commit or `commit()` includes them.

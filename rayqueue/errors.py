@@ -368,6 +368,34 @@ class ConcurrentTransactions(RayQueueError):
     retriable = True
 
 
+class TransactionAbortable(RayQueueError):
+    """The transaction has failed. Abort it, and repeat its work in another one. `__cause__` is the reason (KIP-890)."""
+
+    code = 120
+
+
+class TransactionAborted(RayQueueError):
+    """The record was not delivered, because its transaction was aborted first."""
+
+    code = 1060
+
+
+class CommitOutcomeUnknown(RayQueueError):
+    """The transaction may or may not have been committed. In either case, all of it has the same outcome.
+
+    Unless the error is a `CommitTimeout`, the producer cannot find out, and you must close it.
+    """
+
+    code = 1061
+
+
+class CommitTimeout(CommitOutcomeUnknown, TimeoutError):
+    """The coordinator has not confirmed the commit in time. Retriable: repeat the commit to learn its outcome."""
+
+    code = 1062
+    retriable = True
+
+
 class TransactionalIdNotFound(RayQueueError):
     """No producer has used the transactional id, or the id has expired."""
 

@@ -6,7 +6,8 @@ import logging
 import time
 import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from time import time_ns
@@ -14,16 +15,20 @@ from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 from rayqueue.client.arguments import timeout_seconds
+from rayqueue.client.consumer.core import parse_offsets
 from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.producer.accumulator import FIELD_COUNT, TIMESTAMP, OnDelivery, ProducerTopic, Record, TopicBatch
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
+from rayqueue.client.producer.transactions import TransactionManager
 from rayqueue.client.values.serialization import RECORD_OVERHEAD, Headers, make_serializer
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.settings import merge
-from rayqueue.errors import ClientClosed
+from rayqueue.consumer import Consumer
+from rayqueue.errors import ClientClosed, ConfigError, RayQueueError
+from rayqueue.types import ConsumerGroupMetadata
 
 log = logging.getLogger("rayqueue.producer")
 
@@ -163,6 +168,38 @@ class BaseProducer(ABC, Generic[DriverT]):
                 return future_type(batch, row)
         batch = TopicBatch(state, [*record], size, self._core.context)
         return self._call(partial(self._core.append, batch, future_type(batch, 0)))
+
+    # The operations behind the transaction methods of both producers
+
+    def _transactions(self) -> TransactionManager:
+        self._reopen_after_fork()
+        return self._core.transactions
+
+    def _sending_offsets(
+        self, offsets: Any, group: ConsumerGroupMetadata | str, timeout: float | None, only_if_changed: bool = False
+    ) -> Operation[None]:
+        if isinstance(group, str):
+            group = ConsumerGroupMetadata(group)
+        if not isinstance(group, ConsumerGroupMetadata):
+            raise ConfigError(
+                f"Expected the result of consumer.consumer_group_metadata() or a group id, not {group!r}."
+            )
+        parsed = parse_offsets(None, group.positions if offsets is None else offsets) or []
+        return self._transactions().send_offsets(parsed, group, timeout_seconds(timeout), only_if_changed)
+
+    async def _ending_block(self, group: ConsumerGroupMetadata | None) -> None:
+        if group is not None:
+            await self._sending_offsets(None, group, None, only_if_changed=True)
+        await self._transactions().commit(None)
+
+    async def _aborting_block(self, transactions: TransactionManager, cause: BaseException) -> None:
+        """Aborts the transaction of a block. Only an error that stops the producer replaces the block's own."""
+        try:
+            await transactions.abort(None if isinstance(cause, Exception) else INTERRUPTED_FLUSH_S)
+        except RayQueueError as error:
+            if isinstance(cause, Exception) and not error.retriable:
+                raise
+            log.warning("Failed to abort the transaction of %r: %s", transactions.transactional_id, error)
 
     def metrics(self) -> dict[str, float | None]:
         """Returns the producer's metrics by name, without waiting. You can also call it after `close`.
@@ -310,6 +347,114 @@ class Producer(BaseProducer[BlockingDriver]):
                 wait = blocked.wait
             self._driver.run(wait(max(0.0, deadline - time.monotonic()) if bounded else None))
 
+    def init_transactions(self, timeout: float | None = None) -> None:
+        """Prepares a producer with a `transactional.id` for transactions (KIP-98). Further calls have no effect.
+
+        The call fences the previous producer with the same id, and waits until its transaction has been aborted or has
+        finished committing.
+
+        An error of a transaction method tells you what to do. If its `retriable` attribute is true, repeat the call.
+        After `TransactionAbortable`, abort the transaction. After any other error, close the producer.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. The default is `max.block.ms`.
+
+        Raises:
+            ConfigError: The producer has no `transactional.id`.
+            InvalidTransactionTimeout: `transaction.timeout.ms` exceeds the cluster's limit.
+            RequestTimeout: The time ran out. Repeat the call.
+        """
+        self._driver.run(self._transactions().initialize(timeout_seconds(timeout)))
+
+    def begin_transaction(self) -> None:
+        """Opens a transaction. The producer accepts records only while one is open.
+
+        Raises:
+            InvalidTransactionState: The producer is not initialized, or its last transaction has not ended.
+        """
+        self._driver.run(self._transactions().begin())
+
+    def send_offsets_to_transaction(
+        self, offsets: Any, group_metadata: ConsumerGroupMetadata | str, timeout: float | None = None
+    ) -> None:
+        """Adds a group's offsets to the transaction, so that they are committed together with its records (KIP-447).
+
+        Args:
+            offsets: The offset of the next record to read in each partition, as a dict from partition to offset or as
+                a list of `TopicPartition` objects. `None` selects `group_metadata.positions`.
+            group_metadata: The result of `Consumer.consumer_group_metadata`, or the id of a group without members.
+            timeout: The maximum time to wait, in seconds. The default is `max.block.ms`.
+
+        Raises:
+            TransactionAbortable: The offsets were not added, for example because the consumer has lost a partition.
+        """
+        self._driver.run(self._sending_offsets(offsets, group_metadata, timeout))
+
+    def commit_transaction(self, timeout: float | None = None) -> None:
+        """Flushes the producer, and commits the records and offsets of the transaction.
+
+        When the call returns, readers with `read_committed` can see the outcome in every partition that is available
+        and has no older open transaction.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. The default is `max.block.ms`.
+
+        Raises:
+            TransactionAbortable: A record has failed, or the transaction has exceeded `transaction.timeout.ms`.
+            RequestTimeout: The records were not acknowledged in time. Repeat the call, or abort the transaction.
+            CommitTimeout: The outcome is not known yet. Repeat the call to learn it.
+            CommitOutcomeUnknown: The producer was fenced before it learned the outcome.
+            ProducerFenced: Another producer has taken over the transactional id, and has aborted the transaction.
+        """
+        self._driver.run(self._transactions().commit(timeout_seconds(timeout)))
+
+    def abort_transaction(self, timeout: float | None = None) -> None:
+        """Aborts the transaction, so that readers with `read_committed` never see its records.
+
+        Records that have not been acknowledged fail with `TransactionAborted`. If you have added a consumer's records
+        to the transaction, call its `seek_to_committed` to read them again.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. The default is `max.block.ms`.
+
+        Raises:
+            RequestTimeout: The time ran out. The abort continues in the background.
+            InvalidTransactionState: The commit has already been requested.
+            ProducerFenced: Another producer has taken over the transactional id, and has aborted the transaction.
+        """
+        self._driver.run(self._transactions().abort(timeout_seconds(timeout)))
+
+    @contextmanager
+    def transaction(self, consumer: Consumer | None = None) -> Iterator[None]:
+        """Runs a `with` block in a transaction. The end of the block commits it, and an exception aborts it.
+
+        The first block calls `init_transactions` if you have not. The block raises the errors of `commit_transaction`.
+        After `TransactionAbortable`, it has already aborted the transaction, so you can start the next block.
+
+        ```python
+        with producer.transaction(consumer):
+            table = consumer.consume_arrow()
+            producer.produce_batch("out", transform(table))
+        ```
+
+        Args:
+            consumer: A consumer whose positions at the end of the block are committed with the transaction. After an
+                abort, it seeks back to its group's offsets. It must have `enable.auto.commit=False`.
+        """
+        transactions = self._transactions()
+        self._driver.run(transactions.initialize_and_begin())
+        try:
+            yield
+            self._driver.run(self._ending_block(None if consumer is None else consumer.consumer_group_metadata()))
+        except BaseException as error:
+            if transactions.can_abort:
+                if consumer is not None:
+                    with suppress(ClientClosed):
+                        consumer.seek_to_committed()
+                with suppress(ClientClosed):
+                    self._driver.run(self._aborting_block(transactions, error))
+            raise
+
     def flush(self, timeout: float | None = None) -> int:
         """Sends all buffered records and waits for their acknowledgements and callbacks.
 
@@ -340,7 +485,8 @@ class Producer(BaseProducer[BlockingDriver]):
     def close(self, timeout: float | None = None) -> int:
         """Flushes the producer and closes its connections. Further calls have no effect.
 
-        Ctrl-C ends the wait like an expired timeout. In callbacks and signal handlers, the rules of `flush` apply.
+        An open transaction is aborted. Ctrl-C ends the wait like an expired timeout. In callbacks and signal handlers,
+        the rules of `flush` apply.
 
         Args:
             timeout: The maximum time to wait for the flush, in seconds. `None` means no limit.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 # The special offsets and the timestamp types have the same values as in confluent-kafka and Kafka's record format.
@@ -86,11 +86,33 @@ class Watermarks(NamedTuple):
 
     Attributes:
         low: The first available offset (the log start offset).
-        high: The offset after the last committed record (the high watermark).
+        high: The offset after the last committed record (the high watermark). For a consumer with
+            `read_committed`, it is the offset of the first open transaction if there is one.
     """
 
     low: int
     high: int
+
+
+class ConsumerGroupMetadata(NamedTuple):
+    """A consumer's place in its group at one moment, for `Producer.send_offsets_to_transaction` (KIP-447).
+
+    Attributes:
+        group_id: The group.
+        member_id: The consumer's member id, or "" if it has not subscribed. The group must then have no members.
+        member_epoch: The epoch in which the member has read its records.
+        positions: The assigned partitions, each with the offset of the next record that the consumer returns.
+        topic_ids: The topic id of each assigned partition, by topic name and partition number.
+        has_lost_records: Whether the consumer has given up a partition from which it had returned records since the
+            previous metadata. A transaction with the results of those records must not commit.
+    """
+
+    group_id: str
+    member_id: str = ""
+    member_epoch: int = -1
+    positions: Sequence[TopicPartition] = ()
+    topic_ids: Mapping[tuple[str, int], bytes] = {}
+    has_lost_records: bool = False
 
 
 class OffsetAndTimestamp(NamedTuple):

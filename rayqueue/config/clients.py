@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
+from rayqueue.config.names import MAX_TRANSACTIONAL_ID_CHARACTERS
 from rayqueue.config.settings import (
     INT32_MAX,
     INT64_MAX,
@@ -76,6 +77,12 @@ def _cluster_name(value: Any) -> str:
 
 def _security_protocol(value: Any) -> str:
     return one_of("PLAINTEXT", "SSL")(str(value).upper())
+
+
+def _transactional_id(value: Any) -> str:
+    if not 0 < len(text(value)) <= MAX_TRANSACTIONAL_ID_CHARACTERS:
+        raise ValueError(f"a string with 1 to {MAX_TRANSACTIONAL_ID_CHARACTERS} characters")
+    return text(value)
 
 
 def _acks(value: Any) -> int:
@@ -328,6 +335,18 @@ class ProducerConfig(CommonConfig, kind="producer"):
     key_serializer: Any = setting(
         None, unchecked, "Converts keys to bytes. It is `json`, `utf-8`, `numpy`, or a function that returns bytes."
     )
+    transactional_id: str | None = setting(
+        None,
+        optional(_transactional_id),
+        "Enables transactions, and identifies the producer across restarts. It has 1 to 255 characters. A new producer "
+        "fences the previous one with the same id, and aborts its open transaction.",
+    )
+    transaction_timeout_ms: int = setting(
+        60_000,
+        milliseconds(1, INT32_MAX),
+        "Time from the first write of a transaction until the cluster aborts it, in milliseconds. It must not exceed "
+        "the cluster's `transaction.max.timeout.ms`.",
+    )
     idempotence_lost: str = ""
 
     @classmethod
@@ -345,6 +364,11 @@ class ProducerConfig(CommonConfig, kind="producer"):
                 f"{config.linger_ms + config.request_timeout_ms:g} (linger.ms + request.timeout.ms)."
             )
         conflict = config._idempotence_conflict()
+        if config.transactional_id is not None and (conflict or config.enable_idempotence is False):
+            raise ConfigError(
+                f"transactional.id cannot be combined with {conflict or 'enable.idempotence=False'}, because "
+                "transactions need an idempotent producer. Omit that setting."
+            )
         if config.enable_idempotence is None:
             return replace(
                 config, enable_idempotence=not conflict, idempotence_lost=conflict if config.acks == -1 else ""
@@ -434,6 +458,13 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
         "Whether every record that the consumer returns counts as processed for the next commit. If it is false, the "
         "consumer commits only the offsets that you pass to `store_offsets`.",
     )
+    isolation_level: str = setting(
+        "read_committed",
+        one_of("read_committed", "read_uncommitted"),
+        "With `read_committed`, the consumer returns the records of a transaction only after it has been committed, "
+        "and a partition ends before its first open transaction. With `read_uncommitted`, it also returns the records "
+        "of open and aborted transactions.",
+    )
     check_crcs: bool = setting(True, boolean, "Whether to verify the CRC32C checksum of each batch.")
     mapped_reads: bool = setting(
         True,
@@ -492,6 +523,11 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
         "gives each member the same partition numbers in every topic.",
         aliases=["group.remote.assignor", "partition.assignment.strategy"],
     )
+
+    @property
+    def read_committed(self) -> bool:
+        """Whether `isolation.level` is `read_committed`."""
+        return self.isolation_level == "read_committed"
 
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> ConsumerConfig:

@@ -34,14 +34,11 @@ SIZE_UNITS = {
 _QUANTITY = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+)")
 
 _PASS_TOPIC = "Pass the topic as an argument, as in Consumer('clicks') or produce('clicks', value)."
-_NO_TRANSACTIONS = "rayqueue does not support transactions."
 # Advice for Kafka settings that have no equivalent. A key that ends with a dot matches every name with that prefix.
 _UNSUPPORTED = {
     "enable.partition.eof": 'Pass stop_at="latest" to end a loop at the end of the log.',
     "consumer.timeout.ms": 'Pass stop_at="latest" to end a loop at the end of the log, or call poll() with a timeout.',
     "group.protocol": "Groups always use the consumer protocol of KIP-848. Omit the setting.",
-    "isolation.level": _NO_TRANSACTIONS,
-    "transactional.id": _NO_TRANSACTIONS,
     "num.partitions": "Pass partitions to create_topic().",
     "partitions": "Pass partitions to create_topic(), or call create_partitions() to add partitions.",
     "replication.factor": "Pass replication_factor to create_topic(), or call reassign_partitions() to change it.",

@@ -380,7 +380,7 @@ class RangeConsumer(Consumer):
             if self._starting:
                 self._start_partitions()
                 continue
-            if any(0 <= state.high_watermark < position for state, position in self._positions().items()):
+            if any(0 <= state.readable_end < position for state, position in self._positions().items()):
                 self._refresh_watermarks()
             pending, now_ms = self._pending(), _now_ms()
             if self._planner.next_dataset(pending, now_ms):
@@ -431,7 +431,7 @@ class RangeConsumer(Consumer):
         """Returns the offsets of each partition that have not been returned yet."""
         pending = {}
         for state, position in self._positions().items():
-            end = state.high_watermark if state.end is None else state.end
+            end = state.readable_end if state.end is None else state.end
             if end > position:
                 pending[state.partition] = position, end
         return pending
@@ -469,7 +469,7 @@ class RangeConsumer(Consumer):
             return
         for state, position in positions.items():
             low, high = watermarks[state.partition]
-            state.high_watermark = max(state.high_watermark, high)
+            state.readable_end = max(state.readable_end, high)
             if not low <= position <= high:
                 problem = (
                     f"Group {self._config.group_id!r} cannot resume at offset {position} of {state}, whose log starts "

@@ -28,7 +28,6 @@ from rayqueue.protocol.groups import CommittedOffset, GroupPartition, OffsetComm
 from rayqueue.protocol.replica import Int16, Int32, Int64, ProduceResponse
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
-MAX_TRANSACTIONAL_ID_CHARACTERS = 255
 MAX_WRITERS = 50_000
 WRITER_EPOCH = 0
 NO_TRANSACTION = -1  # The transaction number of a marker that aborts whichever transaction its producer has open.
@@ -118,6 +117,8 @@ class TransactionalCommitRequest(ApiMessage):
         member_id: The member that has read the records, or "". The offsets are rejected if it has lost the partitions.
         member_epoch: The epoch or the classic generation in which it has read them.
         requires_empty_group: Whether a request without a member is rejected while the group has members.
+        sequence: A number that increases with each request of the producer, or 0. A request that arrives late does not
+            replace the offsets of a later one.
     """
 
     transactional_id: Name
@@ -129,6 +130,7 @@ class TransactionalCommitRequest(ApiMessage):
     member_epoch: int = -1
     instance_id: Name = ""
     requires_empty_group: bool = False
+    sequence: int = 0
 
 
 INIT_TRANSACTIONS = Api(10_400, "InitTransactions", InitTransactionsRequest, ProducerIdAndEpoch)

@@ -131,6 +131,22 @@ class Producer(_Adapter):
     def __len__(self) -> int:
         return _call(len, self._client)
 
+    def transaction(self, consumer: Consumer | None = None) -> _Block:
+        return _Block(self._client.transaction(None if consumer is None else consumer._client))  # noqa: SLF001
+
+
+class _Block:
+    """Runs an asynchronous context manager in a `with` statement."""
+
+    def __init__(self, manager: Any) -> None:
+        self._manager = manager
+
+    def __enter__(self) -> Any:
+        return _call(self._manager.__aenter__)
+
+    def __exit__(self, *exception: Any) -> Any:
+        return _call(self._manager.__aexit__, *exception)
+
 
 class Consumer(_Adapter):
     client_class = aio.Consumer

@@ -32,6 +32,8 @@ from rayqueue.protocol.groups import (
     OffsetFetchRequest,
 )
 
+UNSTABLE_RETRY_S = 0.1
+
 
 class FetchedOffset(NamedTuple):
     """The position of a group in a partition.
@@ -110,7 +112,7 @@ class CommitManager:
             await self._scheduler.wait(commit.future, None)
 
     async def fetch_committed(
-        self, partitions: Iterable[GroupPartition], as_member: bool = False
+        self, partitions: Iterable[GroupPartition], as_member: bool = False, stable: bool = False
     ) -> dict[GroupPartition, FetchedOffset]:
         """Returns the group's position in each partition, after all earlier commits of this consumer have completed.
 
@@ -120,6 +122,8 @@ class CommitManager:
             partitions: The partitions to look up.
             as_member: Whether a member needs the start offsets of partitions that it has acquired. Only then is
                 `is_new` reported.
+            stable: Whether to wait for the end of the transactions that have stored offsets for the partitions. Their
+                records would otherwise be processed a second time (KIP-447).
 
         Raises:
             UnknownMember: `as_member` is set, and the member was removed. Its heartbeats will report the partitions as
@@ -130,7 +134,8 @@ class CommitManager:
         request = OffsetFetchRequest(membership.group_id, list(partitions), membership.member_id if as_member else "")
         if not request.partitions:
             return {}
-        response = await membership.coordinator.call(OFFSET_FETCH, request)
+        while (response := await membership.coordinator.call(OFFSET_FETCH, request)).unstable_partitions and stable:
+            await self._scheduler.sleep(UNSTABLE_RETRY_S)
         new, fetched = set(response.new_partitions), {}
         for found in response.offsets:
             partition = GroupPartition(found.topic_id, found.partition)

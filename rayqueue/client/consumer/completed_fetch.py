@@ -45,6 +45,7 @@ from rayqueue.format.codec.types import Records
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import key_bytes
 from rayqueue.format.projection import read_batches
+from rayqueue.format.transactions import AbortedTransactions
 from rayqueue.net.framing import Buffer
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
@@ -109,6 +110,12 @@ class CompletedFetch:
         self.size = size
         self.stored_size = len(data)
         self.is_mapped = is_mapped
+
+    def skip_aborted(self, aborted: AbortedTransactions) -> None:
+        """Treats the batches of aborted transactions like markers, which have no records."""
+        if aborted.reaches(self.base_offset):
+            for entry in filter(aborted.is_aborted, self._fields):
+                entry.attributes |= CONTROL_BATCH
 
     def offset_after_batch(self, offset: int) -> int:
         """Returns the offset after the batch that contains `offset`."""

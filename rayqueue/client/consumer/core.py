@@ -65,7 +65,7 @@ from rayqueue.errors import (
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.groups import CommittedOffset, GroupPartition
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
-from rayqueue.types import OFFSET_END, OffsetAndTimestamp, TopicPartition, Watermarks
+from rayqueue.types import OFFSET_END, ConsumerGroupMetadata, OffsetAndTimestamp, TopicPartition, Watermarks
 
 log = logging.getLogger("rayqueue.consumer")
 
@@ -191,12 +191,12 @@ class ConsumerCore:
     def metrics(self) -> Metrics:
         """Returns the result of `Consumer.metrics`. Any thread may call this method."""
         states = list(self.subscriptions.assignment.values())
-        known = [(state, at) for state in states if (at := state.position) is not None and state.high_watermark >= 0]
+        known = [(state, at) for state in states if (at := state.position) is not None and state.readable_end >= 0]
         commits = CommitCounters() if self._commits is None else self._commits.counters
         return {
             "records-consumed-total": self.fetcher.taken_records - self.fetcher.prepared_count,
             "bytes-consumed-total": self.fetcher.taken_bytes,
-            "records-lag-max": max((max(0, state.high_watermark - at) for state, at in known), default=None),
+            "records-lag-max": max((max(0, state.readable_end - at) for state, at in known), default=None),
             "records-lead-min": min((max(0, at - state.log_start) for state, at in known), default=None),
             "assigned-partitions": len(states),
             "rebalance-total": 0 if self.membership is None else self.membership.rebalances,
@@ -613,7 +613,7 @@ class ConsumerCore:
         else:
             keys = sorted(self.subscriptions.assignment)
         if stop_at == "latest":
-            ends = await self.metadata.with_default_timeout(self._high_watermarks(keys))
+            ends = await self.metadata.with_default_timeout(self._readable_ends(keys))
         elif missing := [key for key in keys if key not in stop_at]:
             raise ConfigError(f"stop_at has no offset for the assigned partition {missing[0][0]}-{missing[0][1]}.")
         else:
@@ -653,10 +653,20 @@ class ConsumerCore:
             self._move(state, start)
         await self._resolve_resets(states)
 
+    async def seek_to_committed(self) -> None:
+        """Moves all partitions back to the group's offsets, which are looked up in the background."""
+        self.require_group("seek_to_committed")
+        states = self.subscriptions.select(None)
+        self.undelivered, self.subscriptions.returned, self.fetcher.has_lost_results = {}, {}, False
+        for state in states:
+            self._move(state, COMMITTED)
+            state.stored = None
+        self._fetch_start_offsets(states)
+
     def _move(self, state: TopicPartitionState, start: int | str) -> None:
         """Seeks at the user's request. The stored offset must not cover records that will be read again."""
         self.fetcher.seek(state, start)
-        state.committed_on_revoke = False
+        state.committed_on_revoke = state.has_new_results = self.fetcher.has_lost_results = False
         if start == "earliest":
             state.stored = None
         elif isinstance(start, int) and state.stored is not None and state.stored.offset > start:
@@ -724,7 +734,9 @@ class ConsumerCore:
         assert self._commits is not None
         try:
             await self._flush_commits()
-            fetched = await self._commits.fetch_committed([state.group_partition for state in states], self.is_member)
+            fetched = await self._commits.fetch_committed(
+                [state.group_partition for state in states], self.is_member, stable=True
+            )
         except RayQueueError as error:
             log.warning("Failed to fetch the committed offsets of %s. Retrying: %s", _names(states), error)
             await self.scheduler.sleep(self.config.retry_backoff_max_ms / 1000)
@@ -734,7 +746,9 @@ class ConsumerCore:
             if state.reset != COMMITTED or not self.subscriptions.is_assigned(state):
                 continue
             found = fetched[state.group_partition]
-            if found.offset is None:
+            if found.offset is None and state.first_read is not None:
+                self.fetcher.seek(state, state.first_read)  # The end of the log would skip the records to read again.
+            elif found.offset is None:
                 start = self._start_of_new_partitions() if found.is_new else self.config.auto_offset_reset
                 self.fetcher.seek(state, start)
             else:
@@ -749,13 +763,14 @@ class ConsumerCore:
             PartitionQuery(partition.topic, partition.partition, timestamp)
             for timestamp in (EARLIEST_TIMESTAMP, LATEST_TIMESTAMP)
         ]
-        low, high = await self.metadata.list_offsets(queries)
+        low, high = await self.metadata.list_offsets(queries, self.config.read_committed)
         return Watermarks(low.offset, high.offset)
 
     async def offsets_for_times(self, times: list[tuple[TopicPartition, int]], as_dict: bool) -> Any:
         """Returns the result of `Consumer.offsets_for_times` for the output of `parse_times`."""
         results = await self.metadata.list_offsets(
-            [PartitionQuery(partition.topic, partition.partition, time) for partition, time in times]
+            [PartitionQuery(partition.topic, partition.partition, time) for partition, time in times],
+            self.config.read_committed,
         )
         found = [(partition, result) for (partition, _), result in zip(times, results, strict=True)]
         if as_dict:
@@ -769,18 +784,19 @@ class ConsumerCore:
         ]
 
     async def lag(self) -> dict[TopicPartition, int]:
-        """Returns the number of offsets between the position and the high watermark of each partition."""
-        ends = await self._high_watermarks(sorted(self.subscriptions.assignment))
+        """Returns the number of offsets between the position and the readable end of each partition."""
+        ends = await self._readable_ends(sorted(self.subscriptions.assignment))
         partitions = {TopicPartition(*key): end for key, end in ends.items()}
         return {partition: max(0, end - await self.position(partition)) for partition, end in partitions.items()}
 
-    async def _high_watermarks(self, keys: list[PartitionKey]) -> dict[PartitionKey, int]:
-        results = await self.metadata.list_offsets([PartitionQuery(*key, LATEST_TIMESTAMP) for key in keys])
+    async def _readable_ends(self, keys: list[PartitionKey]) -> dict[PartitionKey, int]:
+        queries = [PartitionQuery(*key, LATEST_TIMESTAMP) for key in keys]
+        results = await self.metadata.list_offsets(queries, self.config.read_committed)
         return {key: result.offset for key, result in zip(keys, results, strict=True)}
 
     def _describe_lag(self) -> str:
         states = self.subscriptions.assignment.values()
-        lag = sum(max(0, state.high_watermark - state.position) for state in states if state.position is not None)
+        lag = sum(max(0, state.readable_end - state.position) for state in states if state.position is not None)
         return f"the lag is {lag} records in {len(states)} partitions"
 
     # Commits
@@ -810,6 +826,25 @@ class ConsumerCore:
                 elif position is not None:
                     given.append((state.topic, state.offset_to_commit(position)))
         return Commit([self._with_topic_id(*entry) for entry in given], epoch, self.subscriptions.returned)
+
+    def group_metadata(self) -> ConsumerGroupMetadata:
+        """Returns the result of `Consumer.consumer_group_metadata`. The caller must hold the lock."""
+        membership = self.require_group("consumer_group_metadata")
+        if self.config.enable_auto_commit:
+            raise ConfigError(
+                "A consumer whose offsets belong to transactions needs enable.auto.commit=False. It would otherwise "
+                "also commit the records of an aborted transaction."
+            )
+        commit = self.prepare_commit(None)
+        self.fetcher.mark_results_reported()
+        return ConsumerGroupMetadata(
+            group_id=membership.group_id,
+            member_id="" if commit.epoch is None else membership.member_id,
+            member_epoch=-1 if commit.epoch is None else commit.epoch,
+            positions=[_public_offset(topic, offset) for topic, offset in commit.offsets],
+            topic_ids={key: state.topic_id for key, state in self.subscriptions.assignment.items()},
+            has_lost_records=self.fetcher.has_lost_results,
+        )
 
     def _with_topic_id(self, topic: str, offset: CommittedOffset) -> tuple[str, CommittedOffset]:
         known = self.subscriptions.assignment.get((topic, offset.partition))
@@ -842,10 +877,7 @@ class ConsumerCore:
                 f"Cannot commit {', '.join(foreign[:10])}, because this member does not own the partition or its topic "
                 "was deleted."
             )
-        return [
-            TopicPartition(topic, one.partition, one.offset, one.metadata or None, _known_epoch(one.leader_epoch))
-            for topic, one in own
-        ]
+        return [_public_offset(topic, offset) for topic, offset in own]
 
     async def _look_up_topic_ids(self, offsets: list[tuple[str, CommittedOffset]]) -> list[tuple[str, CommittedOffset]]:
         """Completes offsets of topics that are not assigned. Later commits wait here too, which keeps their order."""
@@ -1011,6 +1043,12 @@ def _deleted(topic: str) -> UnknownTopicOrPartition:
 
 def _names(states: list[TopicPartitionState]) -> str:
     return ", ".join(map(str, states[:10]))
+
+
+def _public_offset(topic: str, offset: CommittedOffset) -> TopicPartition:
+    return TopicPartition(
+        topic, offset.partition, offset.offset, offset.metadata or None, _known_epoch(offset.leader_epoch)
+    )
 
 
 def _known_epoch(leader_epoch: int) -> int | None:

@@ -48,6 +48,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format.ipc import CRC_RELEASES_GIL
 from rayqueue.format.mapped import MappedLog
+from rayqueue.format.transactions import AbortedTransaction, AbortedTransactions
 from rayqueue.net.addresses import is_local_directory, may_be_local_host
 from rayqueue.net.framing import Buffer, negotiate_version
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Empty
@@ -134,6 +135,7 @@ class Fetcher:
         ready: The partitions that may have records to return, in round-robin order.
         prepared_count: The number of messages that `take_message` can return without decoding.
         taken_records: The number of records that have been returned, plus `prepared_count`.
+        has_lost_results: Whether a partition was removed while its `has_new_results` was set.
         taken_bytes: The stored size of the batches from which records have been taken.
     """
 
@@ -164,6 +166,7 @@ class Fetcher:
         self.ready: OrderedDict[TopicPartitionState, None] = OrderedDict()
         self.prepared_count = 0
         self.taken_records = self.taken_bytes = 0
+        self.has_lost_results = False
         self._prepared = _NO_MESSAGES
         self._prepared_state: TopicPartitionState | None = None
         self._prepared_offsets: Sequence[int] = ()
@@ -223,7 +226,14 @@ class Fetcher:
         """Stops fetching a partition that is no longer assigned."""
         self._discard(state)
         state.lookup, state.verifying = None, False
+        self.has_lost_results |= state.has_new_results
         self._schedule_update()
+
+    def mark_results_reported(self) -> None:
+        """Clears `has_new_results` of all partitions. The next record that is returned sets it again."""
+        self._drop_prepared()
+        for state in self._subscriptions.assignment.values():
+            state.has_new_results = False
 
     def fail(self, state: TopicPartitionState, error: RayQueueError) -> None:
         """Makes every poll raise `error` until the user seeks, or pauses or unassigns the partition."""
@@ -278,7 +288,7 @@ class Fetcher:
         session.buffered_bytes -= state.charged_bytes
         while state.fetches and state.charged_bytes > self._config.max_partition_fetch_bytes:
             state.charged_bytes -= state.fetches.pop().size
-        state.charged_bytes, state.mapped_log, state.mapped_end = 0, None, -1
+        state.charged_bytes, state.mapped_log, state.mapped_end, state.aborted = 0, None, -1, None
 
     # Subscribing
 
@@ -360,7 +370,14 @@ class Fetcher:
         end = 0 if self._watermarks_only else -1 if state.end is None else state.end
         session.to_add.append(
             FetchPartition(
-                state.subscription_id, state.topic_id, state.partition, state.position, state.leader_epoch, mapped, end
+                state.subscription_id,
+                state.topic_id,
+                state.partition,
+                state.position,
+                state.leader_epoch,
+                mapped,
+                end,
+                self._config.read_committed,
             )
         )
 
@@ -535,9 +552,11 @@ class Fetcher:
             if part.error or part.leader_epoch < state.leader_epoch:
                 self._on_part_error(session, state, part)
                 continue
-            state.leader_epoch, state.high_watermark = part.leader_epoch, part.readable_end
+            state.leader_epoch, state.readable_end = part.leader_epoch, part.readable_end
             state.log_start = part.log_start
             self.ready[state] = None
+            if part.aborted:
+                _add_aborted(state, part.aborted)
             if part.entries:
                 if index >= len(buffers):
                     raise ProtocolError("A fetch response has fewer buffers than parts with batches.")
@@ -595,7 +614,7 @@ class Fetcher:
             self._leave_replica(state, session)
         else:
             if isinstance(error, OffsetOutOfRange):
-                state.log_start, state.high_watermark = part.log_start, part.readable_end
+                state.log_start, state.readable_end = part.log_start, part.readable_end
             self._on_fetch_error(state, error)
 
     def _on_fetch_error(self, state: TopicPartitionState, error: RayQueueError) -> None:
@@ -626,7 +645,7 @@ class Fetcher:
         """Resolves reset strategies. It requests two offsets for each partition: the wanted one and the latest."""
         states = [state for state in states if state.lookup is lookup]
         queries = [
-            OffsetQuery(state.topic_id, state.partition, timestamp, state.leader_epoch)
+            OffsetQuery(state.topic_id, state.partition, timestamp, state.leader_epoch, self._config.read_committed)
             for state in states
             for timestamp in (_reset_timestamp(state.reset), LATEST_TIMESTAMP)
         ]
@@ -645,7 +664,7 @@ class Fetcher:
             elif failed.error:
                 self.fail(state, from_code(failed.error, failed.message))
             elif state.reset == "none":
-                state.log_start, state.high_watermark = wanted.offset, latest.offset
+                state.log_start, state.readable_end = wanted.offset, latest.offset
                 self.fail(state, OffsetOutOfRange(f"No start offset is set for {_range_of(state)}. {_SEEK_ADVICE}"))
             else:
                 state.position, state.reset = wanted.offset if wanted.offset >= 0 else latest.offset, None
@@ -853,7 +872,9 @@ class Fetcher:
                 continue
             stop = min(stop, start + max_rows)
             self.taken_records += stop - start
-            state.consumed_epoch = decoded.leader_epoch
+            state.consumed_epoch, state.has_new_results = decoded.leader_epoch, True
+            if state.first_read is None:
+                state.first_read = position
             after = offsets[stop - 1] + 1
             if after < fetch.next_offset or after < state.mapped_end or state.fetches or state.session is None:
                 ready.move_to_end(state)
@@ -897,7 +918,10 @@ class Fetcher:
         if found is None:
             self._stop_mapping(state)
             return None
-        return CompletedFetch(found.data, found.entries, found.decompressed_size, self._config.check_crcs, True)
+        fetch = CompletedFetch(found.data, found.entries, found.decompressed_size, self._config.check_crcs, True)
+        if state.aborted is not None:
+            fetch.skip_aborted(state.aborted)
+        return fetch
 
     def _has_min_bytes(self) -> bool:
         """Returns whether `fetch.min.bytes` are available, or the oldest of them has waited `fetch.max.wait.ms`."""
@@ -924,6 +948,15 @@ class Fetcher:
         return now >= self._min_bytes_deadline
 
 
+def _add_aborted(state: TopicPartitionState, transactions: Sequence[tuple[int, int, int]]) -> None:
+    """Adds aborted transactions to those of a mapped partition, and forgets the old ones if they are the majority."""
+    aborted = state.aborted or AbortedTransactions()
+    passed = aborted.position_of(state.position or 0)
+    state.aborted = AbortedTransactions(aborted.ordered[passed:]) if 2 * passed > len(aborted.ordered) else aborted
+    for fields in transactions:
+        state.aborted.add(AbortedTransaction(*fields))
+
+
 def _needs_new_metadata(error: RayQueueError) -> bool:
     """Returns whether to retry after a metadata refresh, which also shows whether a topic was really deleted."""
     return error.retriable or isinstance(error, UnknownTopicOrPartition)
@@ -937,4 +970,4 @@ def _reset_timestamp(strategy: str | None) -> int:
 
 
 def _range_of(state: TopicPartitionState) -> str:
-    return f"{state}, which has offsets {state.log_start} to {state.high_watermark - 1}"
+    return f"{state}, which has offsets {state.log_start} to {state.readable_end - 1}"

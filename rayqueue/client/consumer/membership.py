@@ -39,20 +39,19 @@ import socket
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from rayqueue._internal.validation import validate
 from rayqueue.client.network.client import Channel, NodeConnection, copy_error
+from rayqueue.client.network.coordinators import ATTEMPT_TIMEOUT_S, CoordinatorClient, coordinator_endpoint
 from rayqueue.client.network.discovery import current_ray_process
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Task, Timer
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import (
     AuthenticationError,
-    BrokerNotAvailable,
     ConfigError,
     FencedInstance,
-    GroupCoordinatorNotAvailable,
     GroupMaxSizeReached,
     InconsistentGroupProtocol,
     InvalidGroup,
@@ -66,18 +65,15 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.net.addresses import may_be_local_host
-from rayqueue.protocol.api import MAX_NAME_CHARACTERS, Api
-from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.api import MAX_NAME_CHARACTERS
 from rayqueue.protocol.groups import (
     DESCRIBE_GROUP,
-    FIND_GROUP_COORDINATOR,
     GROUP_HEARTBEAT,
     JOIN_EPOCH,
     LEAVE_EPOCH,
     LEAVE_STATIC_EPOCH,
     DescribeGroupRequest,
     DescribeGroupResponse,
-    FindGroupCoordinatorRequest,
     GroupCoordinatorAddress,
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
@@ -90,12 +86,9 @@ from rayqueue.protocol.groups import (
 
 log = logging.getLogger("rayqueue.consumer")
 
-T = TypeVar("T")
 
 Partitions = dict[GroupPartition, str]  # The topic name of each partition.
 
-# A coordinator that has not responded after this time is frozen or cannot write. The request is sent again.
-ATTEMPT_TIMEOUT_S = 5.0
 LEAVE_TIMEOUT_S = 3.0
 MONITOR_INTERVAL_S = 1.0
 # A member logs the reason if it has had no coordinator, or has waited for partitions, for this long.
@@ -115,59 +108,6 @@ FATAL_ERRORS = (
     ProtocolError,
     UnsupportedAssignor,
 )
-
-
-class GroupCoordinatorClient:
-    """Finds the coordinator of one group and sends requests to it.
-
-    Attributes:
-        epoch: The highest coordinator epoch that a heartbeat response has carried. Older coordinators are not used.
-    """
-
-    def __init__(self, metadata: ClusterMetadata, group_id: str) -> None:
-        self.group_id = group_id
-        self.epoch = -1
-        self._metadata = metadata
-        self._address: GroupCoordinatorAddress | None = None
-        self._failed_epoch = -1
-
-    async def find(self) -> GroupCoordinatorAddress:
-        """Returns the coordinator's address, from the cache unless it has failed or has been replaced.
-
-        Raises:
-            GroupCoordinatorNotAvailable: The broker that responded only knows a previous coordinator.
-        """
-        if self._address is None or self._address.leader_epoch < self.epoch:
-            request = FindGroupCoordinatorRequest(self.group_id, max(self._failed_epoch, self.epoch - 1))
-            address = await self._metadata.call_broker(FIND_GROUP_COORDINATOR, request)
-            if address.leader_epoch < self.epoch:
-                raise GroupCoordinatorNotAvailable(f"The new coordinator of group {self.group_id!r} is not known yet.")
-            self._address, self._failed_epoch = address, -1
-        return self._address
-
-    def mark_failed(self, address: GroupCoordinatorAddress) -> None:
-        """Makes the next `find` ask a broker, which then waits briefly for a successor of this coordinator."""
-        if self._address == address:
-            self._address, self._failed_epoch = None, address.leader_epoch
-
-    async def call(self, api: Api[Any, T], request: Any) -> T:
-        """Sends a request, and repeats it across failovers until it has a permanent outcome or is cancelled."""
-        network = self._metadata.network
-
-        async def attempt() -> T:
-            address = await self.find()
-            try:
-                return await network.call(_endpoint(address), api, request, ATTEMPT_TIMEOUT_S)
-            except RayQueueError as error:
-                if not error.retriable:
-                    raise
-                self.mark_failed(address)
-                if isinstance(error, (BrokerNotAvailable, RequestTimeout)):
-                    raise
-                # For the caller, all reasons why the coordinator cannot serve the group at the moment are the same.
-                raise GroupCoordinatorNotAvailable(str(error)) from error
-
-        return await network.retry(attempt)
 
 
 class MemberState(enum.Enum):
@@ -223,7 +163,7 @@ class GroupMembership:
         assert config.group_id is not None
         self.group_id = config.group_id
         self.member_id = str(uuid.uuid4())
-        self.coordinator = GroupCoordinatorClient(metadata, config.group_id)
+        self.coordinator = CoordinatorClient(metadata, config.group_id)
         self.state = MemberState.UNSUBSCRIBED
         self.epoch = JOIN_EPOCH
         self.subscribed = False
@@ -500,7 +440,7 @@ class GroupMembership:
         """Sends heartbeats on one new connection, and raises the error that ends it."""
         scheduler = self._scheduler
         response_timeout = min(self._network.request_timeout, self._config.session_timeout_ms / 3000)
-        connection = self._network.connection(_endpoint(address), Channel.GROUP)
+        connection = self._network.connection(coordinator_endpoint(address), Channel.GROUP)
         try:
             if not await scheduler.wait(connection.opened, min(ATTEMPT_TIMEOUT_S, response_timeout)):
                 raise RequestTimeout(f"The group coordinator at {connection.address} did not accept the connection.")
@@ -682,10 +622,6 @@ class GroupMembership:
         assert self.state is MemberState.STABLE or not (self.owned or self._assignment)
         assert not (self.lost and self.owned)
         assert (self.state is MemberState.FATAL) == (self.error is not None)
-
-
-def _endpoint(address: GroupCoordinatorAddress) -> Endpoint:
-    return Endpoint(address.broker_id, address.host, address.port, address.incarnation)
 
 
 def _pattern_key(pattern: str) -> str:

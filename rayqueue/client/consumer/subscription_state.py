@@ -13,6 +13,7 @@ from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
 from rayqueue.format.mapped import MappedLog
+from rayqueue.format.transactions import AbortedTransactions
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.groups import CommittedOffset, GroupPartition
 from rayqueue.types import TopicPartition
@@ -95,10 +96,12 @@ class TopicPartitionState:
         explicit_commit: The offset of the user's latest commit, or None after a seek. Automatic commits never go below
             it.
         committed_on_revoke: Whether `on_revoke` has committed the final offset.
+        first_read: The position from which the consumer first returned records of the partition, or None.
+        has_new_results: Whether it has returned records since the last `consumer_group_metadata` or seek.
 
         leader_epoch: The newest leader epoch that the consumer has seen, or -1. Older leaders may lack records that
             it has already returned, so it does not read from them (KIP-320).
-        high_watermark: The latest high watermark from the replica, or -1.
+        readable_end: The latest high watermark from the replica, or its last stable offset for `read_committed`, or -1.
         log_start: The latest log start offset from the replica, or -1.
         session: The fetch session with a subscription for this partition, or None.
         subscription_id: The id of that subscription.
@@ -107,6 +110,7 @@ class TopicPartitionState:
         fetches: The received fetches after `current`, in offset order.
         charged_bytes: The part of `fetches` that counts against the session's credit.
         mapped_log: The replica's files, if the consumer maps them.
+        aborted: The aborted transactions in `mapped_log` from the start of the subscription on, or None.
         mapped_end: The offset up to which `mapped_log` can be read.
         unmappable_epoch: The leader epoch in which mapping has failed, or -1.
         verifying: Whether the leader is checking a batch that arrived corrupt.
@@ -133,9 +137,11 @@ class TopicPartitionState:
         self.last_commit: CommittedOffset | None = None
         self.explicit_commit: int | None = None
         self.committed_on_revoke = False
+        self.first_read: int | None = None
+        self.has_new_results = False
 
         self.leader_epoch = -1
-        self.high_watermark = -1
+        self.readable_end = -1
         self.log_start = -1
         self.session: Any = None
         self.subscription_id = 0
@@ -144,6 +150,7 @@ class TopicPartitionState:
         self.fetches: deque[CompletedFetch] = deque()
         self.charged_bytes = 0
         self.mapped_log: MappedLog | None = None
+        self.aborted: AbortedTransactions | None = None
         self.mapped_end = -1
         self.unmappable_epoch = -1
         self.verifying = False

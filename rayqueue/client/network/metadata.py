@@ -466,11 +466,16 @@ class ClusterMetadata:
         partition = self.partition(query.topic, query.topic_id, query.partition)
         return None if partition is None else partition.leader_endpoint
 
-    async def list_offsets(self, queries: Sequence[PartitionQuery]) -> list[OffsetResult]:
-        """Looks up offsets. Each argument is a time in milliseconds, `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`."""
+    async def list_offsets(self, queries: Sequence[PartitionQuery], read_committed: bool = False) -> list[OffsetResult]:
+        """Looks up offsets. Each argument is a time in milliseconds, `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`.
+
+        With `read_committed`, each partition ends at its last stable offset.
+        """
 
         async def send(leader: Endpoint, batch: list[PartitionQuery]) -> list[OffsetResult]:
-            request = ListOffsetsRequest([OffsetQuery(q.topic_id, q.partition, q.argument) for q in batch])
+            request = ListOffsetsRequest(
+                [OffsetQuery(q.topic_id, q.partition, q.argument, -1, read_committed) for q in batch]
+            )
             return (await self.network.call(leader, LIST_OFFSETS, request)).results
 
         return await self.query_leaders(queries, send)

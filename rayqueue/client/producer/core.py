@@ -36,6 +36,7 @@ from rayqueue.client.producer.futures import FutureContext
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.partitioner import Int64Array, key_to_bytes
 from rayqueue.client.producer.sender import Sender
+from rayqueue.client.producer.transactions import TransactionManager
 from rayqueue.client.values.serialization import (
     RECORD_OVERHEAD,
     Headers,
@@ -51,18 +52,21 @@ from rayqueue.errors import (
     BrokerNotAvailable,
     BufferFull,
     ClientClosed,
+    ConfigError,
     RayQueueError,
     RecordTooLarge,
     SchemaMismatch,
     SerializationError,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.batch_header import HAS_TOMBSTONES
+from rayqueue.format.batch_header import HAS_TOMBSTONES, NO_PRODUCER
 
 log = logging.getLogger("rayqueue.producer")
 
 # After its timeout, `close` waits this much longer for the callbacks of the records that it has failed.
 CALLBACK_GRACE_S = 0.5
+# `close` waits this long for the end of a transaction. After that, the transaction's timeout aborts it.
+MAX_ABORT_WAIT_S = 3.0
 
 # The longest time that a call waits to learn whether the schema that has rejected its data is outdated.
 SCHEMA_CHECK_S = 2.0
@@ -113,7 +117,12 @@ class ProducerCore:
         identity: FixedIdentity | None = None,
     ) -> None:
         self.accumulator = RecordAccumulator(config, context.callbacks)
+        if config.transactional_id is not None:
+            identity = FixedIdentity(NO_PRODUCER, {})  # The transaction coordinator assigns the real one.
         self.sender = Sender(config, metadata, self.accumulator, identity)
+        self._transactions: TransactionManager | None = None
+        if config.transactional_id is not None:
+            self._transactions = TransactionManager(config, metadata, self.sender, partial(self.flush, None, False))
         self.topics = self.sender.topics
         self._config = config
         self._metadata = metadata
@@ -125,6 +134,19 @@ class ProducerCore:
         self._topic_lookups: dict[str, Task[None]] = {}
         self._aborted_records = 0
         self._scheduler.call_soon(self._watch_scheduler)
+
+    @property
+    def transactions(self) -> TransactionManager:
+        """The producer's transactions.
+
+        Raises:
+            ConfigError: The producer has no transactional id.
+            ClientClosed: The producer is closed.
+        """
+        self.check_open()
+        if self._transactions is None:
+            raise ConfigError("Transactions need a producer with the setting transactional.id.")
+        return self._transactions
 
     # Records
 
@@ -222,12 +244,12 @@ class ProducerCore:
 
         Raises:
             WouldBlock: The buffer is full.
-            RayQueueError: The producer is closed, or the topic was deleted.
+            RayQueueError: The producer is closed or has no open transaction, or the topic was deleted.
         """
         sender, accumulator, topic = self.sender, self.accumulator, batch.topic
         try:
             with self._lock:
-                error = sender.error or topic.error
+                error = sender.error or sender.pause_error or topic.error
                 accepted = error is None and batch.size <= accumulator.available_memory
                 if accepted:
                     accumulator.append(batch, self._scheduler.now())
@@ -252,6 +274,8 @@ class ProducerCore:
             yield
         except RayQueueError as error:
             batch.reject(error)
+            if self._transactions is not None:
+                self._scheduler.call_soon(partial(self._transactions.fail, error))
 
     async def _wait_for_memory(self, size: int, timeout: float | None) -> None:
         accumulator = self.accumulator
@@ -424,6 +448,9 @@ class ProducerCore:
         deadline = math.inf if timeout is None else self._scheduler.now() + timeout
         self.reject_new_records()
         try:
+            if self._transactions is not None:
+                limit = MAX_ABORT_WAIT_S if timeout is None else min(MAX_ABORT_WAIT_S, timeout + CALLBACK_GRACE_S)
+                await self._transactions.close(limit)
             await self.flush(timeout, wait_for_callbacks=False)
             self._abort()
             if wait_for_callbacks:

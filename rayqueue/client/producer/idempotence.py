@@ -25,18 +25,22 @@ NO_SEQUENCE = -1
 
 
 class FixedIdentity(NamedTuple):
-    """The identity of a producer that continues or duplicates the work of another one, such as a retried Ray task.
+    """The identity of a producer that continues or duplicates the work of another one, or that writes to a transaction.
 
-    Such a producer must never bump its epoch, because the leader would then accept records that it already has. It
-    therefore fails completely when one batch fails.
+    Such a producer must never bump its epoch. The leader would accept records that it already has, or the epoch would
+    be that of the next transaction. All its records therefore fail when one batch fails.
 
     Attributes:
-        producer_id: The producer id. The epoch is 0.
+        producer_id: The producer id.
         next_sequences: The first sequence number for each partition. The default is 0.
+        producer_epoch: The epoch.
+        transactional_id: The id of the transaction that the batches belong to, or "".
     """
 
     producer_id: int
     next_sequences: Mapping[int, int]
+    producer_epoch: int = 0
+    transactional_id: str = ""
 
 
 class ProducerBatch(msgspec.Struct, eq=False):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
 
@@ -20,7 +20,7 @@ from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Task, Timer
 from rayqueue.client.producer.accumulator import PartitionQueue, ProducerTopic, RecordAccumulator, TopicBatch
-from rayqueue.client.producer.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch
+from rayqueue.client.producer.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch, SequenceState
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import (
     DeliveryTimeout,
@@ -98,6 +98,9 @@ class Sender:
     Attributes:
         topics: The topics that the producer has used, by name.
         error: The reason why the producer accepts no more records, or None.
+        pause_error: The reason why the producer accepts no records at the moment, or None.
+        on_failure: Called with the error of a failed record if the producer has a fixed identity. It must fail all
+            other records. The default is `abort`.
     """
 
     def __init__(
@@ -109,6 +112,8 @@ class Sender:
     ) -> None:
         self.topics: dict[str, ProducerTopic] = {}
         self.error: RayQueueError | None = None
+        self.pause_error: RayQueueError | None = None
+        self.on_failure: Callable[[RayQueueError], None] = self.abort
         self._counters = ProducerCounters()
         self._config = config
         self._metadata = metadata
@@ -144,6 +149,14 @@ class Sender:
         response = await self._metadata.call_broker(INIT_PRODUCER_ID, Empty())
         self._producer_id, self._producer_epoch = response.producer_id, response.producer_epoch
 
+    def set_identity(self, identity: FixedIdentity) -> None:
+        """Numbers all further batches under another identity. Every record must have an outcome."""
+        self._identity = identity
+        for topic in self.topics.values():
+            for queue in topic.queues:
+                queue.sequence = SequenceState(True, self._config.max_in_flight)
+                _apply_identity(queue, identity)
+
     def _on_metadata(self) -> None:
         for name, topic in list(self.topics.items()):
             info = self._metadata.topics.get(name)
@@ -164,8 +177,7 @@ class Sender:
         for number in range(len(topic.queues), len(info.partitions)):
             queue = PartitionQueue(topic, number)
             if self._identity is not None:
-                next_sequence = self._identity.next_sequences.get(number, 0)
-                queue.sequence.set_producer_id(self._identity.producer_id, 0, next_sequence)
+                _apply_identity(queue, self._identity)
             elif queue.sequence.idempotent:
                 queue.sequence.set_producer_id(self._producer_id, self._producer_epoch)
             topic.queues.append(queue)
@@ -469,6 +481,7 @@ class Sender:
         config, connection, counters = self._config, request.connection, self._counters
         memory = self._shared_memory.get(connection)
         headers, messages = [], []
+        transactional_id = "" if self._identity is None else self._identity.transactional_id
         for queue, batch in request.batches:
             header = ProduceBatch(
                 queue.topic_id,
@@ -484,6 +497,8 @@ class Sender:
                 batch.crc,
                 batch.schema_version,
             )
+            if transactional_id:
+                header.transactional_id, header.adds_partition = transactional_id, True
             headers.append(header)
             batch.open_attempts += 1
             counters.batches += 1
@@ -580,7 +595,17 @@ class Sender:
         self._accumulator.complete(batch.slices, -1, -1, batch.final_error(error))
         state.fail(batch, fenced=isinstance(error, ProducerFenced))
         if self._identity is not None:
-            self.abort(error)
+            self.on_failure(error)
+
+    @property
+    def sent_batches(self) -> int:
+        """The number of batches that have been sent, including retries."""
+        return self._counters.batches
+
+    @property
+    def has_records(self) -> bool:
+        """Whether any record has no outcome yet."""
+        return bool(self._accumulator.incomplete)
 
     def metrics(self) -> Metrics:
         """Returns the result of `Producer.metrics`. This method does not need the lock."""
@@ -606,16 +631,25 @@ class Sender:
     def _fail(self, batch: TopicBatch, error: RayQueueError) -> None:
         self._accumulator.fail(batch, error)
         if self._identity is not None:
-            self.abort(error)
+            self.on_failure(error)
 
     def reject_new_records(self, error: RayQueueError) -> None:
         """Makes further `produce` calls raise `error`. This method does not need the lock."""
         self.error = self.error or error
         self._accumulator.close_open_batches()
 
+    def pause(self, error: RayQueueError | None) -> None:
+        """Makes `produce` calls raise `error`, until this method is called with None."""
+        self.pause_error = error
+        self._accumulator.close_open_batches()
+
     def abort(self, error: RayQueueError) -> None:
         """Fails all records that have no outcome, and rejects new ones."""
         self.reject_new_records(error)
+        self.fail_all(error)
+
+    def fail_all(self, error: RayQueueError) -> None:
+        """Fails all records that have no outcome."""
         for batch in list(self._accumulator.incomplete):
             self._accumulator.fail(batch, error)
 
@@ -631,6 +665,11 @@ class Sender:
         self._accumulator.recover(list(self.topics.values()))
         self._run_requested = False
         self.request_run()
+
+
+def _apply_identity(queue: PartitionQueue, identity: FixedIdentity) -> None:
+    next_sequence = identity.next_sequences.get(queue.partition, 0)
+    queue.sequence.set_producer_id(identity.producer_id, identity.producer_epoch, next_sequence)
 
 
 def explain_delay(batch: TopicBatch) -> str:

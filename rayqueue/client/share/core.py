@@ -14,9 +14,10 @@ import pyarrow as pa
 
 from rayqueue.client.arguments import positive_int, topic_list
 from rayqueue.client.consumer.completed_fetch import DecodedBatches, Deserializers, resolve_deserializer
-from rayqueue.client.consumer.membership import LEAVE_TIMEOUT_S, GroupCoordinatorClient
+from rayqueue.client.consumer.membership import LEAVE_TIMEOUT_S
 from rayqueue.client.consumer.message import Message, topic_id_of
 from rayqueue.client.network.client import copy_error
+from rayqueue.client.network.coordinators import CoordinatorClient
 from rayqueue.client.network.discovery import current_ray_process
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Task, TaskScheduler
@@ -79,7 +80,7 @@ class ShareConsumerCore:
         self._scheduler = metadata.scheduler
         self._leaders = LeaderClient(metadata)
         self._fetcher = ShareFetcher(self._leaders, config.group_id, config.fetch_max_bytes, config.enable_auto_renew)
-        self._coordinator = GroupCoordinatorClient(metadata, config.group_id)
+        self._coordinator = CoordinatorClient(metadata, config.group_id)
         self._deserializers = Deserializers(
             resolve_deserializer(config.key_deserializer, "key.deserializer"),
             resolve_deserializer(config.value_deserializer, "value.deserializer"),

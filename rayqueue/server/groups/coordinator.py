@@ -690,7 +690,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             if request.requires_empty_group:
                 offsets.check_committer(group, commit, self._topic_names)
         records, response = self._commit_records(group, commit, check_ownership)
-        records = offsets.as_pending(records, producer_id, number)
+        records = offsets.as_pending(group, records, producer_id, number, request.sequence)
         # The marker writes all offsets of the transaction in one append, with a tombstone for each pending one.
         stored = {key: value for key, value in group.pending_offsets.items() if key.producer_id == producer_id}
         self._check_size(2 * list((stored | dict(records)).items()), RecordTooLarge)

@@ -170,13 +170,17 @@ def _is_superseded(stored: OffsetAndMetadata | None, committer_id: str, sequence
 # Transactions
 
 
-def as_pending(records: list[Record], producer_id: int, transaction_number: int) -> list[Record]:
+def as_pending(
+    group: ConsumerGroup, records: list[Record], producer_id: int, transaction_number: int, sequence: int
+) -> list[Record]:
     """Converts the records of a commit to those that store its offsets until a transaction ends."""
     pending: list[Record] = []
     for key, value in records:
         assert isinstance(key, OffsetKey) and isinstance(value, OffsetAndMetadata)
         pending_key = PendingOffsetKey(key.group_id, producer_id, key.topic_id, key.partition)
-        pending.append((pending_key, PendingOffset(transaction_number, value)))
+        stored = group.pending_offsets.get(pending_key)
+        if stored is None or stored.sequence <= sequence:
+            pending.append((pending_key, PendingOffset(transaction_number, sequence, value)))
     return pending
 
 

@@ -221,9 +221,14 @@ class OffsetAndMetadata(StoredStruct, tag=VERSION, frozen=True):
 
 
 class PendingOffset(StoredStruct, tag=VERSION, frozen=True):
-    """An offset that becomes the committed one if the producer's transaction with this number commits."""
+    """An offset that becomes the committed one if the producer's transaction with this number commits.
+
+    Attributes:
+        sequence: The `TransactionalCommitRequest.sequence` that has stored the offset.
+    """
 
     transaction_number: int
+    sequence: int
     offset: OffsetAndMetadata
 
 

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from rayqueue.config.names import MAX_TRANSACTIONAL_ID_CHARACTERS
 from rayqueue.errors import (
     ConcurrentTransactions,
     InvalidProducerIdMapping,
@@ -34,7 +35,6 @@ from rayqueue.errors import (
 )
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.transactions import (
-    MAX_TRANSACTIONAL_ID_CHARACTERS,
     MAX_WRITERS,
     TRANSACTION_NUMBER_MODULUS,
     WRITER_EPOCH,
