@@ -50,6 +50,7 @@ def test_all_errors_share_a_base_class():
         ("import rayqueue", {"ray", "pyarrow", "pandas", "numpy"}),
         ("import rayqueue.cli.main", {"ray", "pyarrow", "pandas", "rich"}),
         ("from rayqueue import AdminClient, Consumer, Producer, testing", {"ray"}),
+        ("from rayqueue import Queue", {"ray.serve"}),
     ],
 )
 def test_import_does_not_load_unneeded_libraries(statement, unwanted):

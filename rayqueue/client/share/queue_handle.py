@@ -314,6 +314,10 @@ class Task:
         """Moves the item to the dead letters without another delivery. It raises the same errors as `acknowledge`."""
         run(self._finish(AcknowledgeType.REJECT, error))
 
+    def give_back(self) -> None:
+        """Returns the item to the queue without counting this delivery. It raises the same errors as `acknowledge`."""
+        run(self._finish(AcknowledgeType.RETURN))
+
     async def acknowledge_async(self) -> None:
         """Works like `acknowledge`, without blocking the event loop."""
         await run_async(self._finish(AcknowledgeType.ACCEPT))
@@ -325,6 +329,10 @@ class Task:
     async def reject_async(self, error: str | BaseException | None = None) -> None:
         """Works like `reject`, without blocking the event loop."""
         await run_async(self._finish(AcknowledgeType.REJECT, error))
+
+    async def give_back_async(self) -> None:
+        """Works like `give_back`, without blocking the event loop."""
+        await run_async(self._finish(AcknowledgeType.RETURN))
 
     def __enter__(self) -> Task:
         return self

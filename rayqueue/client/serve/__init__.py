@@ -1,0 +1,1 @@
+"""The internals of `rayqueue.serve`. They do not import Ray Serve."""
