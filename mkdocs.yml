@@ -81,6 +81,7 @@ nav:
       - guides/testing.md
   - Tutorials:
       - tutorials/semantic-search.md
+      - tutorials/async-inference.md
   - Migration:
       - From Kafka: migration/kafka.md
       - From ray.util.queue: migration/ray-queue.md
@@ -100,6 +101,7 @@ nav:
       - reference/aio.md
       - reference/cluster.md
       - reference/data.md
+      - reference/serve.md
       - reference/testing.md
       - reference/errors.md
       - reference/cli.md

@@ -4,6 +4,8 @@
 
 Each record goes to one worker. A new worker receives a share of the partitions, and a worker that stops returns its
 share. The other workers keep processing in the meantime. The example deletes its data when it ends.
+
+A consumer group keeps the records of a partition in order. For slow or uneven tasks, use `rayqueue.Queue` instead.
 """
 
 from __future__ import annotations

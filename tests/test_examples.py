@@ -111,15 +111,12 @@ def test_demo_checks_detect_anomalies(rows: list[int], expected: list[bool]) -> 
     [
         "worker_pool.py --sizes 1 3 1 --rate 500",
         "ingest.py --flights 40000 --seconds 3",
-        "serve_pipeline.py --orders 300 --workers 2 --port {port}",
     ],
-    ids=["worker_pool", "ingest", "serve_pipeline"],
+    ids=["worker_pool", "ingest"],
 )
 def test_example_succeeds(command: str, ray_address: str) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        port = unused.getsockname()[1]
     result = subprocess.run(
-        [sys.executable, *command.format(port=port).split()],
+        [sys.executable, *command.split()],
         cwd=ROOT / "examples",
         env={**os.environ, "RAY_ADDRESS": ray_address},
         capture_output=True,
@@ -147,3 +144,22 @@ def test_semantic_search_finds_functions_by_meaning(ray_address: str) -> None:
     lines = result.stdout.splitlines()
     for query, function in expected.items():
         assert function in lines[lines.index(query) + 1], result.stdout
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_async_inference_finds_the_paragraph_that_answers_a_question(ray_address: str) -> None:
+    """The test needs the `tutorial` extra, and downloads the model on its first run."""
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        port = unused.getsockname()[1]
+    result = subprocess.run(
+        [sys.executable, "async_inference.py", "--port", str(port)],
+        cwd=ROOT / "examples",
+        env={**os.environ, "RAY_ADDRESS": ray_address},
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    lines = result.stdout.splitlines()
+    answer = lines[lines.index("When are the defaults of a function's parameters computed?") + 1]
+    assert "Default parameter values are evaluated" in answer, result.stdout

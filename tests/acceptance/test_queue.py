@@ -44,6 +44,15 @@ def test_items_keep_their_order_and_their_values(open_queue):
     assert queue.empty()
 
 
+def test_giving_a_task_back_does_not_count_its_delivery(open_queue):
+    queue = open_queue(max_deliveries=1)
+    queue.put("item")
+    queue.receive().give_back()
+    asyncio.run(queue.receive(block=False).give_back_async())
+    with queue.receive(block=False) as task:
+        assert (task.value, task.delivery_count) == ("item", 1)
+
+
 def test_errors_are_those_of_ray(open_queue):
     queue = open_queue(1)
     for call in (queue.get_nowait, lambda: queue.get(timeout=0), lambda: queue.get(timeout=0.05)):
