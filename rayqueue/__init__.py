@@ -50,6 +50,8 @@ if TYPE_CHECKING:
     from rayqueue.producer import Producer
     from rayqueue.queue import Empty, Full, Queue
     from rayqueue.share_consumer import ShareConsumer
+    from rayqueue.stage.api import Stage, get_stage, map_topic
+    from rayqueue.stage.status import StageStatus
 
 __all__ = [
     "OFFSET_BEGINNING",
@@ -68,6 +70,8 @@ __all__ = [
     "RayQueueError",
     "RecordMetadata",
     "ShareConsumer",
+    "Stage",
+    "StageStatus",
     "TopicArchive",
     "TopicLoad",
     "TopicPartition",
@@ -79,6 +83,8 @@ __all__ = [
     "connect",
     "errors",
     "from_parquet",
+    "get_stage",
+    "map_topic",
     "read_topic",
     "shutdown",
     "start",
@@ -104,12 +110,16 @@ _LAZY = {
     "Producer": "rayqueue.producer",
     "Queue": "rayqueue.queue",
     "ShareConsumer": "rayqueue.share_consumer",
+    "Stage": "rayqueue.stage.api",
+    "StageStatus": "rayqueue.stage.status",
     "TopicArchive": "rayqueue.data.parquet",
     "TopicLoad": "rayqueue.data.parquet",
     "TopicRange": "rayqueue.data.topic_range",
     "TopicWrite": "rayqueue.data.writer",
     "connect": "rayqueue.cluster",
     "from_parquet": "rayqueue.data.parquet",
+    "get_stage": "rayqueue.stage.api",
+    "map_topic": "rayqueue.stage.api",
     "read_topic": "rayqueue.data.datasource",
     "shutdown": "rayqueue.cluster",
     "start": "rayqueue.cluster",

@@ -431,6 +431,18 @@ class WriteFailed(RayQueueError):
     write_id: int = -1
 
 
+class StageFailed(RayQueueError):
+    """A stage of `map_topic` has stopped because of an error. Start it again to continue after its last commit."""
+
+    code = 1063
+
+
+class StageNotFound(RayQueueError):
+    """The Ray cluster has no stage with this name."""
+
+    code = 1064
+
+
 class RangeChanged(RayQueueError):
     """Records were removed during a read, so that a retried task of `read_topic` would omit or repeat other rows."""
 

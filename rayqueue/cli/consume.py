@@ -149,10 +149,10 @@ def consume(
     settings = connection.settings()
 
     from rayqueue.cli.formatting import compile_format
-    from rayqueue.cli.record_consumer import RecordConsumer
     from rayqueue.client.values.printed_records import format_json
     from rayqueue.config.clients import AdminConfig
     from rayqueue.data.connection import MetadataClient
+    from rayqueue.data.record_consumer import RecordConsumer
 
     consumer_settings = {
         **settings,

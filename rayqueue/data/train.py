@@ -35,13 +35,13 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, positive_int
-from rayqueue.client.values.decoding import column_to_storage, stack_tensors, to_objects
-from rayqueue.client.values.tables import CONVERSION_ERRORS, TopicLayout, concat_tables, to_dataframe
+from rayqueue.client.values.arrays import column_to_numpy, convert_columns, null_error
+from rayqueue.client.values.tables import TopicLayout, concat_tables, to_dataframe
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.reader import RangeReader, warn_about_pickles
 from rayqueue.data.topic_range import Interval, OnMissing, Slice, TopicRange, resolve_range
-from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch, SerializationError
+from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import MetadataColumns
 
@@ -548,62 +548,25 @@ def batch_converter(format: BatchFormat) -> Callable[[pa.Table], Any]:
     if format == "pandas":
         return to_dataframe
     if format == "numpy":
-        return partial(_convert_columns, _to_numpy)
+        return partial(convert_columns, column_to_numpy)
     if format == "torch":
         try:
             import torch
         except ImportError as error:
             raise ConfigError("format='torch' requires PyTorch. Run `pip install torch`.") from error
-        return partial(_convert_columns, partial(_to_tensor, torch))
+        return partial(convert_columns, partial(_to_tensor, torch))
     raise ConfigError(f"format must be 'arrow', 'pandas', 'numpy' or 'torch', not {format!r}.")
 
 
-def _convert_columns(convert: Callable[[pa.ChunkedArray, ColumnType], Any], table: pa.Table) -> dict[str, Any]:
-    return {field.name: convert(table[field.name], ColumnType(field)) for field in table.schema}
-
-
-def _to_numpy(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[Any]:
-    """Converts a column to an array whose dtype depends only on the column's type, and not on its values.
-
-    Numbers, booleans and times keep their types, and other values become objects. A null becomes NaN among floats and
-    NaT among times.
-
-    Returns:
-        An array of shape `(rows,)`, with one more dimension for each level of fixed-size lists and each dimension of a
-        fixed-shape tensor. It is read-only if it shares Arrow's memory.
-
-    Raises:
-        SchemaMismatch: The column has a null that the dtype cannot represent.
-        SerializationError: A Python object cannot be unpickled.
-    """
-    types, storage, name = pa.types, kind.storage, kind.field.name
-    column = column_to_storage(column, kind)
-    has_fixed_shape = types.is_fixed_size_list(storage) or (kind.tensor is not None and kind.tensor.shape is not None)
-    if column.null_count and (has_fixed_shape or types.is_integer(storage) or types.is_boolean(storage)):
-        raise _null_error(column, name)
-    if has_fixed_shape and kind.tensor is not None:
-        return stack_tensors(column.chunk(0) if column.num_chunks == 1 else column.combine_chunks(), kind.tensor)
-    if has_fixed_shape:
-        items = pa.chunked_array([chunk.flatten() for chunk in column.chunks], storage.value_type)
-        values = _to_numpy(items, ColumnType(kind.children[0].field.with_name(name)))
-        return values.reshape(len(column), storage.list_size, *values.shape[1:])
-    if not any(node.tensor or node.is_pickled for node in kind.walk()):
-        return np.asarray(column.to_numpy())
-    try:
-        return to_objects(column, kind)
-    except CONVERSION_ERRORS as error:
-        raise SerializationError(f"Cannot convert column {name!r} to Python values: {error}") from error
-
-
 def _to_tensor(torch: Any, column: pa.ChunkedArray, kind: ColumnType) -> Any:
-    array, name = _to_numpy(column, kind), kind.field.name
+    array, name = column_to_numpy(column, kind), kind.field.name
     if kind.tensor is not None and kind.tensor.shape is None and kind.tensor.dtype.kind in "biuf":
         if column.null_count:
-            raise _null_error(column, name)
+            raise null_error(column, name)
         return list(map(torch.from_numpy, array))
     if array.dtype.kind in "mM":
         if column.null_count:
-            raise _null_error(column, name)
+            raise null_error(column, name)
         array = array.view(np.int64)
     if array.dtype.kind not in "biuf":
         raise SchemaMismatch(
@@ -612,10 +575,3 @@ def _to_tensor(torch: Any, column: pa.ChunkedArray, kind: ColumnType) -> Any:
         )
     # The array may be a read-only mapping of a segment. Writing to a tensor that shares it would crash the process.
     return torch.from_numpy(array.copy())
-
-
-def _null_error(column: pa.ChunkedArray, name: str) -> SchemaMismatch:
-    return SchemaMismatch(
-        f"Column {name!r} has {column.null_count} nulls, which an array of {column.type} cannot represent. Use "
-        "format='arrow' and fill them with collate=."
-    )

@@ -297,9 +297,16 @@ class ProducerCore:
     # Tables. These methods do not take the lock, so they can run on any thread.
 
     def prepare_table(
-        self, topic: ProducerTopic, data: Any, key_column: str | None, partition: int | None
+        self,
+        topic: ProducerTopic,
+        data: Any,
+        key_column: str | None,
+        partition: int | None,
+        default_partition: int | None = None,
     ) -> list[TopicBatch]:
         """Converts the data of `Producer.produce_batch` to topic batches, which the caller partitions and appends.
+
+        If no row has a key, a `default_partition` replaces the partitioner's choice.
 
         Raises:
             WouldBlock: The data does not match the schema, which may be outdated.
@@ -317,6 +324,8 @@ class ProducerCore:
         keys = topic.keys_of(table)
         if topic.partition_function is None:
             by_key = keys is not None and topic.partitioner.uses_keys
+            if not by_key and default_partition is not None:
+                return self.split_table(topic, table, default_partition)
             batches = self.split_table(topic, table, None if by_key else topic.partitioner.next_partition())
             for batch in batches:
                 batch.any_partition = not by_key

@@ -1,4 +1,4 @@
-"""The consumer of `rayqueue topic consume`."""
+"""A consumer for the tools that show or copy whole records."""
 
 from __future__ import annotations
 

@@ -1,0 +1,50 @@
+"""The validated arguments of a stage, which the supervisor passes to each worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+BatchFormat = Literal["pyarrow", "pandas", "numpy"]
+
+
+@dataclass(frozen=True)
+class StageSpec:
+    """`map_topic` describes the fields that are not listed here.
+
+    Attributes:
+        min_workers: The lower limit of `concurrency`.
+        max_workers: Its upper limit.
+        connection: The settings with which any client reaches the cluster.
+        consumer_settings: Further settings of each worker's consumer.
+        producer_settings: Further settings of each worker's producer.
+        actor_options: The options of each worker's actor.
+    """
+
+    fn: Callable[..., Any]
+    source: str
+    target: str
+    group_id: str
+    name: str = ""
+    batch_size: int = 1024
+    batch_format: BatchFormat = "pyarrow"
+    columns: tuple[str, ...] | None = None
+    fn_args: tuple[Any, ...] = ()
+    fn_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    fn_constructor_args: tuple[Any, ...] = ()
+    fn_constructor_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    min_workers: int = 1
+    max_workers: int = 1
+    max_retries: int = 3
+    retry_delay: float = 0.1
+    dead_letter_topic: str | None = None
+    commit_interval: float = 0.1
+    connection: Mapping[str, Any] = field(default_factory=dict)
+    consumer_settings: Mapping[str, Any] = field(default_factory=dict)
+    producer_settings: Mapping[str, Any] = field(default_factory=dict)
+    actor_options: Mapping[str, Any] = field(default_factory=dict)
+
+    def transactional_id(self, slot: int) -> str:
+        """Returns the id of a worker's producer. A replacement has the same id, so it fences its predecessor."""
+        return f"stage.{self.group_id}.{slot}"

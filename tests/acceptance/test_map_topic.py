@@ -1,0 +1,173 @@
+"""`map_topic` on Ray. Its workers connect to a cluster in this process."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pyarrow as pa
+import pytest
+
+import rayqueue
+from rayqueue import errors
+from rayqueue.testing import wait_until
+from tests.acceptance.support import Env, unique_name
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.usefixtures("ray_connection")]
+
+TIMEOUT = 120.0
+NUMBERS = pa.schema({"n": pa.int64()})
+
+
+def numbers_topic(env: Env, partitions: int, count: int) -> str:
+    topic = env.topic(partitions, schema=NUMBERS)
+    for partition in range(partitions):
+        env.write_table(topic, pa.table({"n": range(partition, count, partitions)}), partition=partition)
+    return topic
+
+
+def start(env: Env, function: Any, source: str, target: str, **options: Any) -> rayqueue.Stage:
+    options = {"group_id": unique_name("stage"), "num_cpus": 0, "bootstrap_servers": env.servers, **options}
+    return rayqueue.map_topic(function, source, target, **options)
+
+
+def results(env: Env, topic: str) -> list[int]:
+    return [message.value["n"] for message in env.read(topic)]
+
+
+def recording_class() -> type:
+    """Returns a class that Ray pickles by value. Each instance leaves a file with the name of its process id."""
+
+    class Model:
+        def __init__(self, directory: str, delay_s: float = 0.0) -> None:
+            Path(directory, str(os.getpid())).touch()
+            self.delay_s = delay_s
+
+        def __call__(self, batch: Any) -> Any:
+            time.sleep(self.delay_s)
+            return batch
+
+    return Model
+
+
+def test_invalid_arguments_are_rejected_before_any_actor_starts(env: Env) -> None:
+    source, target = env.topic(), env.topic()
+    invalid: list[dict[str, Any]] = [
+        {"concurrency": (3, 2)},
+        {"batch_format": "torch"},
+        {"fn_constructor_args": [1]},
+        {"enable_auto_commit": True},
+        {"dead_letter_topic": source},
+        {"ray_remote_args": {"unknown": 1}},
+        {"acks": 1},
+    ]
+    for options in invalid:
+        with pytest.raises(errors.ConfigError):
+            start(env, len, source, target, **options)
+    with pytest.raises(errors.UnknownTopicOrPartition):
+        start(env, len, source, "missing")
+    with pytest.raises(errors.StageNotFound):
+        rayqueue.get_stage("missing")
+
+
+def test_stage_scales_with_its_lag_and_keeps_the_order(env: Env, tmp_path: Path) -> None:
+    source, target = numbers_topic(env, 2, 100_000), env.topic(2, schema=NUMBERS)
+    options = {"fn_constructor_args": [str(tmp_path), 0.02], "batch_size": 10, "group_id": unique_name("stage")}
+    with start(env, recording_class(), source, target, concurrency=(1, 4), **options) as stage:
+        wait_until(lambda: stage.status().workers == 2, TIMEOUT, "the second worker")
+        status = stage.stop()
+    assert (status.state, status.restarts, len(list(tmp_path.iterdir()))) == ("stopped", 0, 2)
+    assert 0 < status.records_in == status.records_out == len(results(env, target))
+
+    with start(env, lambda batch: batch, source, target, group_id=options["group_id"], batch_format="pandas") as stage:
+        assert stage.wait(TIMEOUT, until_caught_up=True).records_out == 100_000
+    for partition in range(2):
+        received = [message.value["n"] for message in env.read(target) if message.partition == partition]
+        assert received == list(range(partition, 100_000, 2))
+
+
+def test_detached_stage_outlives_its_driver(env: Env, ray_address: str) -> None:
+    source, target, name = numbers_topic(env, 1, 10), env.topic(schema=NUMBERS), unique_name("stage")
+    code = (
+        f"import ray, rayqueue; ray.init({ray_address!r}); "
+        f"rayqueue.map_topic(lambda batch: {{'n': batch['n'].repeat(2)}}, {source!r}, {target!r}, group_id={name!r}, "
+        f"name={name!r}, batch_format='numpy', num_cpus=0, bootstrap_servers={env.servers!r})"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=TIMEOUT)
+    with rayqueue.get_stage(name) as stage:
+        with pytest.raises(errors.ConfigError):
+            start(env, len, source, target, name=name)
+        assert stage.wait(TIMEOUT, until_caught_up=True).records_out == 20
+    assert Counter(results(env, target)) == dict.fromkeys(range(10), 2)
+
+
+def test_failed_stage_reports_its_reason(env: Env) -> None:
+    source, target = numbers_topic(env, 1, 10), env.topic(schema=NUMBERS)
+    with start(env, recording_class(), source, target, fn_constructor_args=["/missing"]) as stage:
+        with pytest.raises(errors.StageFailed, match="FileNotFoundError"):
+            stage.wait(TIMEOUT)
+        assert stage.status().state == "failed"
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_record_that_kills_its_worker_becomes_a_dead_letter(env: Env) -> None:
+    source, target, dead = numbers_topic(env, 1, 100), env.topic(schema=NUMBERS), unique_name("dlq")
+
+    def crash(batch: pa.Table) -> pa.Table:
+        if 42 in batch["n"].to_pylist():
+            os.kill(os.getpid(), signal.SIGKILL)
+        return batch
+
+    with start(env, crash, source, target, dead_letter_topic=dead, batch_size=16) as stage:
+        status = stage.wait(500, until_caught_up=True)
+    assert (status.dead_letters, [message.value for message in env.read(dead)]) == (1, [b'{"n":42}'])
+    assert results(env, target) == [number for number in range(100) if number != 42]
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+def test_every_input_appears_once_after_fifty_kills(start_cluster: Callable[..., Env], tmp_path: Path) -> None:
+    env, choices = start_cluster(brokers=3), random.Random(1)
+    source, target = env.topic(4, schema=NUMBERS), env.topic(4, schema=NUMBERS)
+    options = {"fn_constructor_args": [str(tmp_path), 0.01], "batch_size": 20, "concurrency": 2}
+
+    def kill_actor(class_name: str) -> None:
+        """Kills a random actor of the Ray instance that this process has started."""
+        candidates = []
+        for process in psutil.Process().children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                candidates += [process] if class_name in " ".join(process.cmdline()) else []
+        choices.choice(candidates).kill()
+
+    def kill_broker() -> None:
+        broker = choices.randrange(3)
+        env.cluster.kill_broker(broker)
+        env.cluster.start_broker(broker)
+        env.wait_for_isr(target)
+
+    count, kills = 0, [partial(kill_actor, "StageWorkerActor"), partial(kill_actor, "StageSupervisor"), kill_broker]
+    with start(env, recording_class(), source, target, **options) as stage:
+        for kill in choices.choices(kills, [6, 1, 3], k=50):
+            wait_until(lambda: stage.status().workers == 2, TIMEOUT, "both workers")
+            before = stage.status().records_in
+            for partition in range(4):
+                env.write_table(source, pa.table({"n": range(count, count + 2000)}), partition=partition)
+                count += 2000
+            wait_until(lambda before=before: stage.status().records_in > before, TIMEOUT, "progress")
+            kill()
+        status = stage.wait(600, until_caught_up=True)
+    assert sorted(results(env, target)) == list(range(count))
+    assert status.records_in == status.records_out == count
+    assert len(list(tmp_path.iterdir())) > 25

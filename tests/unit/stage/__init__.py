@@ -1,0 +1,1 @@
+"""Tests of the parts of `map_topic` that do not need Ray."""
