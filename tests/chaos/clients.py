@@ -122,7 +122,7 @@ class Workload:
             program = ["tests.chaos.group_member", f"--group={self.members[role]}"]
         else:
             kind = "producer" if role.startswith("producer") else "consumer"
-            program = ["tests.chaos.workload", kind, f"--rate={self.rate}", f"--acks={self.acks}"]
+            program = ["tests.chaos.log_clients", kind, f"--rate={self.rate}", f"--acks={self.acks}"]
             program += ROLES[self.client_library][role]
         command = [
             sys.executable,

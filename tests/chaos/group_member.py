@@ -18,7 +18,7 @@ from rayqueue.errors import RayQueueError
 from rayqueue.types import TopicPartition
 from tests.chaos.history import Recorder
 from tests.chaos.kafka_clients import KafkaConsumer
-from tests.chaos.workload import ERROR_BACKOFF_S, POLL_TIMEOUT_S, describe_error, stop_on_stdin_close, value_of
+from tests.chaos.log_clients import ERROR_BACKOFF_S, POLL_TIMEOUT_S, describe_error, stop_on_stdin_close, value_of
 
 SESSION_TIMEOUT_MS = 6_000
 MEAN_COMMIT_INTERVAL_S = 0.5

@@ -27,7 +27,7 @@ from tests.chaos.proxy import Proxy
 from tests.chaos.ray_cluster import running_cluster
 from tests.chaos.report import Report
 from tests.chaos.waiting import WaitTimeout, pause, wait_for
-from tests.chaos.workload import MAX_MESSAGE_BYTES
+from tests.chaos.log_clients import MAX_MESSAGE_BYTES
 from tests.simulation.framework import current_commit
 
 TOPIC = "chaos"

@@ -1,4 +1,4 @@
-"""Tests which delivery errors the workload records as definite failures."""
+"""Tests which delivery errors a producer records as definite failures."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from rayqueue.errors import DeliveryTimeout, NotEnoughReplicas, RayQueueError
 from tests.chaos.kafka_clients import KafkaClientError
-from tests.chaos.workload import record_error_event, table_error_event
+from tests.chaos.log_clients import record_error_event, table_error_event
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A producer or a consumer, which runs in its own process: `python -m tests.chaos.workload producer|consumer`.
+"""A producer or a consumer, which runs in its own process: `python -m tests.chaos.log_clients producer|consumer`.
 
 The client writes its history until its standard input closes, which also happens when its parent exits. A producer then
 flushes, and a consumer reads to the current end of the topic.
@@ -317,7 +317,7 @@ def stop_on_stdin_close() -> threading.Event:
 
 
 def build_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m tests.chaos.workload", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.chaos.log_clients", description=__doc__)
     parser.add_argument("role", choices=["producer", "consumer"])
     parser.add_argument("--name", required=True, help="The name of the client in its history.")
     parser.add_argument("--history", required=True, type=Path, help="The file for the history.")
