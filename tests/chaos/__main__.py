@@ -9,10 +9,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.chaos.clients import ROLES
 from tests.chaos.interruption import INTERRUPTED_STATUS, Interrupted, Interruption
 from tests.chaos.nemesis import FAULTS
-from tests.chaos.run import PLANTED_BUGS, Settings, run
+from tests.chaos.run import WORKLOADS, run
+from tests.chaos.settings import Settings
 
 
 def log(text: str) -> None:
@@ -24,11 +24,17 @@ def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=__doc__)
     add = parser.add_argument
     add("seed", type=int, help="Determines the order of the faults and their targets.")
+    add(
+        "--workload",
+        choices=[*WORKLOADS],
+        default="log",
+        help="log runs producers, consumers and consumer groups. queue runs a Queue and a share group. Default: log.",
+    )
     add("--seconds", type=float, default=60.0, help="Time for which faults are injected. Default: 60.")
     add("--rounds", type=int, help="Number of rounds, each with at most one fault. Overrides --seconds.")
     add(
         "--clients",
-        choices=[*ROLES],
+        choices=["native", "kafka"],
         default="native",
         help="With kafka, confluent-kafka produces, and consumes in classic and KIP-848 groups. Default: native.",
     )
@@ -38,7 +44,8 @@ def build_parser() -> argparse.ArgumentParser:
     add("--direct", action="store_true", help="Connect the processes without a proxy. No links can then be cut.")
     add("--disk", type=int, default=0, metavar="MB", help="Give one node a small disk that fills up. Requires root.")
     add("--standbys", type=int, default=0, help="Number of standby replica actors of each broker. Default: 0.")
-    add("--planted", default="", choices=[*PLANTED_BUGS], help="Plant a bug that the run must find.")
+    bugs = [name for workload in WORKLOADS.values() for name in workload.planted_bugs]
+    add("--planted", default="", choices=bugs, help="Plant a bug that the run must find.")
     add("--out", type=Path, help="Keep report.json, the histories and the logs in this new directory.")
     return parser
 
@@ -60,10 +67,16 @@ def main() -> int:
     faults = tuple(args.faults.split(",")) if args.faults else default_faults(args)
     if unknown := set(faults) - set(FAULTS):
         parser.error(f"Unknown faults: {', '.join(sorted(unknown))}. Use --help to list the faults.")
+    workload = WORKLOADS[args.workload]
+    if args.clients not in workload.client_libraries:
+        parser.error(f"The workload {args.workload} supports only --clients {', '.join(workload.client_libraries)}.")
+    if args.planted and args.planted not in workload.planted_bugs:
+        parser.error(f"The workload {args.workload} can plant only these bugs: {', '.join(workload.planted_bugs)}.")
     if args.out is not None and args.out.exists():
         parser.error(f"{args.out} already exists. Pass a new directory to --out.")
     settings = Settings(
         seed=args.seed,
+        workload=args.workload,
         seconds=args.seconds,
         rounds=args.rounds,
         partitions=args.partitions,
@@ -92,7 +105,8 @@ def main() -> int:
     if args.out is not None:
         report.write(args.out / "report.json")
     if settings.planted:
-        if report.anomalies:
+        expected = workload.planted_bugs[settings.planted].anomaly
+        if any(anomaly.kind == expected for anomaly in report.anomalies):
             log(f"The run found the planted bug {settings.planted}, as expected.")
             return 0
         log(f"The run did NOT find the planted bug {settings.planted}.")

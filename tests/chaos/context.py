@@ -9,11 +9,12 @@ from typing import NamedTuple
 import rayqueue
 from rayqueue.client.admin.descriptions import ClusterDescription, TopicDescription
 from rayqueue.health.status import ProcessStatus
-from tests.chaos.clients import Workload
+from rayqueue.protocol.groups import shard_of
 from tests.chaos.faults.outcome import TargetUnavailable
 from tests.chaos.proxy import Proxy
 from tests.chaos.ray_cluster import ChaosCluster
 from tests.chaos.waiting import wait_for
+from tests.chaos.workload import Workload
 
 # After `kill-everything`, Ray restarts about a dozen processes. That takes a minute on two busy cores.
 RESPONSE_TIMEOUT_S = 120.0
@@ -112,6 +113,11 @@ class FaultContext:
                 return coordinator
         raise TargetUnavailable(f"the active coordinator at {address!r} does not respond")
 
+    def group_coordinator_id(self, group: str) -> int:
+        """Returns the id of the broker that leads the partition with a group's state. It is negative if none does."""
+        partitions = self.admin.describe_topic(self.workload.coordinator_topic).partitions
+        return partitions[shard_of(group, len(partitions))].leader
+
     def coordinator_epoch(self) -> int:
         """Returns the coordinator epoch in the metadata of one of the brokers."""
         return self.describe_cluster().coordinator_epoch
@@ -124,5 +130,5 @@ class FaultContext:
 
     def all_in_sync(self) -> bool:
         """Returns whether every partition has a leader, and every replica that still has its disk is in the ISR."""
-        partitions = self.admin.describe_topic(self.workload.topic).partitions
+        partitions = [p for topic in self.workload.topics for p in self.admin.describe_topic(topic).partitions]
         return all(p.leader >= 0 and set(p.isr) == set(p.replicas) - self.lost_brokers for p in partitions)

@@ -11,14 +11,20 @@ import random
 import sys
 import threading
 import time
-from pathlib import Path
 
 import rayqueue
 from rayqueue.errors import RayQueueError
 from rayqueue.types import TopicPartition
 from tests.chaos.history import Recorder
 from tests.chaos.kafka_clients import KafkaConsumer
-from tests.chaos.log_clients import ERROR_BACKOFF_S, POLL_TIMEOUT_S, describe_error, stop_on_stdin_close, value_of
+from tests.chaos.log_clients import (
+    ERROR_BACKOFF_S,
+    POLL_TIMEOUT_S,
+    client_parser,
+    describe_error,
+    stop_on_stdin_close,
+    value_of,
+)
 
 SESSION_TIMEOUT_MS = 6_000
 MEAN_COMMIT_INTERVAL_S = 0.5
@@ -152,16 +158,7 @@ class Member:
 
 def main() -> int:
     """Returns 1 if the group did not reach the end of the topic in time."""
-    parser = argparse.ArgumentParser(prog="python -m tests.chaos.group_member", description=__doc__)
-    parser.add_argument("--name", required=True, help="The name of the member in its history.")
-    parser.add_argument("--group", required=True, choices=["native", *KAFKA_GROUPS], help="The group to join.")
-    parser.add_argument("--history", required=True, type=Path, help="The file for the history.")
-    parser.add_argument("--servers", required=True, help="The bootstrap servers.")
-    parser.add_argument("--topic", required=True)
-    parser.add_argument("--partitions", required=True, type=int)
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--end-timeout", type=float, default=90.0, help="Seconds allowed to reach the end.")
-    args = parser.parse_args()
+    args = client_parser("tests.chaos.group_member", __doc__).parse_args()
     return Member(args, Recorder(args.history, args.name, args.group)).run(stop_on_stdin_close())
 
 

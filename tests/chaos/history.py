@@ -22,7 +22,26 @@ The events of a group member also have `group`:
     committed            offsets      The preceding commit succeeded.
     commit-unknown       error        The preceding commit raised an error, but may have taken effect.
 
-A `send` without an outcome counts as unknown. The processes named `final...` read the whole topic at the end of a run.
+All events of the queue workload have `group`, which names a queue or a share group. The `ack` of a `put` has no
+partition and no offset. A worker makes one call at a time, so each result belongs to the preceding call:
+
+    receive                          The worker is about to lock tasks.
+    received                 values  It has locked these tasks, which may be none.
+    receive-failed           error   The call raised an error.
+    get                              The worker is about to call `Queue.get`.
+    removed                  values  The call has removed and returned these tasks, which may be none.
+    get-unknown              error   The call raised an error. If it has removed a task, the process puts it back.
+    accept, release, reject  values  The worker is about to send this acknowledgement.
+    renew                    values  The worker is about to renew these locks.
+    confirmed                        The acknowledgement or the renewal succeeded.
+    refused                          It definitely failed, because a lock had ended.
+    acknowledgement-unknown  error   It raised another error, and may still take effect.
+    disconnected                     One of the client's connections has closed. This can happen during a call.
+    dead-letter              values  The final worker has read these dead letters.
+    error                    error   The preceding error is not retriable.
+    done                             The worker has finished, and was not killed.
+
+A call without a result counts as unknown. The processes named `final...` read all that remains at the end of a run.
 """
 
 from __future__ import annotations
@@ -37,6 +56,7 @@ from typing import NamedTuple
 import msgspec
 
 FINAL_READER_PREFIX = "final"
+NS_PER_S = 1_000_000_000
 
 
 class Position(NamedTuple):
@@ -51,7 +71,7 @@ class Position(NamedTuple):
 
 @dataclass(frozen=True)
 class Anomaly:
-    """A violation of a guarantee. `kind` is a key of `checker.KINDS`."""
+    """A violation of a guarantee. `kind` is a key of the workload's `anomaly_kinds`."""
 
     kind: str
     text: str
@@ -64,6 +84,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     process: str
     event: str
     value: str | None = None
+    values: list[str] | None = None
     partition: int | None = None
     partitions: list[int] | None = None
     offset: int | None = None
@@ -97,3 +118,8 @@ def load(paths: Iterable[Path]) -> Iterator[Event]:
         for line in path.read_bytes().splitlines(keepends=True):
             if line.endswith(b"\n"):
                 yield decoder.decode(line)
+
+
+def load_directory(directory: Path) -> Iterator[Event]:
+    """Yields the events of all histories in a directory."""
+    return load(sorted(directory.glob("*.jsonl")))

@@ -316,29 +316,36 @@ def stop_on_stdin_close() -> threading.Event:
     return stop
 
 
-def build_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m tests.chaos.log_clients", description=__doc__)
-    parser.add_argument("role", choices=["producer", "consumer"])
+def client_parser(module: str, description: str | None) -> argparse.ArgumentParser:
+    """Returns a parser for the options that the clients of all workloads have."""
+    parser = argparse.ArgumentParser(prog=f"python -m {module}", description=description)
     parser.add_argument("--name", required=True, help="The name of the client in its history.")
     parser.add_argument("--history", required=True, type=Path, help="The file for the history.")
     parser.add_argument("--servers", required=True, help="The bootstrap servers.")
     parser.add_argument("--topic", required=True)
     parser.add_argument("--partitions", required=True, type=int)
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--group", help="The group that the client joins or produces for.")
+    parser.add_argument("--final", action="store_true", help="Read all that remains, and then exit.")
+    parser.add_argument("--end-timeout", type=float, default=90.0, help="Seconds allowed to reach the end or a broker.")
+    return parser
+
+
+def build_parser() -> argparse.ArgumentParser:
+    parser = client_parser("tests.chaos.log_clients", __doc__)
+    parser.add_argument("role", choices=["producer", "consumer"])
     parser.add_argument("--rate", type=float, default=80.0, help="The number of values to produce per second.")
     parser.add_argument("--acks", default="all", help="The producer's `acks` setting.")
     parser.add_argument("--kafka", action="store_true", help="Use confluent-kafka instead of the native client.")
     parser.add_argument("--tables", action="store_true", help="Produce tables instead of single records.")
     parser.add_argument("--mapped", action="store_true", help="Consume tables from memory-mapped segments.")
-    parser.add_argument("--final", action="store_true", help="Consume to the end of the topic, and then exit.")
-    parser.add_argument("--end-timeout", type=float, default=90.0, help="Seconds allowed to reach the end or a broker.")
     return parser
 
 
 def main() -> int:
     """Returns 1 if the client did not finish its work in time."""
     args = build_parser().parse_args()
-    history = Recorder(args.history, args.name)
+    history = Recorder(args.history, args.name, args.group)
     client = Producer(args, history) if args.role == "producer" else Consumer(args, history)
     return client.run(stop_on_stdin_close())
 

@@ -1,4 +1,4 @@
-"""Finds and signals processes by id through /proc. Linux only."""
+"""Finds and signals processes by id through /proc, which requires Linux, and prepares new ones."""
 
 from __future__ import annotations
 
@@ -8,11 +8,17 @@ from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 
+ROOT = Path(__file__).parents[2]
 PROC = Path("/proc")
 # Process states from proc(5).
 STOPPED = "T"
 ZOMBIE = "Z"
 DEAD = "X"
+
+
+def python_environment() -> dict[str, str]:
+    """Returns the environment variables with which another process can import the tests."""
+    return {"PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))}
 
 
 def all_pids() -> list[int]:

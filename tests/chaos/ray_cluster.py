@@ -93,6 +93,7 @@ class ChaosCluster:
         directory: The directory that holds the home directories of the nodes.
         config: The settings of rayqueue.
         disk_bytes: The size of a separate file system for the last node, or 0 for none. Mounting it requires root.
+        environment: Further environment variables for the processes of every node.
         on_ray_start: Called after `ray.init` and after each start of a node, because Ray replaces signal handlers.
     """
 
@@ -102,6 +103,7 @@ class ChaosCluster:
     nodes: list[Node] = field(default_factory=list)
     bootstrap_servers: str = ""
     disk_bytes: int = 0
+    environment: dict[str, str] = field(default_factory=dict)
     on_ray_start: Callable[[], None] = lambda: None
     _ray: RayCluster | None = None
 
@@ -124,8 +126,9 @@ class ChaosCluster:
         """Starts a Ray node. If its disk has a broker's directory, that broker starts again."""
         assert self._ray is not None
         head_options = {} if self._ray.head_node else {"include_dashboard": False}
+        environment = {**self.environment, **_node_environment(node.home)}
         node.ray_node = self._ray.add_node(
-            num_cpus=1, object_store_memory=OBJECT_STORE_BYTES, env_vars=_node_environment(node.home), **head_options
+            num_cpus=1, object_store_memory=OBJECT_STORE_BYTES, env_vars=environment, **head_options
         )
         node.node_id = node.ray_node.node_id
         self.on_ray_start()
@@ -188,14 +191,22 @@ class ChaosCluster:
 
 @contextlib.contextmanager
 def running_cluster(
-    directory: Path, config: dict[str, Any], disk_bytes: int, on_ray_start: Callable[[], None]
+    directory: Path,
+    config: dict[str, Any],
+    disk_bytes: int,
+    environment: dict[str, str],
+    on_ray_start: Callable[[], None],
 ) -> Iterator[ChaosCluster]:
     """Runs a cluster for the duration of the block. `config` overrides `DEFAULT_CONFIG`.
 
     RAY_ADDRESS is unset during the block, so that the run cannot connect to another Ray cluster.
     """
     cluster = ChaosCluster(
-        directory, config={**DEFAULT_CONFIG, **config}, disk_bytes=disk_bytes, on_ray_start=on_ray_start
+        directory,
+        config={**DEFAULT_CONFIG, **config},
+        disk_bytes=disk_bytes,
+        environment=environment,
+        on_ray_start=on_ray_start,
     )
     ray_address = os.environ.pop("RAY_ADDRESS", None)
     try:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tests.chaos.checker import KINDS
-from tests.chaos.history import Anomaly, Event
+from tests.chaos.history import NS_PER_S, Anomaly, Event
 from tests.chaos.nemesis import Round
 
 MAX_EXAMPLES = 5
-NS_PER_S = 1e9
+# The events whose values a client has read from a queue, a share group or their dead letters.
+TAKE_EVENTS = ("received", "removed", "dead-letter")
 # A gap that a fault causes starts with the last acknowledgement before the fault. That can be this much earlier.
 GAP_MARGIN_NS = 300_000_000
 
@@ -36,10 +36,11 @@ class Report:
     """The results of one run.
 
     Attributes:
+        anomaly_kinds: The meaning of each kind of anomaly that the run checks.
         operations: The number of events of each type in the histories, and the number of records read.
         errors: The number of errors in the histories, by the type of the event and the type of the error.
         problems: The failures that are not anomalies, such as a cluster that did not recover or a client that crashed.
-        compactions: The number of compactions of the groups topic.
+        compactions: The number of compactions of the topic that holds the state of the groups.
         recovery_s: The time from the end of the last fault until all processes were running and all replicas were in
             the ISR. It is None if the cluster did not recover.
         duration_s: The duration of the whole run.
@@ -49,6 +50,7 @@ class Report:
     seed: int
     commit: str
     settings: dict[str, Any]
+    anomaly_kinds: Mapping[str, str]
     rounds: list[Round] = field(default_factory=list)
     operations: dict[str, int] = field(default_factory=dict)
     errors: dict[str, int] = field(default_factory=dict)
@@ -88,7 +90,8 @@ class Report:
         """Records the statistics of the histories and the anomalies that the checker found in them."""
         self.anomalies = anomalies
         self.operations = dict(sorted(Counter(event.event for event in events).items()))
-        self.operations["records read"] = sum(len(event.records or ()) for event in events)
+        taken = sum(len(event.values or ()) for event in events if event.event in TAKE_EVENTS)
+        self.operations["records read"] = taken + sum(len(event.records or ()) for event in events)
         errors: Counter[str] = Counter()
         for event in events:
             if event.error is not None:
@@ -118,7 +121,7 @@ class Report:
             "longest_ack_gap_s": round(self.longest_ack_gap_s, 3),
             "compactions": self.compactions,
             "recovery_s": self.recovery_s,
-            "anomalies": {kind: counts[kind] for kind in KINDS},
+            "anomalies": {kind: counts[kind] for kind in self.anomaly_kinds},
             "examples": {kind: self._examples(kind) for kind in counts},
             "problems": self.problems,
             "final_status": self.final_status,
@@ -155,14 +158,14 @@ class Report:
             f"Operations       {_format_counts(self.operations)}",
             f"Errors           {_format_counts(self.errors)}",
             f"Longest ack gap  {self.longest_ack_gap_s:.2f} s in one partition",
-            f"Compactions      {self.compactions} of the groups topic",
+            f"Compactions      {self.compactions} of the groups' state",
             f"Recovery         {recovery}",
         ]
 
     def _anomaly_lines(self) -> list[str]:
         counts = Counter(anomaly.kind for anomaly in self.anomalies)
         lines = ["Anomalies"]
-        for kind, meaning in KINDS.items():
+        for kind, meaning in self.anomaly_kinds.items():
             lines.append(f"  {kind:22} {counts[kind] or 'none':>6}   {meaning}")
             lines += [f"      {example}" for example in self._examples(kind)]
         return lines

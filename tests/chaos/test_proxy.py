@@ -54,7 +54,7 @@ def echo_port(proxy: Proxy) -> Iterator[int]:
     accept_thread.join(TIMEOUT_S)
     server.close()
     proxy.close()
-    for thread in server_threads:  # An exception in a thread must fail this test and not the next sock.
+    for thread in server_threads:  # An exception in a thread must fail this test and not the next one.
         thread.join(TIMEOUT_S)
         assert not thread.is_alive()
 

@@ -30,7 +30,7 @@ def make_round(fault: str, start_s: float, end_s: float, **result: str) -> Round
 
 
 def make_report(rounds: list[Round], history: list[Event]) -> Report:
-    report = Report(seed=7, commit="abc", settings={}, rounds=rounds, recovery_s=1.5)
+    report = Report(seed=7, commit="abc", settings={}, anomaly_kinds=KINDS, rounds=rounds, recovery_s=1.5)
     report.add_histories(history, check(history))
     return report
 

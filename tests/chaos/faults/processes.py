@@ -25,8 +25,8 @@ RECOVERY_TIMEOUT_S = 120.0
 SHORT_STOP_S = 1.0
 # This exceeds the session timeout of a server process and the election timeout of the coordinators.
 LONG_STOP_S = 5.0
-# The time for which the followers are stopped before their leader is killed.
-FOLLOWER_STOP_S = 0.4
+# The time for which the processes that a leader depends on are stopped before the leader is killed.
+STOP_BEFORE_KILL_S = 0.4
 
 
 def kill_leader(context: FaultContext) -> Outcome:
@@ -70,14 +70,16 @@ def kill_leader_of_stopped_followers(context: FaultContext) -> Outcome:
     The followers then find batches from the dead leader in their sockets.
     """
     partition, leader = context.choose_leader()
-    before = context.leaders()
-    targets = context.replica_actors({leader})
-    followers = context.replica_actors(context.followers(partition))
-    with stopped(_pids(followers)) as stop_evidence:
-        pause(FOLLOWER_STOP_S)
-        killed = kill(_pids(targets))
-    evidence = join_evidence(f"{stop_evidence} (followers)", killed, wait_for_new_leaders(context, before, leader))
-    return Outcome(describe_processes(targets), evidence)
+    return _kill_leader_while_stopped(context, leader, context.replica_actors(context.followers(partition)))
+
+
+def kill_leader_of_stopped_group_coordinators(context: FaultContext) -> Outcome:
+    """Stops all group coordinators briefly, and kills the leader of a partition before they resume.
+
+    The leader cannot store the state of its share groups during that time, so it must not confirm any acknowledgement.
+    """
+    _, leader = context.choose_leader()
+    return _kill_leader_while_stopped(context, leader, context.processes("groups"))
 
 
 def kill_group_coordinator(context: FaultContext) -> Outcome:
@@ -90,10 +92,13 @@ def kill_group_coordinator(context: FaultContext) -> Outcome:
 
 
 def kill_client(context: FaultContext) -> Outcome:
-    """Kills a producer, a consumer or a group member, and starts a replacement under a new name."""
-    role = context.random.choice(context.workload.roles)
-    old, new = context.workload.restart(role)
-    return Outcome(old.name, f"exited with status {old.process.returncode}; {new.name} replaced it")
+    """Kills a client, and starts a replacement under a new name."""
+    return _replace_client(context, context.random.choice(context.workload.roles))
+
+
+def kill_member(context: FaultContext) -> Outcome:
+    """Kills a member of a group, and starts a replacement under a new name."""
+    return _replace_client(context, context.random.choice(list(context.workload.members)))
 
 
 def rolling_restart(context: FaultContext) -> Outcome:
@@ -171,7 +176,7 @@ def stop_group_coordinator(context: FaultContext) -> Outcome:
 
 
 def stop_member(context: FaultContext) -> Outcome:
-    """Stops a group member for longer than its session. It must then notice that it has lost its partitions."""
+    """Stops a group member for longer than its session. It then loses its partitions or its locks."""
     role = context.random.choice(list(context.workload.members))
     client = context.workload.clients[role]
     duration_s = SESSION_TIMEOUT_MS / 1000 + SHORT_STOP_S
@@ -180,8 +185,24 @@ def stop_member(context: FaultContext) -> Outcome:
     return Outcome(client.name, f"{stop_evidence} for {duration_s:g} s")
 
 
+def _replace_client(context: FaultContext, role: str) -> Outcome:
+    old, new = context.workload.restart(role)
+    return Outcome(old.name, f"exited with status {old.process.returncode}; {new.name} replaced it")
+
+
 def _pids(processes: list[ProcessStatus]) -> list[int]:
     return [process.pid for process in processes]
+
+
+def _kill_leader_while_stopped(context: FaultContext, leader: int, others: list[ProcessStatus]) -> Outcome:
+    """Stops `others`, kills the replica actors of the broker `leader`, and resumes `others`."""
+    before = context.leaders()
+    targets = context.replica_actors({leader})
+    with stopped(_pids(others)) as stop_evidence:
+        pause(STOP_BEFORE_KILL_S)
+        killed = kill(_pids(targets))
+    changes = wait_for_new_leaders(context, before, leader)
+    return Outcome(describe_processes(targets), join_evidence(f"{stop_evidence} ({others[0].role})", killed, changes))
 
 
 def _stop_for(context: FaultContext, targets: list[ProcessStatus], duration_s: float) -> str:
@@ -217,7 +238,7 @@ def _group_coordinator(context: FaultContext, group: str) -> ProcessStatus:
         TargetUnavailable: The coordinator does not respond.
     """
     try:
-        broker_id = context.admin.describe_group(group).coordinator
+        broker_id = context.group_coordinator_id(group)
     except RayQueueError as error:
         raise TargetUnavailable(f"group {group} has no coordinator: {error}") from error
     for process in context.cluster.processes("groups"):

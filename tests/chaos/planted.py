@@ -1,0 +1,42 @@
+"""Plants bugs in the server processes, without any support from the product.
+
+Ray calls a setup hook in each new worker process, before that process becomes an actor. The hook replaces a method with
+one of the simulator's mutants. A process that Ray restarts therefore has the bug too.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import NamedTuple
+
+from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
+
+from tests.chaos.processes import python_environment
+from tests.simulation.shares.mutants import MUTANTS
+
+MUTANT_VARIABLE = "RAYQUEUE_CHAOS_MUTANT"
+
+
+class PlantedBug(NamedTuple):
+    """A bug that a run must find, which shows that the suite can detect an anomaly on a real cluster.
+
+    Attributes:
+        anomaly: The kind of anomaly that the bug causes.
+        mutant: The key in `MUTANTS` of the change to the servers, or "" if the workload plants the bug itself.
+    """
+
+    anomaly: str
+    mutant: str = ""
+
+    def node_environment(self) -> dict[str, str]:
+        """Returns the environment variables with which the workers of a Ray node have the bug."""
+        if not self.mutant:
+            return {}
+        hook = f"{__name__}.{plant_mutant.__name__}"
+        return {**python_environment(), WORKER_PROCESS_SETUP_HOOK_ENV_VAR: hook, MUTANT_VARIABLE: self.mutant}
+
+
+def plant_mutant() -> None:
+    """Plants the mutant that the environment names, for the lifetime of this process."""
+    owner, attribute, bug = MUTANTS[os.environ[MUTANT_VARIABLE]]
+    setattr(owner, attribute, bug)
