@@ -1,4 +1,4 @@
-"""Tests that Ctrl-C ends a chaos run cleanly, together with all processes that the run has started."""
+"""Tests that Ctrl-C or a timeout ends a chaos run cleanly, together with all processes that the run has started."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.chaos.interruption import INTERRUPTED_STATUS
+from tests.chaos.launch import EXIT_TIMEOUT_S, chaos_process
 from tests.chaos.processes import PROC, all_pids, is_running
 
 pytestmark = [
@@ -20,8 +21,6 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="The chaos suite requires /proc."),
 ]
 
-ROOT = Path(__file__).parents[2]
-EXIT_TIMEOUT_S = 90
 MARKER_VARIABLE = "RAYQUEUE_CHAOS_TEST"
 
 
@@ -39,32 +38,36 @@ def marked_pids(marker: str) -> list[int]:
 
 
 @pytest.fixture
-def marker(tmp_path: Path) -> Iterator[str]:
+def marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """Yields a value that identifies the processes of one run. Kills those that a failed test leaves behind."""
     value = f"chaos-{os.getpid()}-{tmp_path.name}"
+    monkeypatch.setenv(MARKER_VARIABLE, value)
     yield value
     for pid in marked_pids(value):
         os.kill(pid, signal.SIGKILL)
 
 
+def wait_for_first_round(process: subprocess.Popen[str], marker: str) -> None:
+    assert process.stdout is not None
+    for line in process.stdout:
+        if "no fault" in line or "stop-leader" in line:
+            break
+    assert len(marked_pids(marker)) > 10  # Ray, the actors and the clients are running.
+
+
+def test_timeout_leaves_no_process_behind(tmp_path: Path, marker: str) -> None:
+    arguments = ["1", "--faults=stop-leader", f"--out={tmp_path / 'run'}"]
+    with pytest.raises(subprocess.TimeoutExpired), chaos_process(*arguments) as process:
+        wait_for_first_round(process, marker)
+        process.wait(timeout=0)
+    assert marked_pids(marker) == []
+
+
 def test_ctrl_c_leaves_no_process_behind(tmp_path: Path, marker: str) -> None:
-    command = [sys.executable, "-m", "tests.chaos", "1", "--faults=stop-leader", f"--out={tmp_path / 'run'}"]
-    with subprocess.Popen(
-        command,
-        cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": str(ROOT), MARKER_VARIABLE: marker},
-        start_new_session=True,
-        text=True,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
-    ) as process:
-        assert process.stderr is not None
-        for line in process.stderr:  # Wait for the end of the first round.
-            if "fault" in line or "stop-leader" in line:
-                break
-        assert len(marked_pids(marker)) > 10  # Ray, the actors and the clients are running.
+    with chaos_process("1", "--faults=stop-leader", f"--out={tmp_path / 'run'}") as process:
+        wait_for_first_round(process, marker)
         os.killpg(process.pid, signal.SIGINT)  # A terminal signals the whole process group.
-        output = process.communicate(timeout=EXIT_TIMEOUT_S)[1]
+        output, _ = process.communicate(timeout=EXIT_TIMEOUT_S)
     assert process.returncode == INTERRUPTED_STATUS, output
     assert marked_pids(marker) == []
     assert "Traceback" not in output
