@@ -13,7 +13,7 @@
 #   make fuzz            Fuzz the extension under AddressSanitizer (requires Linux and clang, part of soak)
 #   make overload        Flood a cluster on Ray with the largest requests of every API (part of soak)
 #   make chaos           Inject random faults into a cluster on Ray
-#   make chaos-check     Run fixed chaos seeds and a planted bug
+#   make chaos-check     Run fixed chaos seeds and planted bugs
 #   make bench           Run the benchmarks
 #   make bench-multihost Run the benchmarks on three hosts in network namespaces (requires root)
 #   make lint            Check the style and the import rules
@@ -157,7 +157,7 @@ overload: $(DEV)
 	$(BIN)/python -m pytest -m soak tests/overload $(ARGS)
 
 # Injects random faults into a cluster on Ray for MINUTES, or for ROUNDS rounds. As root, ARGS="--disk 64" adds a disk
-# that fills up. chaos-check runs fixed seeds and checks that the suite finds a planted bug.
+# that fills up. chaos-check runs fixed seeds and checks that the suite finds planted bugs.
 chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS),--seconds $$(($(MINUTES) * 60))) $(ARGS)
 

@@ -1,7 +1,4 @@
-"""Short chaos runs with fixed seeds, and runs with a planted bug that the checker must find.
-
-Each run has its own process, as in `make chaos`, because it kills the processes of its Ray cluster.
-"""
+"""Short chaos runs with fixed seeds, and runs with a planted bug that the checker must find."""
 
 from __future__ import annotations
 
@@ -13,14 +10,16 @@ from typing import Any
 
 import pytest
 
+from tests.chaos.launch import EXIT_TIMEOUT_S, chaos_process
+
+RUN_TIMEOUT_S = 360
+
 pytestmark = [
     pytest.mark.soak,
-    pytest.mark.timeout(400),
+    pytest.mark.timeout(RUN_TIMEOUT_S + 2 * EXIT_TIMEOUT_S),
     pytest.mark.skipif(sys.platform != "linux", reason="The chaos suite requires /proc."),
 ]
 
-ROOT = Path(__file__).parents[2]
-RUN_TIMEOUT_S = 360
 # A few faults of each kind. `make chaos` also injects the slow ones, such as a lost node or a rolling restart.
 FAULTS = (
     "kill-leader",
@@ -32,21 +31,25 @@ FAULTS = (
     "stop-coordinator",
     "cut-and-kill-leader",
 )
+QUEUE_FAULTS = (
+    "kill-member",
+    "kill-leader",
+    "kill-group-coordinator",
+    "kill-coordinator",
+    "kill-leader-of-stopped-group-coordinators",
+    "stop-member",
+    "stop-leader",
+    "cut-clients-from-leader",
+)
 SEED = 2
 ROUNDS = 10
 
 
 def run_chaos(out: Path, *arguments: str) -> tuple[subprocess.CompletedProcess[str], dict[str, Any]]:
     """Runs the suite, and returns the process and its report."""
-    command = [sys.executable, "-m", "tests.chaos", *arguments, f"--out={out}"]
-    result = subprocess.run(
-        command,
-        cwd=ROOT,
-        timeout=RUN_TIMEOUT_S,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-    )
+    with chaos_process(*arguments, f"--out={out}") as process:
+        output, _ = process.communicate(timeout=RUN_TIMEOUT_S)
+    result = subprocess.CompletedProcess(process.args, process.returncode, output)
     assert (out / "report.json").exists(), result.stdout
     return result, json.loads((out / "report.json").read_text())
 
@@ -72,3 +75,31 @@ def test_checker_finds_writes_lost_with_acks_1(clients: str, tmp_path: Path) -> 
     assert result.returncode == 0, result.stdout
     assert report["anomalies"]["lost-write"] and report["anomalies"]["inconsistent-offsets"]
     assert not report["valid"]
+
+
+def test_faults_cause_no_anomaly_in_work_queues(tmp_path: Path) -> None:
+    options = ["--workload=queue", f"--rounds={ROUNDS}", f"--faults={','.join(QUEUE_FAULTS)}"]
+    result, report = run_chaos(tmp_path / "run", str(SEED), *options)
+    assert result.returncode == 0, result.stdout
+    assert set(report["anomalies"].values()) == {0} and report["problems"] == []
+    assert {fault["fault"] for fault in report["faults"] if fault["evidence"]} == set(QUEUE_FAULTS), result.stdout
+    assert report["operations"]["ack"] > 1000 and report["compactions"]
+    assert report["operations"].keys() >= {"removed", "accept", "release", "reject", "renew", "refused", "dead-letter"}
+
+
+@pytest.mark.parametrize(
+    ("bug", "anomaly", "options"),
+    [
+        ("locks-stored-as-finished", "lost-task", ["--rounds=3", "--faults=kill-leader"]),
+        ("early-lock-expiry", "double-lock", ["--seconds=15", "--faults=kill-member"]),
+        (
+            "confirmation-before-write",
+            "repeat-after-ack",
+            ["--rounds=3", "--faults=kill-leader-of-stopped-group-coordinators"],
+        ),
+    ],
+)
+def test_checker_finds_bug_in_share_partitions(bug: str, anomaly: str, options: list[str], tmp_path: Path) -> None:
+    result, report = run_chaos(tmp_path / "run", "5", "--workload=queue", f"--planted={bug}", *options)
+    assert result.returncode == 0, result.stdout
+    assert report["anomalies"][anomaly] and not report["valid"]
