@@ -103,3 +103,4 @@ def test_checker_finds_bug_in_share_partitions(bug: str, anomaly: str, options: 
     result, report = run_chaos(tmp_path / "run", "5", "--workload=queue", f"--planted={bug}", *options)
     assert result.returncode == 0, result.stdout
     assert report["anomalies"][anomaly] and not report["valid"]
+    assert report["problems"] == []  # A server that crashes would cause anomalies for another reason.

@@ -19,12 +19,17 @@ _take_change = SharePartition.take_change
 _write = ShareCoordinatorShard._write
 
 
+def _store_as_finished(machine: SharePartition, state: RecordState) -> ShareState:
+    """Returns the change of a machine, in which the records of one state are finished."""
+    change = _take_change(machine)
+    finished = [batch.first_offset for batch in change.batches if batch.state is state]
+    batches = [batch for batch in change.batches if batch.state is not state]
+    return replace(change, batches=batches, removed=change.removed + finished)
+
+
 def finish_before_dead_letter(machine: SharePartition) -> ShareState:
     """Stores the archiving records as finished, so that only this leader still writes their dead letters."""
-    change = _take_change(machine)
-    archiving = [batch for batch in change.batches if batch.state is RecordState.ARCHIVING]
-    batches = [batch for batch in change.batches if batch not in archiving]
-    return replace(change, batches=batches, removed=change.removed + [batch.first_offset for batch in archiving])
+    return _store_as_finished(machine, RecordState.ARCHIVING)
 
 
 def forget_receipts(machine: SharePartition, member_id: str, calls: Any, now: Now, sequence: int = 0) -> Any:
@@ -33,8 +38,7 @@ def forget_receipts(machine: SharePartition, member_id: str, calls: Any, now: No
 
 def forget_stored_locks(machine: SharePartition) -> ShareState:
     """Stores a new offset without the locks of the records below it."""
-    change = _take_change(machine)
-    return replace(change, batches=[batch for batch in change.batches if batch.state is not RecordState.ACQUIRED])
+    return _store_as_finished(machine, RecordState.ACQUIRED)
 
 
 def expire_early(machine: SharePartition, now: Now) -> int:
