@@ -91,7 +91,7 @@ def test_faults_cause_no_anomaly_in_work_queues(tmp_path: Path) -> None:
     ("bug", "anomaly", "options"),
     [
         ("locks-stored-as-finished", "lost-task", ["--rounds=3", "--faults=kill-leader"]),
-        ("early-lock-expiry", "double-lock", ["--seconds=15", "--faults=kill-member"]),
+        ("early-lock-expiry", "double-lock", ["--seconds=45", "--faults=kill-member"]),
         (
             "confirmation-before-write",
             "repeat-after-ack",

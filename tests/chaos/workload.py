@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -101,6 +102,7 @@ class Workload(ABC):
         self.clients: dict[str, Client] = {}
         self._roles = self.define_roles()
         self._start_counts: Counter[str] = Counter()
+        self._restart_lock = threading.Lock()  # Two concurrent faults can choose the same role.
 
     @abstractmethod
     def create_topics(self, admin: rayqueue.AdminClient) -> None:
@@ -174,9 +176,10 @@ class Workload(ABC):
 
     def restart(self, role: str) -> tuple[Client, Client]:
         """Kills a client and starts another one in its role. Returns the old and the new client."""
-        old = self.clients[role]
-        old.kill()
-        return old, self.start_client(role)
+        with self._restart_lock:
+            old = self.clients[role]
+            old.kill()
+            return old, self.start_client(role)
 
     def stop_clients(self) -> list[str]:
         """Stops the clients, one kind at a time, and returns their problems."""
