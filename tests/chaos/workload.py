@@ -1,347 +1,213 @@
-"""A producer or a consumer, which runs in its own process: `python -m tests.chaos.workload producer|consumer`.
-
-The client writes its history until its standard input closes, which also happens when its parent exits. A producer then
-flushes, and a consumer reads to the current end of the topic.
-"""
+"""The base class of the workloads, which starts, kills and stops the client processes of a run."""
 
 from __future__ import annotations
 
-import argparse
+import contextlib
 import os
-import random
+import signal
+import subprocess
 import sys
 import threading
-import time
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
-
-import pyarrow as pa
+from typing import ClassVar, NamedTuple
 
 import rayqueue
-from rayqueue.errors import DeliveryTimeout, RayQueueError
-from tests.chaos.history import Recorder
-from tests.chaos.kafka_clients import KafkaClientError, KafkaConsumer, KafkaProducer
+from tests.chaos.history import FINAL_READER_PREFIX, Anomaly, Event, load_directory
+from tests.chaos.log_clients import MAX_MESSAGE_BYTES
+from tests.chaos.planted import PlantedBug
+from tests.chaos.processes import ROOT, python_environment
+from tests.chaos.settings import Settings
 
-MAX_IN_FLIGHT = 400
-DELIVERY_TIMEOUT_MS = 60_000
-FLUSH_TIMEOUT_S = 90.0
-POLL_TIMEOUT_S = 0.3
-MAX_POLL_RECORDS = 500
-CALLBACK_INTERVAL_S = 0.02
-# A consumer rewinds at this average interval, by at most this number of records.
-MEAN_REWIND_INTERVAL_S = 4.0
-MAX_REWIND_RECORDS = 1_000
-MAX_TABLE_ROWS = 8
-# Values have filler of random length, so that segments roll and batches differ.
-MAX_FILLER_BYTES = 400
-# One in this many values exceeds the topic's `max.message.bytes`, so that some sends definitely fail.
-OVERSIZED_INTERVAL = 100
-MAX_MESSAGE_BYTES = 4096
-ERROR_BACKOFF_S = 0.5
+EXIT_TIMEOUT_S = 120.0
+TOPIC_CONFIG = {"segment.bytes": 64 * 1024, "max.message.bytes": MAX_MESSAGE_BYTES, "min.insync.replicas": 2}
 
 
-def _native_producer(args: argparse.Namespace) -> rayqueue.Producer:
-    return rayqueue.Producer(
-        bootstrap_servers=args.servers, acks=args.acks, delivery_timeout_ms=DELIVERY_TIMEOUT_MS, linger_ms=2
-    )
+class Role(NamedTuple):
+    """The program that a client runs.
 
-
-def _kafka_producer(args: argparse.Namespace) -> KafkaProducer:
-    """Returns a producer whose batches never fail.
-
-    After a failed batch, librdkafka starts a new epoch and sends its other batches again under new sequence numbers. No
-    broker can detect those duplicates. The producer therefore has no delivery timeout, and checks the sizes itself.
+    Attributes:
+        module: A module that accepts the options of `log_clients.client_parser`.
+        arguments: Its further arguments.
+        group: The group in which the client is a member while faults are injected, or "".
     """
-    settings = {
-        "bootstrap.servers": args.servers,
-        "acks": args.acks,
-        "enable.idempotence": args.acks == "all",
-        "linger.ms": 2,
-        "compression.type": random.Random(args.name + str(args.seed)).choice(["none", "gzip", "snappy", "lz4", "zstd"]),
-        "delivery.timeout.ms": 0,
-        "message.max.bytes": MAX_MESSAGE_BYTES,
-    }
-    return KafkaProducer(settings)
+
+    module: str
+    arguments: list[str]
+    group: str = ""
 
 
-class Producer:
-    """Sends unique values at a fixed rate, with several of them in flight."""
+@dataclass
+class Client:
+    """One process. Its name is its role, followed by a dot and the number of earlier processes in that role."""
 
-    def __init__(self, args: argparse.Namespace, history: Recorder) -> None:
-        self._topic = args.topic
-        self._name = args.name
-        self._partitions = args.partitions
-        self._rate = args.rate
-        self._sends_tables = args.tables
-        self._history = history
-        self._random = random.Random(args.seed)
-        self._producer = _kafka_producer(args) if args.kafka else _native_producer(args)
-        self._in_flight = threading.BoundedSemaphore(MAX_IN_FLIGHT)
-        self._value_count = 0
+    name: str
+    process: subprocess.Popen[bytes]
 
-    def run(self, stop: threading.Event) -> int:
-        """Sends until `stop` is set, and then flushes. Returns the exit status."""
-        with self._producer:
-            started = time.monotonic()
-            sent = 0
-            while not stop.is_set():
-                sent += self._send_table(stop) if self._sends_tables else self._send_row(stop)
-                # The producer does not catch up after a pause, because every fault would then cause a burst of load.
-                started = max(started, time.monotonic() - (sent + self._rate) / self._rate)
-                stop.wait(max(0.0, started + sent / self._rate - time.monotonic()))
-            undelivered = self._producer.flush(FLUSH_TIMEOUT_S)
-            return 1 if undelivered else 0
+    @property
+    def running(self) -> bool:
+        return self.process.poll() is None
 
-    def _next_value(self, partition: int | None) -> tuple[str, bytes]:
-        """Records a new value as sent, and returns it together with its payload."""
-        self._value_count += 1
-        value = f"{self._name}-{self._value_count}"
-        self._history.add("send", value=value, partition=partition)
-        oversized = self._value_count % OVERSIZED_INTERVAL == 0
-        filler_bytes = 2 * MAX_MESSAGE_BYTES if oversized else self._random.randrange(MAX_FILLER_BYTES)
-        return value, f"{value} ".encode() + b"." * filler_bytes
+    def request_stop(self) -> None:
+        """Asks the client to finish its work and exit. Does not wait."""
+        assert self.process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):  # The client has already exited.
+            self.process.stdin.close()
 
-    def _acquire_slot(self, stop: threading.Event) -> bool:
-        """Waits until another send may be in flight. Returns False if `stop` is set first."""
-        while not stop.is_set():
-            self._producer.poll(0)  # confluent-kafka runs the delivery callbacks here.
-            if self._in_flight.acquire(timeout=CALLBACK_INTERVAL_S):
-                return True
-        return False
-
-    def _send_row(self, stop: threading.Event) -> int:
-        """Sends one record. Returns the number of values sent."""
-        if not self._acquire_slot(stop):
-            return 0
-        partition = self._random.choice([None, *range(self._partitions)])
-        value, payload = self._next_value(partition)
-
-        def on_delivery(error: RayQueueError | None, metadata: Any) -> None:
-            self._in_flight.release()
-            if error is None:
-                self._history.add("ack", value=value, partition=metadata.partition, offset=metadata.offset)
-            else:
-                self._record_error(record_error_event(error), [value], error)
-
+    def wait(self, timeout_s: float) -> str:
+        """Waits for the client to exit. Returns a description of the problem, or "" if it succeeded."""
         try:
-            self._producer.produce(self._topic, payload, partition=partition, on_delivery=on_delivery)
-        except RayQueueError as error:
-            self._record_rejection([value], error)
-        return 1
+            status = self.process.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            self.kill()
+            return f"{self.name} did not exit within {timeout_s:g} s."
+        return f"{self.name} exited with status {status}." if status else ""
 
-    def _send_table(self, stop: threading.Event) -> int:
-        """Sends a table of a few rows. Returns the number of values sent."""
-        if not self._acquire_slot(stop):
-            return 0
-        pairs = [self._next_value(None) for _ in range(self._random.randint(1, MAX_TABLE_ROWS))]
-        values = [value for value, _ in pairs]
-
-        def on_done(future: Any) -> None:
-            self._in_flight.release()
-            error = future.exception()
-            if error is not None:
-                self._record_error(table_error_event(error), values, error)
-                return
-            positions = [
-                (partition, offset)
-                for partition, base_offset, count in future.result()
-                for offset in range(base_offset, base_offset + count)
-            ]
-            for value, (partition, offset) in zip(values, positions, strict=True):
-                self._history.add("ack", value=value, partition=partition, offset=offset)
-
-        try:
-            table = pa.table({"value": pa.array([payload for _, payload in pairs], pa.binary())})
-            self._producer.produce_batch(self._topic, table).add_done_callback(on_done)
-        except RayQueueError as error:
-            self._record_rejection(values, error)
-        return len(values)
-
-    def _record_rejection(self, values: list[str], error: RayQueueError) -> None:
-        """Records the values as definitely failed, because a `produce` call that raises sends nothing."""
-        self._in_flight.release()
-        self._record_error("fail", values, error)
-
-    def _record_error(self, event: str, values: list[str], error: RayQueueError) -> None:
-        for value in values:
-            self._history.add(event, value=value, error=describe_error(error))
+    def kill(self) -> None:
+        """Sends SIGKILL and waits for the process to exit."""
+        self.process.kill()
+        self.process.wait()
 
 
-def record_error_event(error: RayQueueError) -> str:
-    """Returns the event for the delivery error of a record: `fail` if it is definite, and otherwise `unknown`.
+class Workload(ABC):
+    """The topics and the clients of a run, and the checks of their histories.
 
-    The native producer reports every unknown outcome as a `DeliveryTimeout`. No delivery error of confluent-kafka
-    counts as definite, because librdkafka may report the last error after an earlier attempt has written the record.
+    Args:
+        settings: The options of the run.
+        directory: The directory for the histories and the standard error of the clients.
+        bootstrap_servers: The addresses of the cluster.
+
+    Attributes:
+        anomaly_kinds: The meaning of each kind of anomaly that `check` can return.
+        planted_bugs: The bugs that a run can plant, by name.
+        client_libraries: The values of `Settings.clients` that the workload supports.
+        coordinator_topic: The internal topic that holds the state of the groups. Its leaders are their coordinators.
+        topic: The topic whose leaders, followers and files are the targets of faults.
+        clients: The latest process in each role.
     """
-    return "unknown" if isinstance(error, DeliveryTimeout | KafkaClientError) else "fail"
 
+    anomaly_kinds: ClassVar[Mapping[str, str]]
+    planted_bugs: ClassVar[Mapping[str, PlantedBug]]
+    client_libraries: ClassVar[tuple[str, ...]] = ("native",)
+    coordinator_topic: ClassVar[str]
+    topic = "chaos"
 
-def table_error_event(error: RayQueueError) -> str:
-    """Returns the event for all rows of a table whose delivery failed.
+    def __init__(self, settings: Settings, directory: Path, bootstrap_servers: str) -> None:
+        self.settings = settings
+        self.directory = directory
+        self.bootstrap_servers = bootstrap_servers
+        self.clients: dict[str, Client] = {}
+        self._roles = self.define_roles()
+        self._start_counts: Counter[str] = Counter()
+        self._restart_lock = threading.Lock()  # Two concurrent faults can choose the same role.
 
-    A table is not written atomically, and the error's message gives only the number of rows that were written. Unless
-    that number is zero, the outcome of each row is unknown.
-    """
-    nothing_written = "(0 of the " in str(error)
-    return record_error_event(error) if nothing_written else "unknown"
+    @abstractmethod
+    def create_topics(self, admin: rayqueue.AdminClient) -> None:
+        """Creates and configures what the clients need."""
 
+    @abstractmethod
+    def define_roles(self) -> dict[str, Role]:
+        """Returns the roles by name. A name starts with the kind of client and a hyphen.
 
-class Consumer:
-    """Reads all partitions from the beginning without a group, and occasionally rewinds."""
+        The kinds stop in the order of their first roles. The kind `final` runs only after all others have stopped.
+        """
 
-    def __init__(self, args: argparse.Namespace, history: Recorder) -> None:
-        self._topic = args.topic
-        self._history = history
-        self._random = random.Random(args.seed)
-        self._mapped = args.mapped
-        self._final = args.final
-        self._timeout_s = args.end_timeout
-        self._positions = dict.fromkeys(range(args.partitions), 0)
-        if args.kafka:
-            # confluent-kafka requires a group id, but this consumer neither joins the group nor commits.
-            settings = {"group.id": "unused", "enable.auto.commit": False, "auto.offset.reset": "error"}
-            self._consumer = KafkaConsumer({"bootstrap.servers": args.servers, **settings})
-        else:
-            self._consumer = rayqueue.Consumer(
-                bootstrap_servers=args.servers, auto_offset_reset="none", mapped_reads=args.mapped
+    @abstractmethod
+    def has_started(self, admin: rayqueue.AdminClient) -> bool:
+        """Returns whether the clients are working, so that the faults can begin."""
+
+    @abstractmethod
+    def check(self, events: Sequence[Event]) -> list[Anomaly]:
+        """Returns the anomalies in the histories."""
+
+    @property
+    def topics(self) -> list[str]:
+        """The topics whose replicas must all be in sync for the cluster to count as recovered."""
+        return [self.topic]
+
+    @property
+    def roles(self) -> list[str]:
+        """The roles that run while faults are injected."""
+        return [name for name in self._roles if _kind(name) != FINAL_READER_PREFIX]
+
+    @property
+    def members(self) -> dict[str, str]:
+        """The group of each role that is a group member."""
+        return {name: role.group for name, role in self._roles.items() if role.group}
+
+    @property
+    def groups(self) -> list[str]:
+        return list(dict.fromkeys(self.members.values()))
+
+    def start(self) -> None:
+        self.directory.mkdir(parents=True, exist_ok=True)
+        for role in self.roles:
+            self.start_client(role)
+
+    def start_client(self, role: str, *options: str) -> Client:
+        """Starts a process in a role, under a new name."""
+        incarnation = self._start_counts[role]
+        self._start_counts[role] += 1
+        name = f"{role}.{incarnation}"
+        command = [
+            sys.executable,
+            "-m",
+            self._roles[role].module,
+            *self._roles[role].arguments,
+            f"--name={name}",
+            f"--history={self.directory / name}.jsonl",
+            f"--servers={self.bootstrap_servers}",
+            f"--topic={self.topic}",
+            f"--partitions={self.settings.partitions}",
+            f"--seed={self.settings.seed}{incarnation}",
+            *options,
+        ]
+        environment = {**os.environ, **python_environment()}
+        with (self.directory / f"{name}.err").open("wb") as errors:
+            # In its own session, the client does not receive Ctrl-C from the terminal. The run stops it instead.
+            process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stderr=errors, cwd=ROOT, env=environment, start_new_session=True
             )
+        client = self.clients[role] = Client(name, process)
+        return client
 
-    def run(self, stop: threading.Event) -> int:
-        """Reads until `stop` is set, and then to the current end of the topic. Returns the exit status."""
-        with self._consumer:
-            self._assign(self._positions)
-            rewind_at = self._next_rewind_time()
-            while not stop.is_set() and not self._final:
-                self._poll()
-                if time.monotonic() > rewind_at:
-                    rewind_at = self._next_rewind_time()
-                    self._rewind()
-            return 0 if self._read_to_end() else 1
+    def restart(self, role: str) -> tuple[Client, Client]:
+        """Kills a client and starts another one in its role. Returns the old and the new client."""
+        with self._restart_lock:
+            old = self.clients[role]
+            old.kill()
+            return old, self.start_client(role)
 
-    def _next_rewind_time(self) -> float:
-        return time.monotonic() + self._random.expovariate(1 / MEAN_REWIND_INTERVAL_S)
+    def stop_clients(self) -> list[str]:
+        """Stops the clients, one kind at a time, and returns their problems."""
+        problems = []
+        for kind in dict.fromkeys(map(_kind, self.roles)):
+            clients = [client for role, client in self.clients.items() if _kind(role) == kind]
+            for client in clients:
+                client.request_stop()
+            problems += [problem for client in clients if (problem := client.wait(EXIT_TIMEOUT_S))]
+        return problems
 
-    def _rewind(self) -> None:
-        """Moves the position of each partition back by a random number of records."""
-        offsets = {
-            partition: max(0, offset - self._random.randint(0, MAX_REWIND_RECORDS))
-            for partition, offset in self._positions.items()
-        }
-        self._assign(offsets)
+    def final_read(self, timeout_s: float) -> list[str]:
+        """Runs the clients that read what the cluster holds at the end, and returns their problems."""
+        roles = [role for role in self._roles if _kind(role) == FINAL_READER_PREFIX]
+        clients = [self.start_client(role, "--final", f"--end-timeout={timeout_s}") for role in roles]
+        return [problem for client in clients if (problem := client.wait(timeout_s + EXIT_TIMEOUT_S))]
 
-    def _assign(self, offsets: dict[int, int]) -> None:
-        """Continues from the given offsets, and records them in the history."""
-        partitions = [rayqueue.TopicPartition(self._topic, partition, offset) for partition, offset in offsets.items()]
-        deadline = time.monotonic() + self._timeout_s
-        while True:
-            try:
-                self._consumer.assign(partitions)
-                break
-            except RayQueueError as error:
-                # A new consumer needs metadata, and all brokers may be down for longer than its request timeout.
-                if not error.retriable or time.monotonic() > deadline:
-                    raise
-        self._positions = dict(offsets)
-        self._history.add("assign", offsets={str(partition): offset for partition, offset in offsets.items()})
+    def events(self) -> list[Event]:
+        """Returns the events of all clients, including those that were killed."""
+        return list(load_directory(self.directory))
 
-    def _poll(self) -> None:
-        """Reads the next records. After an error, records the error and resumes from the current position."""
-        try:
-            self._read()
-        except RayQueueError as error:
-            self._history.add("error", error=describe_error(error))
-            time.sleep(ERROR_BACKOFF_S)
-            self._assign(self._positions)
-
-    def _read(self) -> None:
-        if self._mapped:
-            table = self._consumer.consume_arrow(timeout=POLL_TIMEOUT_S, columns=["partition", "offset", "value"])
-            rows = zip(*(table.column(name).to_pylist() for name in table.column_names), strict=True)
-            records = [(partition, offset, value_of(payload)) for partition, offset, payload in rows]
-        else:
-            messages = self._consumer.consume(MAX_POLL_RECORDS, timeout=POLL_TIMEOUT_S)
-            records = [(m.partition, m.offset, value_of(m.value)) for m in messages]
-        if records:
-            self._history.add("read", records=records)
-            for partition, offset, _ in records:
-                self._positions[partition] = offset + 1
-
-    def _read_to_end(self) -> bool:
-        """Reads up to the current end offsets. Returns False if that takes longer than the timeout."""
-        deadline = time.monotonic() + self._timeout_s
-        ends: dict[int, int] | None = None
-        while time.monotonic() < deadline:
-            if ends is None:
-                ends = self._end_offsets()
-            elif all(self._positions[partition] >= end for partition, end in ends.items()):
-                self._history.add("done")
-                return True
-            self._poll()
-        message = f"After {self._timeout_s:g} s, the positions are {self._positions} and the end offsets are {ends}."
-        self._history.add("error", error=message)
-        return False
-
-    def _end_offsets(self) -> dict[int, int] | None:
-        """Returns the end offsets of all partitions, or None if one of them is not available."""
-        try:
-            return {
-                partition: self._consumer.get_watermark_offsets(rayqueue.TopicPartition(self._topic, partition)).high
-                for partition in self._positions
-            }
-        except RayQueueError as error:
-            print(f"The end offsets are not available yet: {describe_error(error)}", file=sys.stderr, flush=True)
-            return None
+    def close(self) -> None:
+        """Kills the clients that are still running."""
+        for client in self.clients.values():
+            if client.running:
+                os.kill(client.process.pid, signal.SIGCONT)  # A fault may have stopped it.
+                client.kill()
 
 
-def value_of(payload: bytes) -> str:
-    """Returns the value in a payload."""
-    return payload.partition(b" ")[0].decode()
-
-
-def describe_error(error: BaseException) -> str:
-    """Returns the type and the message of an error."""
-    return f"{type(error).__name__}: {error}"
-
-
-def stop_on_stdin_close() -> threading.Event:
-    """Returns an event that is set when standard input closes."""
-    stop = threading.Event()
-
-    def watch() -> None:
-        while os.read(0, 4096):  # Holding the lock of sys.stdin would abort the interpreter at exit.
-            pass
-        stop.set()
-
-    threading.Thread(target=watch, name="stdin-watcher", daemon=True).start()
-    return stop
-
-
-def build_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m tests.chaos.workload", description=__doc__)
-    parser.add_argument("role", choices=["producer", "consumer"])
-    parser.add_argument("--name", required=True, help="The name of the client in its history.")
-    parser.add_argument("--history", required=True, type=Path, help="The file for the history.")
-    parser.add_argument("--servers", required=True, help="The bootstrap servers.")
-    parser.add_argument("--topic", required=True)
-    parser.add_argument("--partitions", required=True, type=int)
-    parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--rate", type=float, default=80.0, help="The number of values to produce per second.")
-    parser.add_argument("--acks", default="all", help="The producer's `acks` setting.")
-    parser.add_argument("--kafka", action="store_true", help="Use confluent-kafka instead of the native client.")
-    parser.add_argument("--tables", action="store_true", help="Produce tables instead of single records.")
-    parser.add_argument("--mapped", action="store_true", help="Consume tables from memory-mapped segments.")
-    parser.add_argument("--final", action="store_true", help="Consume to the end of the topic, and then exit.")
-    parser.add_argument("--end-timeout", type=float, default=90.0, help="Seconds allowed to reach the end or a broker.")
-    return parser
-
-
-def main() -> int:
-    """Returns 1 if the client did not finish its work in time."""
-    args = build_parser().parse_args()
-    history = Recorder(args.history, args.name)
-    client = Producer(args, history) if args.role == "producer" else Consumer(args, history)
-    return client.run(stop_on_stdin_close())
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+def _kind(role: str) -> str:
+    return role.partition("-")[0]
