@@ -69,6 +69,7 @@ nav:
       - guides/consuming.md
       - guides/consumer-groups.md
       - guides/work-queues.md
+      - guides/exactly-once.md
       - guides/asyncio.md
       - guides/typed-topics.md
       - guides/schema-evolution.md
@@ -101,6 +102,7 @@ nav:
       - reference/aio.md
       - reference/cluster.md
       - reference/data.md
+      - reference/stage.md
       - reference/serve.md
       - reference/testing.md
       - reference/errors.md

@@ -82,13 +82,18 @@ class Embedder:
 
 
 def embed_new_texts(max_actors: int) -> None:
-    pool = ray.data.ActorPoolStrategy(min_size=1, max_size=max_actors)
-    stream = rayqueue.stream_topic(
-        "texts", "embedder", "available_now", ["name", "text"], override_num_blocks=8 * max_actors, cluster=CLUSTER
-    )
-    for texts in stream:
-        embedded = texts.map_batches(Embedder, batch_size=32, compute=pool, num_cpus=1)
-        rayqueue.write_topic(embedded, "embeddings", cluster=CLUSTER)
+    with rayqueue.map_topic(
+        Embedder,
+        "texts",
+        "embeddings",
+        group_id="embedder",
+        columns=["name", "text"],
+        batch_size=32,
+        batch_format="numpy",
+        concurrency=(1, max_actors),
+        cluster=CLUSTER,
+    ) as stage:
+        stage.wait(until_caught_up=True)
 
 
 def search(embeddings: ray.data.Dataset, query: np.ndarray, count: int = 3) -> list[dict]:

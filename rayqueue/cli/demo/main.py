@@ -108,6 +108,8 @@ class Pipeline:
         survivors = sorted({*WORKERS, ADDED_WORKER} - {KILLED_WORKER})
         self._wait_until("the consumer group has rebalanced", lambda: self._group_members() == survivors)
         self._wait_until("the consumer group has no lag", lambda: self._admin.describe_group(GROUP).lag == 0)
+        with services.worker_producer(self._client, KILLED_WORKER) as producer:
+            producer.init_transactions()  # This ends the killed member's transaction, if its timeout has not.
         self._wait_until("all replicas are in sync", lambda: not self._admin.describe_cluster().under_replicated)
         for name in survivors:
             self._actors[name].stop.remote()

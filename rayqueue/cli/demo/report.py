@@ -70,7 +70,7 @@ def check_flights(source: pa.Table, acknowledged: int, log: pa.Table) -> list[Ch
 
 
 def check_group(log: pa.Table, processed: pa.Table, observed: Observations) -> list[Check]:
-    """Checks that the group processed every flight, and that other members took over from the killed member."""
+    """Checks that the group processed every flight once, and that other members took over from the killed member."""
     distinct = processed.group_by(["flights_partition", "flights_offset"]).aggregate([]).num_rows
     taken_over = processed.filter(
         pc.field("flights_partition").isin(observed.killed_worker_partitions)
@@ -85,8 +85,9 @@ def check_group(log: pa.Table, processed: pa.Table, observed: Observations) -> l
             f"Rebalance: other members took over from {observed.killed_worker} after {rebalance_s:.1f} s.",
         ),
         (
-            distinct == log.num_rows,
-            f"The group processed {distinct:,} flights, and repeated {processed.num_rows - distinct:,} after the kill.",
+            distinct == processed.num_rows == log.num_rows,
+            f"Exactly once: the group processed {distinct:,} flights, "
+            f"with {processed.num_rows - distinct:,} duplicates.",
         ),
     ]
 

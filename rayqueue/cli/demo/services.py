@@ -7,10 +7,10 @@ None of the services contains code to handle a broker failure, because the clien
 from __future__ import annotations
 
 import json
-import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 import pyarrow as pa
@@ -76,29 +76,25 @@ def process_flights(client: Settings, name: str, stop: threading.Event) -> None:
     """Runs one member of the consumer group until `stop` is set.
 
     The group assigns each partition of `flights` to one member. As its work, the member writes the position of every
-    flight to `processed`. It commits only after that write is acknowledged, so a crash can repeat work but not skip it.
+    flight to `processed`. It commits those records and its offsets in one transaction, so a crash repeats none of them.
     """
     settings = {**client, "client.id": name, "group.id": GROUP, "enable.auto.commit": False}
     with (
-        rayqueue.Producer(client) as producer,
+        worker_producer(client, name) as producer,
         rayqueue.Consumer("flights", settings, auto_offset_reset="earliest") as consumer,
     ):
         while not stop.is_set():
-            flights = consumer.consume_arrow(timeout=0.2, columns=["partition", "offset"])
-            if flights.num_rows:
-                columns = [pa.repeat(name, flights.num_rows), flights["partition"], flights["offset"]]
-                producer.produce_batch("processed", pa.table(columns, schema=PROCESSED_SCHEMA)).result()
-                commit_progress(consumer)
+            # After this error, the block has aborted its transaction and the consumer reads the same flights again.
+            with suppress(rayqueue.errors.TransactionAbortable), producer.transaction(consumer):
+                flights = consumer.consume_arrow(timeout=0.2, columns=["partition", "offset"])
+                if flights.num_rows:
+                    columns = [pa.repeat(name, flights.num_rows), flights["partition"], flights["offset"]]
+                    producer.produce_batch("processed", pa.table(columns, schema=PROCESSED_SCHEMA))
 
 
-def commit_progress(consumer: rayqueue.Consumer) -> None:
-    """Commits the positions. If the group has no coordinator for a while, the next commit includes these records."""
-    try:
-        consumer.commit()
-    except rayqueue.RayQueueError as error:
-        if not error.retriable:
-            raise
-        logging.getLogger(__name__).warning("Failed to commit the progress: %s", error)
+def worker_producer(client: Settings, name: str) -> rayqueue.Producer:
+    """Returns the producer of a member. The cluster aborts the transaction of a dead member after five seconds."""
+    return rayqueue.Producer(client, transactional_id=name, transaction_timeout_ms=5000)
 
 
 def read_tables(client: Settings, topic: str, count: int) -> Iterator[pa.Table]:
