@@ -84,7 +84,7 @@ def check_dead_letter_topic(state: ClusterState, name: str) -> None:
     if topic is None or not state.topic_config(topic).errors_deadletterqueue_group_enable:
         raise ConfigError(
             f"The dead-letter topic {name!r} must exist and have errors.deadletterqueue.group.enable=true. Run "
-            f"`rayqueue topic {'create' if topic is None else 'alter'} {name} "
+            f"`rayqueue topic {'create' if topic is None else 'alter-config'} {name} "
             "--config errors.deadletterqueue.group.enable=true`."
         )
     if topic.typed or state.topic_config(topic).compacted:
