@@ -271,16 +271,11 @@ MAX_QUEUE_ITEM_BYTES = 64 << 20
 
 
 class OpenQueueRequest(ApiMessage):
-    """Creates a queue unless it exists, and applies the given settings to its topic and its share group.
-
-    Attributes:
-        create: Whether a missing queue is created. Otherwise the error is `UnknownTopicOrPartition`.
-    """
+    """Creates a queue unless it exists, and applies the given settings to its topic and its share group."""
 
     name: Name
     topic_configs: Annotated[dict[Name, Name], _AT_MOST_100] = {}
     group_configs: Annotated[dict[Name, Name], _AT_MOST_100] = {}
-    create: bool = True
     timeout_ms: int = 30_000
 
 

@@ -577,8 +577,7 @@ class AdminCore:
 
     async def delete_queue(self, name: str) -> None:
         (queue,), topics = await self._queues([name])
-        ids = {topic.name: topic.topic_id for topic in (queue, queues.dead_letter_queue(queue, topics)) if topic}
-        response = await self._change(DELETE_TOPICS, DeleteTopicsRequest(list(ids), CHANGE_TIMEOUT_MS, topic_ids=ids))
+        response = await self._change(DELETE_TOPICS, queues.delete_queue_request(queue, topics))
         # A topic is unknown if an earlier attempt deleted it and the response was lost.
         _check_results([one for one in response.results if one.error != UnknownTopicOrPartition.code], "delete")
 

@@ -23,7 +23,7 @@ from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import ConfigError
 from rayqueue.format.json_columns import bytes_to_json
-from rayqueue.protocol.controller import OpenQueueRequest, TopicInfo
+from rayqueue.protocol.controller import DeleteTopicsRequest, OpenQueueRequest, TopicInfo
 from rayqueue.protocol.share import SharePartitionSummary
 
 # The stored progress of share groups by group id. A group is missing if its share coordinator did not respond.
@@ -236,6 +236,12 @@ def open_queue_request(
     changes = {key: text for key, text in GroupConfig.to_changes(group).items() if text is not None}
     check_topic_name(name)
     return OpenQueueRequest(name, TopicConfig.to_texts(topic), changes)
+
+
+def delete_queue_request(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> DeleteTopicsRequest:
+    """Returns the request that deletes a queue with its dead letters, but no newer topics with the same names."""
+    ids = {topic.name: topic.topic_id for topic in (queue, dead_letter_queue(queue, topics)) if topic}
+    return DeleteTopicsRequest(list(ids), topic_ids=ids)
 
 
 def _milliseconds(seconds: float | None, name: str) -> int | None:

@@ -18,8 +18,8 @@ from rayqueue.client.consumer.completed_fetch import CompletedFetch
 from rayqueue.client.network.client import Channel, NodeConnection, copy_error
 from rayqueue.client.network.scheduler import Future, Semaphore
 from rayqueue.client.share.acknowledgements import AcknowledgementSender
-from rayqueue.client.share.leaders import LeaderClient
-from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition, from_code
+from rayqueue.client.share.leaders import LeaderClient, deleted_error, no_leader_error
+from rayqueue.errors import RayQueueError, from_code
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.groups import GroupPartition
@@ -125,7 +125,7 @@ class ShareFetcher:
             partitions, retry_at = self._fetchable()
             wait = max(0.0, min(MAX_WAIT_S, min(deadline, retry_at) - scheduler.now()))
             if not partitions:
-                scheduler.record_error(self._last_error or _no_leader_error())
+                scheduler.record_error(self._last_error or no_leader_error())
                 await scheduler.sleep(retry_at - scheduler.now() if demand.needs_answer else wait)
             elif len(partitions) == 1:
                 await self._acquire(*next(iter(partitions.items())), demand, wait)
@@ -143,7 +143,7 @@ class ShareFetcher:
             for request in [self._send(leader, keys, None, 0.0) for leader, keys in partitions.items()]:
                 await request.done
             if self._failures or retry_at < math.inf:
-                raise copy_error(self._last_error or _no_leader_error())
+                raise copy_error(self._last_error or no_leader_error())
 
         await self._metadata.network.retry(attempt)
 
@@ -175,7 +175,7 @@ class ShareFetcher:
             raise copy_error(self._metadata.error)
         if not self._leaders.topics:
             self._metadata.request_update()
-            raise UnknownTopicOrPartition("The topic or the queue was deleted.")
+            raise deleted_error()
         now, partitions, retry_at = self._scheduler.now(), Partitions(), math.inf
         for key in [key for key in self._failures if key.topic_id not in self._leaders.topics]:
             del self._failures[key]
@@ -183,7 +183,7 @@ class ShareFetcher:
             for info in topic.partitions:
                 key, leader = GroupPartition(topic_id, info.partition), info.leader_endpoint
                 if leader is None and self._failures.get(key, (0, now))[1] <= now:
-                    self._failed(key, self._leaders.as_retriable(_no_leader_error()))
+                    self._failed(key, self._leaders.as_retriable(no_leader_error()))
                 if key in self._failures and self._failures[key][1] > now:
                     retry_at = min(retry_at, self._failures[key][1])
                 elif leader is not None:
@@ -301,7 +301,3 @@ class ShareFetcher:
             request.done.set_result(None)
         else:
             request.done.set_exception(copy_error(permanent))
-
-
-def _no_leader_error() -> NotLeaderOrFollower:
-    return NotLeaderOrFollower("The partition has no leader. Run `rayqueue status` to see which brokers are down.")

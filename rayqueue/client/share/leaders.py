@@ -69,13 +69,11 @@ class LeaderClient:
         if self.metadata.error is not None:
             raise copy_error(self.metadata.error)
         if partition.topic_id not in self.topics:
-            raise UnknownTopicOrPartition("The topic or the queue was deleted.")
+            raise deleted_error()
         leader = self.leader_of(partition)
         if leader is None:
             self.metadata.request_update()
-            raise NotLeaderOrFollower(
-                "The partition has no leader. Run `rayqueue status` to see which brokers are down."
-            )
+            raise no_leader_error()
         connection = self.metadata.network.connection(leader, channel)
         if not connection.ready:
             token = self._watch(connection, [partition], 0.0)
@@ -148,3 +146,11 @@ class LeaderClient:
                 if all(self.leader_of(partition) != connection.endpoint for partition in partitions):
                     connection.close(NotLeaderOrFollower("Another replica has become the leader."))
         self._timer = self._scheduler.call_later(CHECK_INTERVAL_S, self._check_overdue) if self._pending else None
+
+
+def no_leader_error() -> NotLeaderOrFollower:
+    return NotLeaderOrFollower("The partition has no leader. Run `rayqueue status` to see which brokers are down.")
+
+
+def deleted_error() -> UnknownTopicOrPartition:
+    return UnknownTopicOrPartition("The topic or the queue was deleted.")

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from rayqueue.client.admin.queues import is_queue
+from rayqueue.client.admin.queues import delete_queue_request, is_queue
 from rayqueue.client.consumer.completed_fetch import Deserializers
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.client import Channel
@@ -45,7 +45,6 @@ from rayqueue.protocol.controller import (
     INIT_PRODUCER_ID,
     MAX_QUEUE_ITEM_BYTES,
     OPEN_QUEUE,
-    DeleteTopicsRequest,
     OpenQueueRequest,
     TopicInfo,
 )
@@ -203,10 +202,10 @@ class QueueCore:
         """Deletes the queue and its dead letters. A queue that no longer exists is not an error."""
         metadata, names = self._metadata, [self.name, dead_letter_queue_name(self.name)]
         await metadata.with_default_timeout(metadata.refresh(names))
-        found = [topic for topic in filter(None, map(metadata.topics.get, names)) if is_queue(topic)]
-        if not found or found[0].topic_id != self.topic_id:
+        queue = metadata.topics.get(self.name)
+        if queue is None or queue.topic_id != self.topic_id or not is_queue(queue):
             return
-        request = DeleteTopicsRequest([one.name for one in found], topic_ids={one.name: one.topic_id for one in found})
+        request = delete_queue_request(queue, metadata.topics)
         timeout = request.timeout_ms / 1000 + self._network.request_timeout
         response = await self._scheduler.with_timeout(
             metadata.call_coordinator(DELETE_TOPICS, request, timeout), timeout

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 
 from rayqueue.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
 from rayqueue.config.names import INTERNAL_TOPICS, check_topic_name, dead_letter_queue_name
-from rayqueue.errors import ConfigError, InvalidGroup, InvalidTopic, UnknownTopicOrPartition
+from rayqueue.errors import ConfigError, InvalidGroup, InvalidTopic
 from rayqueue.protocol.controller import (
     MAX_QUEUE_ITEM_BYTES,
     AlterConfigRequest,
@@ -28,7 +28,7 @@ from rayqueue.server.coordination.topics import ControllerContext, TopicCreator
 MAX_GROUP_ID_CHARACTERS = 249
 # Every process keeps the settings of all groups in memory.
 MAX_CONFIGURED_GROUPS = 100_000
-DEAD_LETTER_TOPIC = "errors.deadletterqueue.topic.name"
+_DEAD_LETTER_SETTING = "errors.deadletterqueue.topic.name"
 
 # A record is larger than its item, and a dead letter is larger than its record.
 _RECORD_MARGIN_BYTES = 1 << 20
@@ -66,7 +66,7 @@ def _changed_overrides(
 ) -> dict[str, str]:
     """Validates changes of a group's settings, and returns all of its overrides afterwards."""
     changes = GroupConfig.to_changes(given)
-    if (target := changes.get(DEAD_LETTER_TOPIC)) and target not in new_topics:
+    if (target := changes.get(_DEAD_LETTER_SETTING)) and target not in new_topics:
         check_dead_letter_topic(state, target)
     merged = {**state.group_overrides.get(group_id, {}), **changes}
     if group_id not in state.group_overrides and len(state.group_overrides) >= MAX_CONFIGURED_GROUPS:
@@ -101,8 +101,6 @@ def open_queue(state: ClusterState, request: OpenQueueRequest, context: Controll
     """
     name, dead_letter_name = request.name, dead_letter_queue_name(request.name)
     check_topic_name(name)
-    if name not in state.topics and not request.create:
-        raise UnknownTopicOrPartition(f"Queue {name!r} does not exist. Run `rayqueue queue list` to see all queues.")
     for existing in filter(None, map(state.topics.get, (name, dead_letter_name))):
         if existing.name in INTERNAL_TOPICS or not state.topic_config(existing).queue_enable:
             raise InvalidTopic(
@@ -116,10 +114,10 @@ def open_queue(state: ClusterState, request: OpenQueueRequest, context: Controll
         records += _altered_topic(state, name, request.topic_configs, context)
     else:
         creator.add(_queue_spec(state, name, request.topic_configs, MAX_QUEUE_ITEM_BYTES + _RECORD_MARGIN_BYTES))
-        group_settings = {**_QUEUE_GROUP_SETTINGS, DEAD_LETTER_TOPIC: dead_letter_name, **group_settings}
+        group_settings = {**_QUEUE_GROUP_SETTINGS, _DEAD_LETTER_SETTING: dead_letter_name, **group_settings}
     overrides = _changed_overrides(state, name, group_settings, [dead_letter_name])
     records += _group_records(state, name, overrides)
-    if overrides.get(DEAD_LETTER_TOPIC) == dead_letter_name and dead_letter_name not in state.topics:
+    if overrides.get(_DEAD_LETTER_SETTING) == dead_letter_name and dead_letter_name not in state.topics:
         records += _add_dead_letter_queue(state, creator, dead_letter_name)
     waits = creator.waits if name not in state.topics else {name: topics.leader_waits(state, state.topics[name])}
     return topics.await_leaders([*records, *creator.records], [NamedError(name)], waits, request.timeout_ms)
@@ -140,5 +138,5 @@ def _add_dead_letter_queue(state: ClusterState, creator: TopicCreator, name: str
     """Creates a queue that is its own dead-letter topic, so that an item which fails there only moves to its end."""
     settings = {"errors.deadletterqueue.group.enable": "true"}
     creator.add(_queue_spec(state, name, settings, MAX_QUEUE_ITEM_BYTES + 2 * _RECORD_MARGIN_BYTES))
-    group_settings = {DEAD_LETTER_TOPIC: name, "share.delivery.count.limit": str(MAX_DELIVERY_COUNT)}
+    group_settings = {_DEAD_LETTER_SETTING: name, "share.delivery.count.limit": str(MAX_DELIVERY_COUNT)}
     return _group_records(state, name, _changed_overrides(state, name, _QUEUE_GROUP_SETTINGS | group_settings, [name]))

@@ -166,6 +166,23 @@ export function openForm({ title, fields, action, danger, wide, submit }) {
   dialog.classList.toggle("wide", !!wide);
 }
 
+/** Opens a form that calls `remove` after the user has typed the name. `kind` is a noun, such as "topic". */
+export function openDeleteForm({ kind, name, effect, remove }) {
+  openForm({
+    title: `Delete ${name}`,
+    action: `Delete ${kind}`,
+    danger: true,
+    fields: [
+      h("p", `${effect} You cannot undo it.`),
+      field(`Type the name of the ${kind} to confirm`, input("name", { required: true })),
+    ],
+    async submit(values) {
+      if (values.name !== name) throw new Error(`The name is not ${name}.`);
+      await remove();
+    },
+  });
+}
+
 /**
  * Returns an element that loads data now, and again whenever the cluster changes.
  *

@@ -6,12 +6,10 @@ import {
   badge,
   card,
   empty,
-  field,
   figure,
-  input,
   link,
   live,
-  openForm,
+  openDeleteForm,
   pagedTable,
   pageHeader,
   searchField,
@@ -100,16 +98,11 @@ export function queuePage(name, signal) {
 const queuePath = (name) => `/api/queues/${encodeURIComponent(name)}`;
 
 function deleteQueue(name) {
-  openForm({
-    title: `Delete ${name}`,
-    action: "Delete queue",
-    danger: true,
-    fields: [
-      h("p", "This deletes the queue with its items and its dead letters. You cannot undo it."),
-      field("Type the name of the queue to confirm", input("name", { required: true })),
-    ],
-    async submit(values) {
-      if (values.name !== name) throw new Error(`The name is not ${name}.`);
+  openDeleteForm({
+    kind: "queue",
+    name,
+    effect: "This deletes the queue with its items and its dead letters.",
+    async remove() {
       await request("DELETE", queuePath(name));
       navigate("/queues");
     },

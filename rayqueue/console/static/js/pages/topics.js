@@ -13,6 +13,7 @@ import {
   input,
   link,
   live,
+  openDeleteForm,
   openForm,
   pagedTable,
   pageHeader,
@@ -272,16 +273,11 @@ function addPartitions({ name, partitions }) {
 }
 
 function deleteTopic(name) {
-  openForm({
-    title: `Delete ${name}`,
-    action: "Delete topic",
-    danger: true,
-    fields: [
-      h("p", "This deletes all records of the topic. You cannot undo it."),
-      field("Type the name of the topic to confirm", input("name", { required: true })),
-    ],
-    async submit(values) {
-      if (values.name !== name) throw new Error(`The name is not ${name}.`);
+  openDeleteForm({
+    kind: "topic",
+    name,
+    effect: "This deletes all records of the topic.",
+    async remove() {
       await request("DELETE", topicPath(name));
       navigate("/topics");
     },
