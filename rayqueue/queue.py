@@ -86,7 +86,12 @@ class Queue:
         """Returns the number of items that wait for a consumer or for the end of a retry delay."""
         return run(self._handle.size()).size
 
-    size = __len__ = qsize
+    def size(self) -> int:
+        """Works like `qsize`."""
+        return self.qsize()
+
+    def __len__(self) -> int:
+        return self.qsize()
 
     def in_flight(self) -> int:
         """Returns the number of items that consumers have received and have not finished."""
@@ -146,7 +151,8 @@ class Queue:
             Empty: No item was available in time.
             SerializationError: The item cannot be deserialized. It has moved to `dead_letters`, so the next call
                 returns the next item.
-            RequestTimeout: The cluster became unavailable before it confirmed the removal. The item is not lost.
+            RequestTimeout: The cluster became unavailable before it confirmed the removal. If the item was removed,
+                this process puts it back in the background.
             ValueError: The timeout is negative.
         """
         return run(self._handle.get(1, block, timeout))[0]

@@ -53,7 +53,7 @@ class AcknowledgeType(enum.IntEnum):
     RELEASE = 2  # The delivery has failed, and the record should be delivered again.
     REJECT = 3  # The record cannot be processed, and must not be delivered again.
     RENEW = 4  # The member needs more time (KIP-1222).
-    RETURN = 100  # The application has not seen the record, so the delivery does not count.
+    RETURN = 100  # The member gives the record back, and the delivery does not count.
 
 
 class Acknowledgement(FrozenApiMessage, frozen=True, gc=False):
@@ -72,7 +72,7 @@ class Acknowledgement(FrozenApiMessage, frozen=True, gc=False):
 
 
 class HeldRecords(ApiMessage):
-    """The ranges of one partition for which a member still counts on its locks."""
+    """The ranges of one partition whose locks a member still needs."""
 
     partition: GroupPartition
     ranges: Annotated[list[tuple[Offset, Offset]], msgspec.Meta(max_length=MAX_ACKNOWLEDGEMENTS)]

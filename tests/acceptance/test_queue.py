@@ -53,6 +53,23 @@ def test_giving_a_task_back_does_not_count_its_delivery(open_queue):
         assert (task.value, task.delivery_count) == ("item", 1)
 
 
+def test_task_has_each_outcome_as_a_coroutine(open_queue):
+    queue = open_queue()
+    queue.put_nowait_batch(["retried", "rejected"])
+
+    async def main():
+        await (await queue.receive_async(timeout=20)).release_async()
+        task = await queue.receive_async(timeout=20)
+        assert (task.value, task.delivery_count) == ("retried", 2)
+        await task.acknowledge_async()
+        await (await queue.receive_async(timeout=20)).reject_async("invalid")
+
+    asyncio.run(main())
+    with queue.dead_letters.receive(timeout=20) as letter:
+        assert (letter.value, letter.error) == ("rejected", "invalid")
+    assert queue.empty()
+
+
 def test_errors_are_those_of_ray(open_queue):
     queue = open_queue(1)
     for call in (queue.get_nowait, lambda: queue.get(timeout=0), lambda: queue.get(timeout=0.05)):

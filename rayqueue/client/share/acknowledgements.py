@@ -37,7 +37,7 @@ ACKNOWLEDGEMENT_BYTES = 28
 
 @dataclass(eq=False, slots=True)
 class _Lease:
-    """The locks that one part of a fetch has brought. `renewed_at` is on the scheduler's clock."""
+    """The locks of records that were acquired together. `renewed_at` is on the scheduler's clock."""
 
     delivery_count: int
     renewed_at: float
@@ -50,7 +50,7 @@ class _PartitionLocks:
 
     Attributes:
         leases: The lease of each record that the application has not acknowledged, by offset.
-        calls: The acknowledgements without an outcome, in order. One request at a time has the first of them.
+        calls: The acknowledgements without an outcome, in order. The request in flight has the first ones.
     """
 
     leases: dict[int, _Lease] = field(default_factory=dict)

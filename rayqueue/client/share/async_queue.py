@@ -12,7 +12,7 @@ from rayqueue.client.share.queue_handle import QueueHandle, Task, item_count, ru
 
 
 class Queue:
-    """A durable queue for asyncio. It has the arguments and the errors of `rayqueue.Queue`.
+    """A durable queue for asyncio. Its arguments and errors are those of `rayqueue.Queue`, except `actor_options`.
 
     The first call creates or opens the queue. A background thread does the I/O, so locks are renewed even while the
     event loop is blocked, and any loop can use the same object.

@@ -33,7 +33,8 @@ from rayqueue.protocol.share import (
     ShareFetchResponse,
 )
 
-# A frozen leader is noticed only when a request is overdue, and a lost member is served only while its request waits.
+# The wait is short for two reasons. The member notices a frozen leader only when a request is overdue. The leader can
+# lock records for an unreachable member for as long as that member's request waits.
 MAX_WAIT_S = 2.0
 # A server stops reading at `max.in.flight.requests`, which would also hold up the acknowledgements.
 MAX_CONCURRENT_FETCHES = 24
@@ -59,7 +60,7 @@ class AcquiredBatches(NamedTuple):
 
 @dataclass(eq=False)
 class Demand:
-    """A caller's wish for records. The limits are those of `ShareFetchRequest`.
+    """The limits and the result of one call that reads records. The limits are those of `ShareFetchRequest`.
 
     The caller owns this object, so it can give the records back even if an interrupt hides the end of its operation.
 
@@ -108,7 +109,7 @@ class ShareFetcher:
         self._waiting_slots = Semaphore(MAX_WAITING_FETCHES)
         self._failures: dict[GroupPartition, tuple[int, float]] = {}  # The count, and the time of the next attempt.
         self._last_error: RayQueueError | None = None
-        self._promising: dict[Endpoint, None] = {}  # The leaders that probably have records.
+        self._ready_leaders: dict[Endpoint, None] = {}  # The leaders that probably have records.
         self._watched_at = -math.inf
         self._returns: dict[Future[None], None] = {}  # Each completes when records are back at their leader.
 
@@ -217,15 +218,15 @@ class ShareFetcher:
                 self.hold_fetches_until(request.done)
 
     async def _acquire_from_any(self, partitions: Partitions, demand: Demand, wait: float) -> None:
-        if not self._promising or self._scheduler.now() - self._watched_at >= WATCH_INTERVAL_S:
-            await self._watch(partitions, 0.0 if self._promising else wait)
-        while self._promising and not demand.acquired:
-            leader = next(iter(self._promising))
-            del self._promising[leader]
+        if not self._ready_leaders or self._scheduler.now() - self._watched_at >= WATCH_INTERVAL_S:
+            await self._watch(partitions, 0.0 if self._ready_leaders else wait)
+        while self._ready_leaders and not demand.acquired:
+            leader = next(iter(self._ready_leaders))
+            del self._ready_leaders[leader]
             if leader in partitions:
                 await self._acquire(leader, partitions[leader], demand, 0.0)
                 if demand.acquired:
-                    self._promising[leader] = None
+                    self._ready_leaders[leader] = None
 
     async def _watch(self, partitions: Partitions, wait: float) -> None:
         """Waits until any leader has records, or until a leader has failed or all of them have responded."""
@@ -237,7 +238,7 @@ class ShareFetcher:
             has_failed = wait and not self._failures.keys().isdisjoint(request.message.partitions)
             if request.done.error is not None:
                 finished.set_exception(request.done.error)
-            elif self._promising or has_failed or all(one.done.done for one in requests):
+            elif self._ready_leaders or has_failed or all(one.done.done for one in requests):
                 finished.set_result(None)
 
         for request in requests:
@@ -280,7 +281,7 @@ class ShareFetcher:
                 one.partition: self._leaders.as_retriable(from_code(one.error, one.message)) for one in response.errors
             }
             if response.has_records:
-                self._promising[request.connection.endpoint] = None
+                self._ready_leaders[request.connection.endpoint] = None
             for part, data in zip(response.parts, buffers, strict=True):
                 batches = CompletedFetch(data, part.entries, part.decompressed_size, check_crcs=True)
                 acquired.append(one := AcquiredBatches(part.partition, batches, part.delivery_count))

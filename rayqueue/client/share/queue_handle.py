@@ -1,4 +1,4 @@
-"""What `rayqueue.Queue` and `rayqueue.aio.Queue` share: the connection, and the steps of each call.
+"""The connection and the calls that `rayqueue.Queue` and `rayqueue.aio.Queue` have in common.
 
 All handles of one queue in a process share a `QueueSession`. Its I/O thread renews the locks, also while the caller's
 thread or event loop is busy. A call is a generator that yields the operations for that thread. Between them, it
@@ -170,10 +170,10 @@ class QueueHandle:
         key = self._topic_id, repr(sorted(self._settings.items()))
         shared = _sessions.get(key)
         if shared is None or shared.driver.forked or shared.driver.scheduler.stopped:
-            is_new = session is not None and not session.driver.forked
-            shared = _sessions[key] = (
-                session if session and is_new else QueueSession(self._settings, self.name, self._topic_id)
-            )
+            if session is not None and not session.driver.forked:  # This call has just created the session.
+                shared = _sessions[key] = session
+            else:
+                shared = _sessions[key] = QueueSession(self._settings, self.name, self._topic_id)
         if shared is not session:
             shared.linger()
         self._session = shared

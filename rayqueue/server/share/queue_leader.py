@@ -1,6 +1,6 @@
-"""What the leader of a queue does in addition to serving the queue's share group.
+"""The duties that the leader of a queue has in addition to serving the queue's share group.
 
-It enforces `queue.max.size`, deletes the finished records, and deletes a queue that has expired.
+The leader enforces `queue.max.size`, deletes the finished records, and deletes a queue that has expired.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ available after the group's retry delay.
 
 One record can make a member fail all records that it holds. Three rules protect those other records:
 
-* For its last delivery, a record is the only record of its fetch.
+* For its last delivery, a record that has failed before is the only record of its fetch.
 * A record whose previous lock was abandoned may have killed its member. It is therefore isolated from its third
   delivery on, and is then also the only record that its member holds in this partition.
 * An abandoned record is given up only if the member held no other record.
@@ -29,6 +29,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import NamedTuple
+
+from msgspec.structs import astuple
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
@@ -162,7 +164,7 @@ class SharePartition:
         self._changed_offsets.clear()
 
     def _restore(self, stored: StateBatch, now: Now) -> InFlightBatch:
-        batch = InFlightBatch(*(getattr(stored, name) for name in stored.__struct_fields__))
+        batch = InFlightBatch(*astuple(stored))
         if batch.state is ACQUIRED:
             batch.deadline_ms, batch.inherited = self._lock_deadline(now), True
             if batch.abandoned and self._is_isolated_delivery(batch.delivery_count, abandoned=True):
@@ -407,8 +409,9 @@ class SharePartition:
 
     def _fail(self, batch: InFlightBatch, error: str, now: Now, abandoned: bool) -> None:
         """Ends a failed delivery of a batch that has been removed from the state."""
-        may_be_innocent = abandoned and batch.member_id in self._crowded_members
-        if batch.delivery_count >= self.config.share_delivery_count_limit and not may_be_innocent:
+        # Another record of the member may have caused the failure.
+        is_cause_unknown = abandoned and batch.member_id in self._crowded_members
+        if batch.delivery_count >= self.config.share_delivery_count_limit and not is_cause_unknown:
             self._give_up(batch, error)
             return
         retry = InFlightBatch(
