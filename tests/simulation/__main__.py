@@ -1,4 +1,4 @@
-"""Runs the simulations of Raft, the coordinators, replicated partitions, consumer groups and share groups.
+"""Runs the simulations of Raft, the coordinators, replicated partitions, groups and transactions.
 
 The same seed always produces the same run.
 """
@@ -28,6 +28,8 @@ from tests.simulation.quorum import mutants as quorum_mutants
 from tests.simulation.quorum import simulation as quorum
 from tests.simulation.shares import mutants as shares_mutants
 from tests.simulation.shares import simulation as shares
+from tests.simulation.transactions import mutants as transactions_mutants
+from tests.simulation.transactions import simulation as transactions
 
 SIMULATIONS: Mapping[str, Any] = {
     "quorum": quorum.Simulation,
@@ -37,6 +39,7 @@ SIMULATIONS: Mapping[str, Any] = {
     "groups": groups.Simulation,
     "kafka-groups": partial(groups.Simulation, kafka=True),
     "shares": shares.Simulation,
+    "transactions": transactions.Simulation,
 }
 MUTANTS: Mapping[str, Mutants] = {
     "quorum": quorum_mutants.MUTANTS,
@@ -46,6 +49,7 @@ MUTANTS: Mapping[str, Mutants] = {
     "groups": groups_mutants.MUTANTS,
     "kafka-groups": groups_mutants.MUTANTS,
     "shares": shares_mutants.MUTANTS,
+    "transactions": transactions_mutants.MUTANTS,
 }
 
 

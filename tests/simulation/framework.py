@@ -437,13 +437,19 @@ class Injected:
 
     Attributes:
         text: A description of the fault and its victim.
-        heal: Ends the fault.
-        proof: Describes the effect that the fault has had, or returns "" if it had none.
+        heal: Ends the fault. By default, it ends by itself.
+        proof: Describes the effect that the fault has had, or returns "" if it had none. By default, it always has one.
     """
 
     text: str
-    heal: Callable[[], None]
-    proof: Callable[[], str]
+    heal: Callable[[], None] = lambda: None
+    proof: Callable[[], str] = lambda: "done"
+
+
+def increase(counter: Callable[[], int], unit: str) -> Callable[[], str]:
+    """Returns a proof that reports how much a counter has increased since this call."""
+    before = counter()
+    return lambda: f"{counter() - before} {unit}" if counter() > before else ""
 
 
 class Nemesis:
@@ -537,7 +543,7 @@ class Result(msgspec.Struct, kw_only=True):
     """The outcome of a run.
 
     Attributes:
-        simulation: "quorum", "coordinators", "partitions", "groups" or "shares".
+        simulation: The name of the simulation, such as "partitions".
         problem: The violated invariant or the exception, or "" if the run passed.
         counts: The amount of work that was done, such as {"acks": 812}.
         faults: A description of each fault that had an effect.

@@ -17,9 +17,9 @@ MIN_ACKS = 50
 EXPECTED = {
     "a record is finished before its dead letter": ("lost task", ["failed dead letters", "kill leader"]),
     "locked records are stored as finished": ("lost task", ["kill leader"]),
-    "a repeated acknowledgement fails": ("lost task", ["faulty state messages", "slow network"]),
+    "a repeated acknowledgement fails": ("lost task", ["faulty coordinator messages", "slow network"]),
     "a lock expires early": ("double lock", ["pause worker"]),
-    "a held lock is reclaimed": ("double lock", ["faulty state messages", "slow network"]),
+    "a held lock is reclaimed": ("double lock", ["faulty coordinator messages", "slow network"]),
     "no check of the owner": ("repeat after ack", ["deposed leader"]),
     "response before the write": ("repeat after ack", ["deposed leader", "kill leader"]),
     "delivery without a write": ("repeat after ack", ["deposed leader"]),

@@ -7,6 +7,7 @@ follows the metadata log and maintains the clean-shutdown file in the same order
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -69,6 +70,7 @@ class Broker:
         starts: The number of processes that have been started.
         disk_latency_us: The maximum duration of an operation on the write pool, or None while the disk hangs.
         loops: The event loops of all its processes. The last one is the current one.
+        on_context: Adds services to the context of a new process.
     """
 
     process: ReplicaProcess
@@ -91,6 +93,7 @@ class Broker:
         self.normal_disk_latency_us = self.random.choice((2_000, 2_000, 20_000))
         self.disk_latency_us: int | None = self.normal_disk_latency_us
         self.loops: list[EventLoop] = []
+        self.on_context: Callable[[ReplicaContext, EventLoop], None] = lambda context, loop: None
         network.attach(broker_id, lambda message: self.process.receive(message))
 
     def __str__(self) -> str:
@@ -239,6 +242,7 @@ class ReplicaProcess:
             lambda: broker.clock.wall_ms() / 1000,
             clock=self.loop.time,
         )
+        broker.on_context(context, self.loop)
         connector = SimulatedConnector(broker.network, broker_id, self.loop, MEMBER_TOKEN)
         manager = self.manager = ReplicaManager(context, 0, connector, self._call, self._on_log_failure)
         manager.unclean_start = state.unclean

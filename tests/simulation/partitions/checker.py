@@ -16,14 +16,23 @@ An unclean election can lose committed records. After one, only the checks that 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH, IndexEntry, parse_valid_entries
+from rayqueue.format.batch_header import (
+    ABORT_MARKER,
+    CONTROL_BATCH,
+    NO_PRODUCER,
+    SPARSE_BATCH,
+    TRANSACTIONAL,
+    BatchHeader,
+    IndexEntry,
+    parse_valid_entries,
+)
 from rayqueue.format.batches import decode, unpack_entries
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log_schema import SchemaHistory
@@ -37,14 +46,62 @@ from tests.simulation.partitions.coordinator import TOPIC_ID, Coordinator
 
 # A key and a value. The value of a tombstone is None.
 KeyValue = tuple[bytes, bytes | None]
+MARKER: KeyValue = b"marker", None  # It takes the place of a marker's key and value.
 
 
 class LogRecord(NamedTuple):
+    """A record, or the marker of a transaction.
+
+    Attributes:
+        attributes: The bits `TRANSACTIONAL`, `CONTROL_BATCH` and `ABORT_MARKER` of its batch.
+    """
+
     leader_epoch: int
     producer_id: int
     producer_epoch: int
     sequence: int
     key_value: KeyValue
+    attributes: int
+
+    @staticmethod
+    def of(header: BatchHeader, offset: int, key_value: KeyValue) -> LogRecord:
+        sequence = header.base_sequence + offset - header.base_offset
+        attributes = header.attributes & (TRANSACTIONAL | CONTROL_BATCH | ABORT_MARKER)
+        return LogRecord(
+            header.leader_epoch, header.producer_id, header.producer_epoch, sequence, key_value, attributes
+        )
+
+    @property
+    def is_marker(self) -> bool:
+        return bool(self.attributes & CONTROL_BATCH)
+
+    @property
+    def is_transactional(self) -> bool:
+        """Whether it is a record in a transaction."""
+        return self.attributes == TRANSACTIONAL
+
+
+class Outcomes:
+    """The outcomes of the transactional records in a sequence of records.
+
+    Attributes:
+        by_offset: Whether each record that has a marker is committed.
+        open: The offsets of the other records, by producer id.
+    """
+
+    def __init__(self) -> None:
+        self.by_offset: dict[int, bool] = {}
+        self.open: dict[int, list[int]] = {}
+
+    def add(self, offset: int, record: LogRecord) -> None:
+        if record.is_transactional:
+            self.open.setdefault(record.producer_id, []).append(offset)
+        elif record.is_marker:
+            is_committed = not record.attributes & ABORT_MARKER
+            self.by_offset.update(dict.fromkeys(self.open.pop(record.producer_id, ()), is_committed))
+
+    def is_aborted(self, offset: int) -> bool:
+        return not self.by_offset.get(offset, True)
 
 
 @dataclass
@@ -94,19 +151,29 @@ class History:
         self.appended: dict[tuple[int, int], LogRecord] = {}  # By leader epoch and offset.
         self.leaders: dict[int, str] = {}  # The incarnation that led each epoch.
         self.inherited: dict[int, list[LogRecord | None]] = {}  # The log of each epoch's leader at its election.
-        self.last_offsets: dict[bytes, int] = {}  # By key.
+        self.key_offsets: defaultdict[bytes, list[int]] = defaultdict(list)
+        self.outcomes = Outcomes()
         self.last_sequences: dict[int, tuple[int, int]] = {}  # The epoch and the sequence, by producer id.
         self.deletable = 0
         self.had_unclean_election = False
 
     def commit(self, record: LogRecord) -> None:
-        if record.producer_id != NO_PRODUCER:
-            epoch, sequence = self.last_sequences.get(record.producer_id, (-1, -1))
+        epoch, sequence = self.last_sequences.get(record.producer_id, (-1, -1))
+        if record.is_marker:
+            self.last_sequences[record.producer_id] = max((epoch, sequence), (record.producer_epoch, -1))
+        elif record.producer_id != NO_PRODUCER:
             expected = (epoch, sequence + 1) if record.producer_epoch <= epoch else (record.producer_epoch, 0)
             actual = self.last_sequences[record.producer_id] = record.producer_epoch, record.sequence
             assert actual == expected, f"{record} is a duplicate or is out of order. Expected {expected}."
-        self.last_offsets[record.key_value[0]] = len(self.committed)
+        self.key_offsets[record.key_value[0]].append(len(self.committed))
+        self.outcomes.add(len(self.committed), record)
         self.committed.append(record)
+
+    def is_obsolete(self, offset: int) -> bool:
+        """Returns whether compaction may remove a committed record."""
+        (key, value), is_aborted = self.committed[offset].key_value, self.outcomes.is_aborted
+        is_replaced = any(later > offset and not is_aborted(later) for later in self.key_offsets[key])
+        return value is None or is_replaced or is_aborted(offset)
 
 
 class Checker:
@@ -147,9 +214,9 @@ class Checker:
             if header.attributes & SPARSE_BATCH:
                 replica.records += [history.appended[epoch, offset] for offset in offsets]
                 continue
-            for offset, key_value in zip(offsets, self._produced_records(batch), strict=True):
-                sequence = header.base_sequence + offset - header.base_offset
-                record = LogRecord(epoch, header.producer_id, header.producer_epoch, sequence, key_value)
+            key_values = [MARKER] if header.attributes & CONTROL_BATCH else self._produced_records(batch)
+            for offset, key_value in zip(offsets, key_values, strict=True):
+                record = LogRecord.of(header, offset, key_value)
                 if partition.leader is None:
                     is_inherited = record in history.inherited[partition.leader_epoch][offset : offset + 1]
                     is_new = epoch == partition.leader_epoch and history.appended[epoch, offset] == record
@@ -277,15 +344,21 @@ class Checker:
         while (found := log.read(offset, 1 << 20, log.end_offset)) is not None:
             records.update(decode_records(found.entries, found.data, self.schemas))
             offset = found.next_offset
-        expected, actual = {}, {}
+        appended, outcomes = {}, Outcomes()
         for offset in range(log.start_offset, log.end_offset):
             record = replica.records[offset]
             assert record is not None, f"{replica} never appended offset {offset}."
-            key, value = record.key_value
-            expected[key] = value
+            outcomes.add(offset, record)
+            if not record.is_marker:
+                appended[offset] = record.key_value
+        expected, actual = {}, {}
+        for offset, (key, value) in appended.items():
             if offset in records or not self.compacted:
                 assert records.get(offset) == (key, value), f"{replica} has a wrong record at offset {offset}."
-                actual[key] = value
+            if not outcomes.is_aborted(offset):
+                expected[key] = value
+                if offset in records:
+                    actual[key] = value
         values = {key: value for key, value in actual.items() if value is not None}
         if not self.histories[replica.index].had_unclean_election:
             assert values == {key: value for key, value in expected.items() if value is not None}, (
@@ -304,20 +377,25 @@ class Checker:
             f"Offset {base_offset} of partition {index} was acknowledged for {records}, but {committed} is committed."
         )
 
-    def consumed(self, index: int, start: int, end: int, records: dict[int, KeyValue]) -> None:
-        """Checks the records that a consumer has received for the offsets from `start` up to `end`."""
+    def consumed(
+        self, index: int, start: int, end: int, records: dict[int, KeyValue], read_committed: bool = False
+    ) -> None:
+        """Checks the records that a consumer has received for the offsets from `start` up to `end`.
+
+        With `read_committed`, the caller must check which transactional records the consumer has skipped.
+        """
         self.counts["reads"] += 1
         history = self.histories[index]
         if history.had_unclean_election:
             return
         assert end <= len(history.committed), f"A consumer read uncommitted records of partition {index}."
         for offset in range(start, end):
-            key, value = history.committed[offset].key_value
+            record = history.committed[offset]
             if offset in records:
-                assert records[offset] == (key, value), f"A consumer read a wrong record at {index}@{offset}."
-            else:
-                is_obsolete = value is None or history.last_offsets[key] > offset
-                assert self.compacted and is_obsolete, f"A consumer skipped the record at {index}@{offset}."
+                assert records[offset] == record.key_value, f"A consumer read a wrong record at {index}@{offset}."
+            elif not record.is_marker and not (read_committed and record.is_transactional):
+                is_obsolete = self.compacted and history.is_obsolete(offset)
+                assert is_obsolete, f"A consumer skipped the record at {index}@{offset}."
 
 
 def decode_records(entries: bytes, data: Any, schemas: SchemaHistory) -> dict[int, KeyValue]:
@@ -326,6 +404,8 @@ def decode_records(entries: bytes, data: Any, schemas: SchemaHistory) -> dict[in
     schema = schemas.version(parse_valid_entries(entries)[0].schema_version)
     batches = decode(pa.py_buffer(data), unpack_entries(entries), schema)
     for header, batch in zip(map(IndexEntry.header, parse_valid_entries(entries)), batches, strict=True):
+        if header.attributes & CONTROL_BATCH:
+            continue
         is_sparse = header.attributes & SPARSE_BATCH
         offsets = batch["offset"].to_pylist() if is_sparse else range(header.base_offset, header.last_offset + 1)
         if schema.typed:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -35,6 +36,11 @@ MAX_ATTEMPTS = 12
 KEYS = 20
 # These errors are not retriable in general. Here they last only until a fault is healed or the metadata has arrived.
 _TOLERATED_CODES = (StorageError.code, CorruptRecord.code, UnknownTopicOrPartition.code)
+
+
+def is_expected(error: RayQueueError) -> bool:
+    """Returns whether the faults explain an error, so that a client retries."""
+    return error.retriable or error.code in _TOLERATED_CODES
 
 
 class Client:
@@ -104,8 +110,8 @@ class Producer(Client):
     def __init__(self, producer_id: int, *args: Any) -> None:
         super().__init__(*args)
         self.busy = False
-        self._producer_id = producer_id
-        self._epoch = self._sequence = self._values = 0
+        self.producer_id = producer_id
+        self.epoch = self.sequence = self._values = 0
         self._schema = self._checker.schemas.current
 
     async def run(self) -> None:
@@ -117,8 +123,8 @@ class Producer(Client):
             if self.idle:
                 await asyncio.sleep(0.2)
                 continue
-            count = random.choice((1, 1, 1, 2, 3)) if self._sequence else 1
-            pending = [self.build([self._random_record() for _ in range(random.randint(1, 3))]) for _ in range(count)]
+            count = random.choice((1, 1, 1, 2, 3)) if self.sequence else 1
+            pending = [self.build([self.random_record() for _ in range(random.randint(1, 3))]) for _ in range(count)]
             self.busy = True
             for _ in range(MAX_ATTEMPTS):
                 outcomes = await self.send(pending)
@@ -128,19 +134,19 @@ class Producer(Client):
                     break
                 await self._pause(0.15)
             if pending:  # The outcome is unknown, so the producer continues in a new epoch (KIP-360).
-                self._epoch, self._sequence = self._epoch + 1, 0
+                self.epoch, self.sequence = self.epoch + 1, 0
             self.busy = False
 
     def _may_retry(self, error: RayQueueError) -> bool:
         if isinstance(error, OutOfOrderSequence):
             # Compaction keeps only the last batch of a producer, so a new replica cannot recognize the earlier ones.
-            is_expected = self._history.had_unclean_election or self._checker.compacted
-            assert is_expected, f"The leader has lost the acknowledged batches of {self.name}: {error}"
+            is_explained = self._history.had_unclean_election or self._checker.compacted
+            assert is_explained, f"The leader has lost the acknowledged batches of {self.name}: {error}"
             return False
-        assert error.retriable or error.code in _TOLERATED_CODES, f"{self.name} received {error!r}."
+        assert is_expected(error), f"{self.name} received {error!r}."
         return True
 
-    def _random_record(self) -> KeyValue:
+    def random_record(self) -> KeyValue:
         self._values += 1
         is_tombstone = self._checker.compacted and self._random.random() < 0.3
         # Some keys are rare, so that their tombstones are not superseded before they expire.
@@ -162,9 +168,9 @@ class Producer(Client):
         message = encode_batch(rows, codec)
         body = message.body.to_pybytes()
         self._checker.produced[body] = records
-        is_idempotent = self._producer_id != NO_PRODUCER
-        identity = (self._producer_id, self._epoch, self._sequence) if is_idempotent else (NO_PRODUCER, -1, -1)
-        self._sequence += count
+        is_idempotent = self.producer_id != NO_PRODUCER
+        identity = (self.producer_id, self.epoch, self.sequence) if is_idempotent else (NO_PRODUCER, -1, -1)
+        self.sequence += count
         crc = ipc.wire_crc(message, ipc.crc_of(body))
         attributes = COMPRESSION_CODES[codec] | self._schema.attributes_of(rows)
         description = rpc.ProduceBatch(
@@ -187,7 +193,7 @@ class Producer(Client):
         return outcomes
 
     async def _send_one(self, connection: ClientConnection, batch: Batch) -> int | RayQueueError:
-        acks = 1 if self._producer_id == NO_PRODUCER else -1
+        acks = 1 if self.producer_id == NO_PRODUCER else -1
         batch.description.leader_epoch = self._leader_epoch
         request = rpc.ProduceRequest(acks, int(REQUEST_TIMEOUT_S * 750), [batch.description])
         try:
@@ -207,11 +213,14 @@ class Consumer(Client):
 
     Attributes:
         offset: The next offset to read.
+        on_records: Checks what the consumer has received. Its arguments are those of `Checker.consumed`.
     """
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.offset = 0
+        self.read_committed = False
+        self.on_records: Callable[[int, int, int, dict[int, KeyValue]], None] = self._checker.consumed
         self._highest_offset_read = 0
 
     def rewind(self) -> None:
@@ -224,7 +233,7 @@ class Consumer(Client):
             try:
                 await self._fetch(await self._connect())
             except RayQueueError as error:
-                assert error.retriable or error.code in _TOLERATED_CODES, f"{self.name} received {error!r}."
+                assert is_expected(error), f"{self.name} received {error!r}."
             self.disconnect()
             await self._pause(0.2)
 
@@ -233,6 +242,7 @@ class Consumer(Client):
         await self._check_end_offset(connection)
         responses: asyncio.Queue[tuple[rpc.FetchResponse, list[Any]] | None] = asyncio.Queue()
         wanted = rpc.FetchPartition(1, TOPIC_ID, self.index, self.offset, self._leader_epoch, False)
+        wanted.read_committed = self.read_committed
         request = rpc.FetchRequest([wanted], [], self._random.choice((1, 3_000, 1 << 20)))
         stream = connection.subscribe(rpc.FETCH, request, lambda *response: responses.put_nowait(response))
         connection.on_close(lambda: responses.put_nowait(None))
@@ -276,5 +286,5 @@ class Consumer(Client):
         records = decode_records(part.entries, data, self._checker.schemas)
         end = parse_valid_entries(part.entries)[-1].last_offset + 1
         assert end > self.offset, f"{self.name} went back from offset {self.offset} to {end}."
-        self._checker.consumed(self.index, self.offset, end, records)
+        self.on_records(self.index, self.offset, end, records)
         self.offset, self._highest_offset_read = end, max(end, self._highest_offset_read)

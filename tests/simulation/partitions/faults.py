@@ -20,7 +20,7 @@ from rayqueue.protocol.controller import (
     ReassignPartitionsRequest,
 )
 from rayqueue.protocol.replica import DELETE_RECORDS, DeleteRecordsQuery, DeleteRecordsRequest
-from tests.simulation.framework import Injected, between
+from tests.simulation.framework import Injected, between, increase
 from tests.simulation.partitions.broker import FILE_LOSSES, MAX_STARTUP_US, TOPIC, Broker, log_directory
 from tests.simulation.partitions.coordinator import COORDINATOR, TOPIC_ID
 from tests.simulation.partitions.file_system import DISK_BYTES, File
@@ -70,12 +70,6 @@ KINDS = (
 
 def _nothing() -> None:
     """Heals a fault that ends by itself."""
-
-
-def _increase(counter: Callable[[], int], unit: str) -> Callable[[], str]:
-    """Returns a proof that reports how much a counter has increased since this call."""
-    before = counter()
-    return lambda: f"{counter() - before} {unit}" if counter() > before else ""
 
 
 async def _until(condition: Callable[[], bool]) -> None:
@@ -171,7 +165,7 @@ class Faults:
             victim.restart_soon(200_000)
 
         victim.files.crash_after(self._random.randint(1, 30), crash)
-        proof = _increase(lambda: victim.starts, "restarts")
+        proof = increase(lambda: victim.starts, "restarts")
         return Injected(f"crash {victim} during a write", lambda: victim.files.crash_after(0, None), proof)
 
     def power_loss(self, victim: Broker) -> Injected | None:
@@ -213,7 +207,7 @@ class Faults:
     # Links
 
     def _cut(self, text: str, links: list[Any]) -> Injected:
-        return Injected(text, self._network.cut(links), _increase(lambda: self._network.cut_off, "packets dropped"))
+        return Injected(text, self._network.cut(links), increase(lambda: self._network.cut_off, "packets dropped"))
 
     def partition(self, victim: Broker) -> Injected:
         """Separates a broker from one peer or from all, in one direction or both, and possibly from the clients."""
@@ -230,7 +224,7 @@ class Faults:
     def delay(self, victim: Broker) -> Injected:
         delay_us = self._random.choice((5_000, 50_000, 300_000))
         heal = self._network.slow([(victim.broker_id, peer) for peer in (COORDINATOR, *self._peers(victim))], delay_us)
-        proof = _increase(lambda: self._network.sent, "packets sent")
+        proof = increase(lambda: self._network.sent, "packets sent")
         return Injected(f"delay the packets of {victim} by {delay_us // 1000} ms", heal, proof)
 
     def zombie_leader(self, victim: Broker) -> Injected:
@@ -261,7 +255,7 @@ class Faults:
                 victim.restart_soon(20_000)
 
         self._later(20_000, 400_000, crash)
-        return Injected(f"delay the acks of {victim}", _nothing, _increase(lambda: victim.boots, "power losses"))
+        return Injected(f"delay the acks of {victim}", _nothing, increase(lambda: victim.boots, "power losses"))
 
     def half_open_connection(self, victim: Broker) -> Injected:
         transports = self._network.transports(victim.broker_id)
@@ -277,7 +271,7 @@ class Faults:
             victim.disk_latency_us = victim.normal_disk_latency_us
 
         victim.disk_latency_us = latency_us
-        proof = _increase(lambda: sum(replica.end for replica in victim.replicas), "records written")
+        proof = increase(lambda: sum(replica.end for replica in victim.replicas), "records written")
         return Injected(f"set the disk latency of {victim} to {latency_us} us", heal, proof)
 
     def slow_disk(self, victim: Broker) -> Injected:
@@ -289,7 +283,7 @@ class Faults:
     def full_disk(self, victim: Broker) -> Injected:
         files = victim.files
         files.full = True
-        proof = _increase(lambda: files.errors, "writes failed")
+        proof = increase(lambda: files.errors, "writes failed")
         return Injected(f"fill the disk of {victim}", lambda: setattr(files, "full", False), proof)
 
     def low_disk_space(self, victim: Broker) -> Injected:
@@ -316,7 +310,7 @@ class Faults:
 
         rate = rate or self._random.choice((0.05, 0.3, 1.0))
         files.has_io_error = may_fail
-        proof = _increase(lambda: files.errors, "operations failed")
+        proof = increase(lambda: files.errors, "operations failed")
         return Injected(f"fail the disk of {victim}", lambda: setattr(files, "has_io_error", None), proof)
 
     def damaged_file(self, victim: Broker) -> Injected | None:
@@ -433,11 +427,11 @@ class Faults:
             client.disconnect()
 
         world.loop.spawn(delete())
-        proof = _increase(lambda: replica.start, "records deleted")
+        proof = increase(lambda: replica.start, "records deleted")
         return Injected(f"delete partition {replica.index} before offset {offset}", _nothing, proof)
 
     def _administer(self, text: str, request: Any) -> Injected:
-        proof = _increase(lambda: sum(record.partition_epoch for record in self._coordinator.partitions), "changes")
+        proof = increase(lambda: sum(record.partition_epoch for record in self._coordinator.partitions), "changes")
         self._coordinator.call(request)
         return Injected(text, _nothing, proof)
 
@@ -445,7 +439,7 @@ class Faults:
         settings = self._random.choice(
             ({"min.insync.replicas": "3"}, {"min.insync.replicas": "2"}, {"segment.bytes": "2000"}, {"flush.ms": "20"})
         )
-        proof = _increase(lambda: self._coordinator.commits, "commits")
+        proof = increase(lambda: self._coordinator.commits, "commits")
         self._coordinator.call(AlterConfigRequest(TOPIC, settings))
         return Injected(f"set {settings}", _nothing, proof)
 
@@ -473,7 +467,7 @@ class Faults:
         for broker_id in sorted(record.candidates):
             self._world.brokers[broker_id].kill()
         self._later(110_000, 150_000, elect)
-        proof = _increase(lambda: self._coordinator.partitions[record.partition].unclean_epoch, "epochs later")
+        proof = increase(lambda: self._coordinator.partitions[record.partition].unclean_epoch, "epochs later")
         return Injected(f"unclean election in partition {record.partition}", self._world.start_brokers, proof)
 
     # The coordinator
@@ -494,20 +488,20 @@ class Faults:
     def coordinator_pause(self, victim: Broker) -> Injected:
         process = self._coordinator.process
         process.pause()
-        proof = _increase(lambda: process.waited, "events waited")
+        proof = increase(lambda: process.waited, "events waited")
         return Injected("pause the coordinator", self._coordinator.resume, proof)
 
     def slow_commits(self, victim: Broker) -> Injected:
         coordinator = self._coordinator
         coordinator.commit_delay_us = self._random.choice((20_000, 200_000, 800_000))
         text = f"delay commits by {coordinator.commit_delay_us // 1000} ms"
-        proof = _increase(lambda: coordinator.commits, "commits")
+        proof = increase(lambda: coordinator.commits, "commits")
         return Injected(text, lambda: setattr(coordinator, "commit_delay_us", 0), proof)
 
     def lost_responses(self, victim: Broker) -> Injected:
         coordinator = self._coordinator
         coordinator.response_loss = 0.5
-        proof = _increase(lambda: coordinator.lost_responses, "responses lost")
+        proof = increase(lambda: coordinator.lost_responses, "responses lost")
         return Injected("lose the controller's responses", lambda: setattr(coordinator, "response_loss", 0.0), proof)
 
     def late_metadata(self, victim: Broker) -> Injected | None:
@@ -515,7 +509,7 @@ class Faults:
         if process.delayed_metadata is not None:
             return None
         delayed = process.delayed_metadata = []
-        proof = _increase(lambda: len(delayed), "batches waited")
+        proof = increase(lambda: len(delayed), "batches waited")
         return Injected(f"delay the metadata of {victim}", process.release_metadata, proof)
 
     def late_registration(self, victim: Broker) -> Injected:
@@ -532,7 +526,7 @@ class Faults:
                 victim.start()
 
         self._world.scheduler.after(MAX_STARTUP_US + 1_000, restart)
-        return Injected(f"delay the registration of {victim}", _nothing, _increase(lambda: victim.starts, "restarts"))
+        return Injected(f"delay the registration of {victim}", _nothing, increase(lambda: victim.starts, "restarts"))
 
     # Races around a proposal that adds a follower to the ISR
 

@@ -26,14 +26,14 @@ MIN_ACKS = 40
 MIN_FAULTS = 6
 KINDS_PER_RUN = 7  # Faults of a few kinds overlap more often than faults of all kinds would.
 PARTITIONS = 2
+COMPACTION = {"cleanup.policy": "compact", "delete.retention.ms": 100, "segment.bytes": 4_000, "segment.ms": 300}
 
 
-def _random_settings(random: Random) -> dict[str, object]:
+def random_settings(random: Random) -> dict[str, object]:
     settings: dict[str, object] = {"segment.bytes": random.choice((4_000, 10_000, 1 << 30))}
     settings |= random.choice(({"flush.messages": 1}, {"flush.messages": 1}, {"flush.messages": 4}, {}, {}, {}))
-    compaction = {"cleanup.policy": "compact", "delete.retention.ms": 100, "segment.bytes": 4_000, "segment.ms": 300}
     retention = random.choice(({"retention.records": 10}, {"retention.ms": 500, "segment.ms": 200}))
-    return settings | random.choice(({}, {}, {}, retention, compaction))
+    return settings | random.choice(({}, {}, {}, retention, COMPACTION))
 
 
 class Simulation:
@@ -49,7 +49,7 @@ class Simulation:
     def __init__(self, seed: int, trace: bool = False, kinds: Sequence[str] = (), typed: bool = False) -> None:
         self.seed = seed
         random = Random(seed)
-        settings = _random_settings(random)
+        settings = random_settings(random)
         kinds = kinds or ["kill", *random.sample(KINDS, KINDS_PER_RUN)][random.random() < 0.8 :]
         self.world = world = World(random, settings, PARTITIONS, 4 if "reassignment" in kinds else 3, trace, typed)
         world.trace.add("settings", f"{settings}, faults {kinds}")

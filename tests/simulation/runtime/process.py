@@ -19,6 +19,7 @@ class CoordinatorProcess:
 
     Attributes:
         waited: The number of events that arrived while the process was paused.
+        runtimes: The runtimes from `add_runtime`, by topic.
     """
 
     def __init__(self, broker_id: int, clock: Clock, leaders: Leaders) -> None:
@@ -27,21 +28,23 @@ class CoordinatorProcess:
         self.connector = self
         self.waited = 0
         self._leaders = leaders
-        self._sources = Sources(clock.now_ms, clock.wall_ms, lambda: f"{leaders.random.getrandbits(64):x}")
-        self._runtimes: list[CoordinatorRuntime[Any]] = []
+        self.sources = Sources(clock.now_ms, clock.wall_ms, lambda: f"{leaders.random.getrandbits(64):x}")
+        self.runtimes: dict[str, CoordinatorRuntime[Any]] = {}
+        self.metadata_listeners: list[Callable[[ClusterState], None]] = []
 
     def add_runtime(
         self, topic: str, new_machine: Callable[[], Machine], on_effect: Callable[[Any], None] | None = None
     ) -> CoordinatorRuntime[Machine]:
         """Adds the runtime of an internal topic. The arguments are those of `CoordinatorRuntime`."""
-        runtime = CoordinatorRuntime(self, topic, new_machine, on_effect, self._sources)
-        self._runtimes.append(runtime)
+        runtime = CoordinatorRuntime(self, topic, new_machine, on_effect, self.sources)
+        self.runtimes[topic] = runtime
+        self.metadata_listeners.append(runtime.on_metadata)
         return runtime
 
     def on_metadata(self, state: ClusterState) -> None:
-        """Passes the result of `Leaders.metadata` to all runtimes."""
-        for runtime in self._runtimes:
-            runtime.on_metadata(state)
+        """Passes the result of `Leaders.metadata` to all runtimes and other listeners."""
+        for listener in self.metadata_listeners:
+            listener(state)
 
     def post(self, function: Callable[..., None], *args: Any) -> None:
         """Calls a function on the process's loop, unless the process ends first."""

@@ -7,7 +7,6 @@ A leader's process runs the real `Server`, `ShareApis`, `SharePartitionManager`,
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -18,7 +17,7 @@ import msgspec
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import SHARE_STATE_TOPIC
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import NotEnoughReplicas, NotLeaderOrFollower, RayQueueError, RequestTimeout
+from rayqueue.errors import NotEnoughReplicas, NotLeaderOrFollower, RayQueueError
 from rayqueue.format.schema_changes import SchemaDefinition
 from rayqueue.format.segment import LogSlice
 from rayqueue.net.scheduler import FairScheduler
@@ -36,7 +35,8 @@ from rayqueue.server.share.reader import Piece
 from tests.simulation.framework import Clock, Trace
 from tests.simulation.partitions.event_loop import EventLoop
 from tests.simulation.partitions.transport import TcpNetwork
-from tests.simulation.runtime.leaders import InternalPartition, Leaders
+from tests.simulation.runtime.coordinators import Coordinators
+from tests.simulation.runtime.leaders import Leaders
 from tests.simulation.runtime.process import CoordinatorProcess
 from tests.simulation.shares.checker import Checker, Task
 
@@ -45,8 +45,6 @@ TOPIC = "tasks"
 TOPIC_ID = TOPIC.encode().ljust(16, b".")
 BROKER_IDS = [1, 2, 3]
 WALL_CLOCK_START_MS = 1_700_000_000_000
-STORE_TIMEOUT_S = 0.5
-MAX_LATE_US = 1_500_000
 BROKER_CONFIG = BrokerConfig.parse({})
 TOPIC_CONFIG = TopicConfig.parse({})
 
@@ -90,11 +88,9 @@ class Cluster:
     """The brokers and the metadata.
 
     Attributes:
-        state_log: The only partition of the share coordinator's topic.
-        uninformed: The processes that receive no metadata. A deposed leader among them keeps serving.
-        store_fault_rate: The probability that a message to or from the share coordinator is lost, late or repeated.
+        uninformed: The leaders' processes that receive no metadata. A deposed leader among them keeps serving.
         dead_letter_fault_rate: The probability that a write of dead letters fails.
-        effects: Counters that show whether a fault had an effect.
+        failed_dead_letters: The number of writes that this rate has affected.
     """
 
     def __init__(
@@ -103,30 +99,27 @@ class Cluster:
         self.network, self.scheduler, self.random = network, network.scheduler, network.random
         self.trace, self.checker = trace, checker
         self.logs = [TaskLog([self.random.choice(BROKER_IDS[:2])]) for _ in range(partition_count)]
-        self.state_log = InternalPartition(1, lambda _: None)
-        self.state_leaders = Leaders(self.scheduler, self.random, BROKER_IDS)
-        self.state_leaders.create_topic(SHARE_STATE_TOPIC, [self.state_log])
         self.metadata = ClusterState()
         self.metadata.replay(TopicRecord(TOPIC, TOPIC_ID, SchemaDefinition()))
         for index in range(partition_count):
             self.metadata.replay(PartitionRecord(TOPIC_ID, index, BROKER_IDS, 0, BROKER_IDS, [], 1, 0, 0))
         self.metadata.replay(GroupConfigRecord(GROUP, {name: str(value) for name, value in settings.items()}))
         self.clocks = {broker: Clock(self.scheduler, wall_offset_ms=WALL_CLOCK_START_MS) for broker in BROKER_IDS}
-        self.uninformed: set[LeaderProcess | CoordinatorProcess] = set()
-        self.store_fault_rate = self.dead_letter_fault_rate = 0.0
-        self.effects: Counter[str] = Counter()
+        self.uninformed: set[LeaderProcess] = set()
+        self.dead_letter_fault_rate = 0.0
+        self.failed_dead_letters = 0
         self.loops: list[EventLoop] = []
         self.leaders: dict[int, LeaderProcess] = {}
-        self.coordinators: dict[int, CoordinatorProcess] = {}
-        self._runtimes: dict[CoordinatorProcess, Any] = {}
+        state_leaders = Leaders(self.scheduler, self.random, BROKER_IDS)
+        self.coordinators = Coordinators(state_leaders, [SHARE_STATE_TOPIC], self.clocks, _add_share_coordinator)
         for broker_id in BROKER_IDS:
             self.start_leader(broker_id)
-            self.start_coordinator(broker_id)
 
     def close(self) -> None:
         """Ends all processes, and releases their tasks."""
         for loop in self.loops:
             loop.kill()
+        self.coordinators.close()
         for loop in self.loops:
             loop.close()
 
@@ -146,13 +139,6 @@ class Cluster:
         for index in self.led_by(broker_id):  # A restarted leader never resumes its epoch.
             self.elect(index, broker_id)
 
-    def start_coordinator(self, broker_id: int) -> None:
-        process = CoordinatorProcess(broker_id, self.clocks[broker_id], self.state_leaders)
-        self.coordinators[broker_id] = process
-        self._runtimes[process] = process.add_runtime(SHARE_STATE_TOPIC, ShareCoordinatorShard)
-        self.loops.append(process.loop)
-        self.publish_metadata()
-
     def led_by(self, broker_id: int) -> list[int]:
         """Returns the partitions that a broker leads."""
         return [index for index, log in enumerate(self.logs) if log.leaders[-1] == broker_id]
@@ -167,13 +153,6 @@ class Cluster:
 
     def publish_metadata(self) -> None:
         """Passes the current leaders and high watermarks to the processes."""
-        self._update_leaders()
-        state = self.state_leaders.metadata()
-        for process in self.coordinators.values():
-            if process not in self.uninformed:
-                process.post(process.on_metadata, state)
-
-    def _update_leaders(self) -> None:
         for process in self.leaders.values():
             if process not in self.uninformed and process.loop.alive:
                 process.loop.call_soon(process.update_partitions)
@@ -184,11 +163,16 @@ class Cluster:
         if self.random.random() < 0.1:
             log.gaps.add(log.end_offset)
         log.end_offset += count
-        self._update_leaders()
+        self.publish_metadata()
 
-    def shard(self, process: CoordinatorProcess) -> Any:
-        """Returns the group's `Shard` in a coordinator's process."""
-        return self._runtimes[process].shard_for(GROUP)
+
+def _add_share_coordinator(process: CoordinatorProcess) -> None:
+    process.add_runtime(SHARE_STATE_TOPIC, ShareCoordinatorShard)
+
+
+def group_shard(process: CoordinatorProcess) -> Any:
+    """Returns the group's `Shard` in a coordinator's process."""
+    return process.runtimes[SHARE_STATE_TOPIC].shard_for(GROUP)
 
 
 class ModelPartition:
@@ -294,7 +278,7 @@ class LeaderProcess:
             for offset in range(batch.first_offset, end):
                 cluster.checker.dead_letter(Task(partition.index, offset))
         if fails:
-            cluster.effects["failed dead letters"] += 1
+            cluster.failed_dead_letters += 1
             raise NotEnoughReplicas("The ISR of the dead-letter topic is too small.")
         return end
 
@@ -302,43 +286,12 @@ class LeaderProcess:
 
     async def call(self, api: Any, request: Any) -> Any:
         """Sends a request to the current share coordinator, or to a deposed one."""
-        cluster, response = self._cluster, self.loop.create_future()
-        targets = [
-            process
-            for broker_id, process in cluster.coordinators.items()
-            if broker_id == cluster.state_log.leader or process in cluster.uninformed
-        ]
-        target = self._random.choice(targets)
-
-        def complete(outcome: Any) -> None:
-            if not response.done():
-                response.set_result(outcome)
-
-        def respond(done: asyncio.Future[Any]) -> None:
-            self._transmit(self.loop.call_soon, complete, done.exception() or done.result())
-
-        def receive() -> None:
-            cluster.shard(target).call(request).add_done_callback(respond)
-
+        cluster = self._cluster
         cluster.trace.add(f"leader {self._broker_id}", cluster.trace.on and str(request))
-        self._transmit(target.post, receive)
         # A leader repeats a write, but each attempt to load has its own owner id.
-        if api is WRITE_SHARE_STATE and self._random.random() < cluster.store_fault_rate:
-            self._scheduler.after(self._random.randrange(MAX_LATE_US), target.post, receive)
-        timer = self.loop.call_later(STORE_TIMEOUT_S, complete, RequestTimeout("The coordinator did not respond."))
-        try:
-            outcome = await response
-        finally:
-            timer.cancel()
-        if isinstance(outcome, RayQueueError):
-            raise outcome
-        return outcome
-
-    def _transmit(self, *action: Any) -> None:
-        cluster, delay_us = self._cluster, self._random.randint(100, 2_000)
-        if self._random.random() < cluster.store_fault_rate:
-            cluster.effects["faulty state messages"] += 1
-            if self._random.random() < 0.3:
-                return
-            delay_us = int(self._random.random() ** 2 * MAX_LATE_US)
-        self._scheduler.after(delay_us, *action)
+        return await cluster.coordinators.call(
+            self.loop,
+            SHARE_STATE_TOPIC,
+            lambda process: group_shard(process).call(request),
+            may_repeat=api is WRITE_SHARE_STATE,
+        )

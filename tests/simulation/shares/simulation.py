@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from random import Random
 from typing import Any
 from unittest.mock import patch
 
+from rayqueue.config.names import SHARE_STATE_TOPIC
 from rayqueue.errors import NotGroupCoordinator
-from tests.simulation.framework import Injected, Nemesis, Result, Scheduler, Trace, between, problem_of
+from tests.simulation.framework import Injected, Nemesis, Result, Scheduler, Trace, between, increase, problem_of
 from tests.simulation.partitions.transport import TcpNetwork
 from tests.simulation.shares.checker import Checker, Task
-from tests.simulation.shares.cluster import BROKER_IDS, GROUP, Cluster
+from tests.simulation.shares.cluster import BROKER_IDS, GROUP, Cluster, group_shard
 from tests.simulation.shares.worker import Worker
 
 FAULTS_US = 8_000_000
@@ -61,13 +62,8 @@ class Simulation:
             "pause leader": self._pause_leader,
             "deposed leader": self._depose_leader,
             "move leader": self._move_leader,
-            "kill coordinator": self._kill_coordinator,
-            "pause coordinator": self._pause_coordinator,
-            "deposed coordinator": self._depose_coordinator,
-            "failing appends": self._fail_appends,
-            "compaction": self._compact,
-            "faulty state messages": partial(self._set_rate, "store_fault_rate", 0.3, "faulty state messages"),
-            "failed dead letters": partial(self._set_rate, "dead_letter_fault_rate", 0.9, "failed dead letters"),
+            **self._cluster.coordinators.faults(),
+            "failed dead letters": self._fail_dead_letters,
             "slow reads": self._slow_reads,
             "slow network": self._slow_network,
             "black hole": self._black_hole,
@@ -125,7 +121,7 @@ class Simulation:
         """Returns the offset of the oldest unfinished record in each partition that has a stored state."""
         cluster = self._cluster
         try:
-            groups = cluster.shard(cluster.coordinators[cluster.state_log.leader]).machine.describe_groups()
+            groups = group_shard(cluster.coordinators.owner(SHARE_STATE_TOPIC)).machine.describe_groups()
         except NotGroupCoordinator:  # The process has not received its metadata yet.
             return {}
         summaries = [summary for group in groups if group.group_id == GROUP for summary in group.partitions]
@@ -148,13 +144,13 @@ class Simulation:
         if not worker.loop.alive:
             return None
         worker.kill()
-        return _done(f"killed {worker.name}")
+        return Injected(f"killed {worker.name}")
 
     def _pause(self, name: str, loop: Any) -> Injected | None:
         if loop.paused or not loop.alive:
             return None
         loop.pause()
-        return _done(f"paused {name}", loop.resume)
+        return Injected(f"paused {name}", loop.resume)
 
     # Faults of leaders
 
@@ -175,7 +171,7 @@ class Simulation:
         cluster.kill(broker_id, cluster.leaders[broker_id].loop)
         if self._random.random() < 0.8:
             self._replace_leader(broker_id)
-        return _done(f"killed leader {broker_id}", partial(cluster.start_leader, broker_id))
+        return Injected(f"killed leader {broker_id}", partial(cluster.start_leader, broker_id))
 
     def _pause_leader(self) -> Injected | None:
         broker_id = self._some_leader()
@@ -193,7 +189,7 @@ class Simulation:
     def _move_leader(self) -> Injected:
         index = self._random.randrange(len(self._cluster.logs))
         self._cluster.elect(index, self._random.choice(BROKER_IDS))
-        return _done(f"started a new epoch of partition {index}")
+        return Injected(f"started a new epoch of partition {index}")
 
     def _withhold_metadata(self, name: str, process: Any) -> Injected:
         def heal() -> None:
@@ -201,90 +197,39 @@ class Simulation:
             self._cluster.publish_metadata()
 
         self._cluster.uninformed.add(process)
-        return _done(f"deposed {name} without its knowledge", heal)
+        return Injected(f"deposed {name} without its knowledge", heal)
 
     def _slow_reads(self) -> Injected | None:
         log = self._random.choice(self._cluster.logs)
         if log.read_us == FAULT_DURATION_US:
             return None
         normal_us, log.read_us = log.read_us, FAULT_DURATION_US
-        return _done("slowed down the reads of a partition", partial(setattr, log, "read_us", normal_us))
+        return Injected("slowed down the reads of a partition", partial(setattr, log, "read_us", normal_us))
 
     def _step_clock(self) -> Injected:
         broker_id, step_ms = self._some_leader(), self._random.randint(-3_600_000, 3_600_000)
         self._cluster.clocks[broker_id].step_wall(step_ms)
-        return _done(f"moved the clock of broker {broker_id} by {step_ms} ms")
+        return Injected(f"moved the clock of broker {broker_id} by {step_ms} ms")
 
-    # Faults of coordinators
-
-    def _replace_coordinator(self) -> None:
-        state_log = self._cluster.state_log
-        state_log.elect(self._other_broker(state_log.leader))
-        self._cluster.publish_metadata()
-
-    def _kill_coordinator(self) -> Injected | None:
+    def _fail_dead_letters(self) -> Injected:
         cluster = self._cluster
-        process = cluster.coordinators[cluster.state_log.leader]
-        if not process.alive:
-            return None
-        process.loop.kill()
-        if self._random.random() < 0.8:
-            self._replace_coordinator()
-        return _done(f"killed coordinator {process.broker_id}", partial(cluster.start_coordinator, process.broker_id))
-
-    def _pause_coordinator(self) -> Injected | None:
-        broker_id = self._cluster.state_log.leader
-        injected = self._pause(f"coordinator {broker_id}", self._cluster.coordinators[broker_id].loop)
-        if injected is not None and self._random.random() < 0.5:
-            self._replace_coordinator()
-        return injected
-
-    def _depose_coordinator(self) -> Injected:
-        broker_id = self._cluster.state_log.leader
-        injected = self._withhold_metadata(f"coordinator {broker_id}", self._cluster.coordinators[broker_id])
-        self._replace_coordinator()
-        return injected
-
-    def _fail_appends(self) -> Injected:
-        leaders, rate = self._cluster.state_leaders, self._random.choice(("reject_rate", "loss_rate", "delay_rate"))
-        setattr(leaders, rate, 0.1)
-        proof = _increase(lambda: leaders.faulty_appends, "appends")
-        return Injected(f"raised the {rate} of appends", partial(setattr, leaders, rate, 0.0), proof)
-
-    def _compact(self) -> Injected:
-        removed = self._cluster.state_log.compact(self._random)
-        return Injected("compacted the state", lambda: None, lambda: f"{removed} records" if removed else "")
+        cluster.dead_letter_fault_rate = 0.9
+        proof = increase(lambda: cluster.failed_dead_letters, "times")
+        return Injected("failed dead letters", partial(setattr, cluster, "dead_letter_fault_rate", 0.0), proof)
 
     # Faults of messages
-
-    def _set_rate(self, name: str, rate: float, effect: str) -> Injected:
-        cluster = self._cluster
-        setattr(cluster, name, rate)
-        proof = _increase(lambda: cluster.effects[effect], "times")
-        return Injected(effect, partial(setattr, cluster, name, 0.0), proof)
 
     def _slow_network(self) -> Injected:
         name, delay_us = self._random.choice(self._workers).name, self._random.randint(20_000, 400_000)
         links = between([name], BROKER_IDS)
         heal = self._network.slow(self._random.sample(links, len(links) // 2), delay_us)
-        return _done(f"delayed links of {name} by {delay_us} us", heal)
+        return Injected(f"delayed links of {name} by {delay_us} us", heal)
 
     def _black_hole(self) -> Injected:
         broker_id = self._some_leader()
         links = between([worker.name for worker in self._workers], [broker_id])
         heal = self._network.cut(self._random.sample(links, len(links) // 2))
-        return Injected(f"cut links of leader {broker_id}", heal, _increase(lambda: self._network.cut_off, "times"))
-
-
-def _done(text: str, heal: Callable[[], None] = lambda: None) -> Injected:
-    """Returns a fault that always has an effect."""
-    return Injected(text, heal, lambda: "done")
-
-
-def _increase(counter: Callable[[], int], unit: str) -> Callable[[], str]:
-    """Returns the proof of a fault that increases a counter."""
-    before = counter()
-    return lambda: f"{counter() - before} {unit}" if counter() > before else ""
+        return Injected(f"cut links of leader {broker_id}", heal, increase(lambda: self._network.cut_off, "times"))
 
 
 class _FailOnException(logging.Handler):

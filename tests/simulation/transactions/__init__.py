@@ -1,0 +1,1 @@
+"""The simulation of transactions. `docs/development/testing.md` describes it."""

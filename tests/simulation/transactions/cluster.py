@@ -1,0 +1,142 @@
+"""The transaction coordinators and the group coordinators next to the brokers of the partition simulation.
+
+Each process runs the real `TransactionService`, `MarkerSender` and `GroupCoordinatorShard`. Markers reach the real
+replicas through simulated connections, and their leaders run the real `TransactionVerifier`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.errors import RayQueueError
+from rayqueue.protocol.transactions import ADD_TO_TRANSACTION
+from rayqueue.server.coordination.metadata import ClusterState
+from rayqueue.server.groups import coordinator as groups
+from rayqueue.server.groups.assignors import TopicMetadata
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.transactions.markers import MarkerSender
+from rayqueue.server.transactions.service import TransactionService
+from rayqueue.server.transactions.verifier import TransactionVerifier
+from tests.simulation.framework import Clock
+from tests.simulation.partitions.broker import MEMBER_TOKEN, TOPIC, WALL_CLOCK_START_MS
+from tests.simulation.partitions.clients import REQUEST_TIMEOUT_S
+from tests.simulation.partitions.coordinator import TOPIC_ID
+from tests.simulation.partitions.event_loop import EventLoop
+from tests.simulation.partitions.transport import SimulatedConnector
+from tests.simulation.partitions.world import BROKER_CONFIG, World
+from tests.simulation.runtime.coordinators import Coordinators
+from tests.simulation.runtime.leaders import Leaders
+from tests.simulation.runtime.process import CoordinatorProcess
+
+FIRST_PRODUCER_ID = 100  # The lower ids belong to producers without transactions.
+
+
+class Cluster:
+    """Adds the coordinators to a world whose brokers have not started yet. It is also their `Metadata`.
+
+    Attributes:
+        services: The services of each coordinator's process.
+    """
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.services: dict[CoordinatorProcess, CoordinatorServices] = {}
+        self._producer_ids = count(FIRST_PRODUCER_ID)
+        clocks = {broker: Clock(world.scheduler, wall_offset_ms=WALL_CLOCK_START_MS) for broker in world.brokers}
+        leaders = Leaders(world.scheduler, world.random, world.brokers)
+        self.coordinators = Coordinators(leaders, (TRANSACTION_STATE_TOPIC, GROUPS_TOPIC), clocks, self._add_services)
+        for broker in world.brokers.values():
+            broker.on_context = self._add_verifier
+
+    @property
+    def state(self) -> ClusterState:
+        return self.world.coordinator.state
+
+    @property
+    def index(self) -> int:
+        return self.world.coordinator.image.end
+
+    async def new_producer_id(self) -> int:
+        return next(self._producer_ids)
+
+    def _add_services(self, process: CoordinatorProcess) -> None:
+        self.services[process] = CoordinatorServices(self, process)
+
+    def _add_verifier(self, context: ReplicaContext, loop: EventLoop) -> None:
+        TransactionVerifier(context, self, Caller(self, loop, TRANSACTION_STATE_TOPIC))
+
+    def unfinished_transactions(self) -> list[Any]:
+        """Returns the transactions that the current coordinator has not completed, or a problem of its shard."""
+        shards = self.services[self.coordinators.owner(TRANSACTION_STATE_TOPIC)].transactions.runtime.shards
+        if not shards or not shards[0].machine.is_loaded:
+            return ["The shard is not loaded."]
+        return shards[0].machine.describe_open_transactions()
+
+
+@dataclass
+class Caller:
+    """Replaces a `ShardClient`, or a client's connection to a coordinator.
+
+    Attributes:
+        may_be_late: Whether a request can arrive late or twice.
+    """
+
+    cluster: Cluster
+    loop: EventLoop
+    topic: str
+    may_be_late: bool = True
+
+    async def call(self, api: Any, request: Any) -> Any:
+        cluster, trace = self.cluster, self.cluster.world.trace
+
+        async def handle(process: CoordinatorProcess) -> Any:
+            services = cluster.services[process]
+            trace.add(f"{self.topic[2:7]} {process.broker_id}", trace.on and str(request))
+            if self.topic == TRANSACTION_STATE_TOPIC:
+                return await services.transactions.handle(request)
+            return await services.groups.shard_for(request.group_id).call(request)
+
+        return await cluster.coordinators.call(self.loop, self.topic, handle, self.may_be_late, self.may_be_late)
+
+
+class CoordinatorServices:
+    """Takes the place of the `GroupCoordinator` actor. It is also the `Peers` of its `MarkerSender`."""
+
+    def __init__(self, cluster: Cluster, process: CoordinatorProcess) -> None:
+        self._cluster = cluster
+        self._process = process
+        self._connector = SimulatedConnector(cluster.world.network, process.broker_id, process.loop, MEMBER_TOKEN)
+        markers = MarkerSender(cluster, self, Caller(cluster, process.loop, GROUPS_TOPIC))
+        self.transactions = TransactionService(process, markers, cluster.new_producer_id, process.sources)
+        self.groups = process.add_runtime(GROUPS_TOPIC, self._new_group_shard, self._start_verification)
+        process.metadata_listeners.append(self._on_metadata)
+
+    def _on_metadata(self, state: ClusterState) -> None:
+        self.transactions.on_metadata(state, BROKER_CONFIG)
+        replicas = tuple(() for _ in self._cluster.world.coordinator.partitions)
+        self.groups.shards[0].step(groups.TopicsChanged({TOPIC: TopicMetadata(TOPIC_ID, replicas)}))
+
+    def _new_group_shard(self) -> groups.GroupCoordinatorShard:
+        return groups.GroupCoordinatorShard(self._process.broker_id, groups.GroupCoordinatorConfig())
+
+    def _start_verification(self, effect: groups.VerifyTransaction) -> None:
+        self._process.spawn(self._verify(effect))
+
+    async def _verify(self, effect: groups.VerifyTransaction) -> None:
+        caller = Caller(self._cluster, self._process.loop, TRANSACTION_STATE_TOPIC)
+        try:
+            result = (await caller.call(ADD_TO_TRANSACTION, effect.request)).transaction_number
+        except RayQueueError as error:
+            result = error
+        self.groups.shards[0].step(groups.TransactionVerified(effect.verification, result))
+
+    async def call(self, peer: Any, api: Any, request: Any, timeout_s: float) -> Any:
+        """Sends markers to a leader. The timeouts are short, so that repeated markers overtake each other."""
+        connection = await self._connector.connect(peer.host, peer.port, REQUEST_TIMEOUT_S)
+        try:
+            return await connection.call(api, request, REQUEST_TIMEOUT_S)
+        finally:
+            connection.close()
