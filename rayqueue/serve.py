@@ -48,8 +48,9 @@ class QueueAdapterConfig:
     Attributes:
         format: How arguments and results are stored: `"json"` or `"pickle"`. Unpickling can run any code, so with
             `"pickle"` you must trust every client that can write to the cluster. The reader's format always applies.
-        result_ttl: The time for which a status, a result or a cancellation is kept, in seconds. The default is one day.
-            The cluster deletes them about a tenth of this time later at most.
+        result_ttl: The time for which a result is kept, in seconds. The default is one day. The cluster deletes it
+            about a tenth of this time later at most. A status or a cancellation is kept for at least this time, and for
+            as long as its task is in the queue.
         retry_delay: The time between the first failed attempt of a task and the next one, in seconds. It doubles with
             each further failure, up to five minutes. The default is 0.
         lock_timeout: The time after which the tasks of a frozen or unreachable replica go to another one, in seconds.

@@ -285,13 +285,28 @@ def test_results_survive_a_restart_and_expire(start_cluster, application):
     assert app.wait_for(app.enqueue("after the restart"), "SUCCESS") == "after the restart"
 
     consumer.stop_consumer()
-    waiting = app.enqueue("outlives its status")
     app.new_client(result_ttl=0.05)
-    for task_id in (old, waiting):
-        app.wait_for(task_id, "UNKNOWN")
-    app.new_client(result_ttl=3600)
-    app.consume(lambda value: value)
-    assert app.wait_for(waiting, "SUCCESS") == "outlives its status"
+    app.wait_for(old, "UNKNOWN")
+
+
+def test_status_and_cancellation_last_until_the_task_has_left_the_queue(start_cluster, application, gate):
+    env = start_cluster(config={"log.retention.check.interval.ms": 20})
+    app, calls = application(env.cluster.bootstrap_servers, result_ttl=0.05), []
+    app.consume(lambda name: calls.append(name) or name == "finished" or gate.wait(), concurrency=1)
+    app.enqueue("finished")
+    running, cancelled, waiting = app.enqueue("running"), app.enqueue("cancelled"), app.enqueue("waiting")
+    assert app.client.cancel_task_sync(cancelled)
+
+    # A result that is newer than the cancellation expires.
+    results = f"serve-results.{app.name}"
+    newer = env.producer().produce(results, b"newer").result().offset
+    wait_until(lambda: env.admin.describe_topic(results).partitions[0].start_offset > newer)
+    app.wait_for(running, "STARTED")
+    assert (app.status(cancelled), app.status(waiting)) == ("REVOKED", "PENDING")
+    gate.set()
+    app.wait_until_idle()
+    assert calls == ["finished", "running", "waiting"]
+    app.wait_for(cancelled, "UNKNOWN")
 
 
 def decide(policy, replicas=0, requests=0):

@@ -8,6 +8,9 @@ The id of a task contains the offset of its first status record. A lookup reads 
 or to the end of the topic. It reads in blocks, and caches a fixed number of them. For each complete block, the process
 also remembers the few blocks in which its tasks began. Later lookups use that to skip the block, so a long backlog is
 read only once.
+
+Retention deletes the results, but not the statuses. A task can wait for any time, and its cancellation must last as
+long. The workers therefore delete the statuses, as far as the progress of the queue allows.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from rayqueue._internal.clock import wall_ms
 from rayqueue.admin import AdminClient
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.serve.messages import TaskId
@@ -37,6 +41,8 @@ from rayqueue.types import TopicPartition, Watermarks
 DEFAULT_TTL_S = 24 * 3600.0
 # Retention deletes whole segments, so a record outlives its time by at most one of this many parts.
 SEGMENTS_PER_TTL = 10
+MIN_EXPIRATION_INTERVAL_S = 0.1
+MAX_EXPIRATION_INTERVAL_S = 60.0
 BLOCK_RECORDS = 1_024
 MAX_CACHED_BLOCKS = 512  # They take 25 MB.
 POLL_TIMEOUT_S = 0.5
@@ -98,8 +104,10 @@ class ResultStore:
 
     def __init__(self, queue_name: str, ttl: float | None, admin: AdminClient, settings: Mapping[str, Any]) -> None:
         self.status_topic, self.result_topic = f"serve-status.{queue_name}", f"serve-results.{queue_name}"
-        _create_topic(admin, self.status_topic, ttl, STATUS_SCHEMA)
-        _create_topic(admin, self.result_topic, ttl, None)
+        _create_topic(admin, self.status_topic, ttl, STATUS_SCHEMA, has_retention=False)
+        _create_topic(admin, self.result_topic, ttl, None, has_retention=True)
+        self._queue_name = queue_name
+        self._admin = admin
         self._producer = Producer(settings, linger_ms=0, buffer_memory=2 * MAX_QUEUE_ITEM_BYTES)
         self._statuses = _RangeReader(self.status_topic, 256 << 10, settings)
         self._results = _RangeReader(self.result_topic, 1 << 10, settings)
@@ -128,6 +136,22 @@ class ResultStore:
             record["result_offset"] = self._producer.produce(self.result_topic, result, str(task_id)).result().offset
         self._producer.produce(self.status_topic, record).result()
 
+    def expire_statuses(self) -> float:
+        """Deletes the statuses that were written at least the TTL before the oldest unfinished task was enqueued.
+
+        Returns:
+            The time after which to call this method again, in seconds.
+        """
+        now_ms, partition = wall_ms(), TopicPartition(self.status_topic, 0)
+        ttl_ms = int(self._admin.describe_topic_config(self.result_topic)["retention.ms"].value)
+        if ttl_ms < 0:
+            return MAX_EXPIRATION_INTERVAL_S
+        if (oldest_age_s := self._admin.describe_queue(self._queue_name).oldest_age_s) is not None:
+            offset = self._statuses.offset_at(max(0, now_ms - round(1000 * oldest_age_s) - ttl_ms))
+            if offset > self._statuses.watermarks().low:
+                self._admin.delete_records({partition: offset})
+        return min(max(ttl_ms / 1000 / SEGMENTS_PER_TTL, MIN_EXPIRATION_INTERVAL_S), MAX_EXPIRATION_INTERVAL_S)
+
     # Reading
 
     def state(self, task_id: TaskId) -> TaskState:
@@ -147,7 +171,9 @@ class ResultStore:
         if state.result_offset == _NO_RESULT:
             return state, None
         messages = self._results.read(state.result_offset, state.result_offset + 1)
-        return (state, messages[0].value) if messages else (TaskState(), None)  # The result has expired.
+        if messages:
+            return state, messages[0].value
+        return TaskState() if state.status.is_final else state, None  # The result has expired.
 
     def _records(self, task_id: TaskId) -> Iterator[np.void]:
         low, high = self._statuses.watermarks()
@@ -193,9 +219,11 @@ def _cached_record(message: Message) -> tuple[Any, ...]:
     return message.offset, message.timestamp, first_offset, value["token"], result_offset, value["status"]
 
 
-def _create_topic(admin: AdminClient, name: str, ttl: float | None, schema: pa.Schema | None) -> None:
+def _create_topic(
+    admin: AdminClient, name: str, ttl: float | None, schema: pa.Schema | None, has_retention: bool
+) -> None:
     ttl_ms = round(1000 * (DEFAULT_TTL_S if ttl is None else ttl))
-    retention = {"retention.ms": ttl_ms, "segment.ms": max(1, ttl_ms // SEGMENTS_PER_TTL)}
+    retention = {"retention.ms": ttl_ms if has_retention else -1, "segment.ms": max(1, ttl_ms // SEGMENTS_PER_TTL)}
     # These settings override the defaults of the cluster, which could delete or reject a result.
     fixed = {
         "cleanup.policy": "delete",
@@ -221,6 +249,12 @@ class _RangeReader:
 
     def watermarks(self) -> Watermarks:
         return self._consumer.get_watermark_offsets(self._partition)
+
+    def offset_at(self, timestamp_ms: int) -> int:
+        """Returns the offset below which all records are older than a time."""
+        high = self.watermarks().high
+        found = self._consumer.offsets_for_times({self._partition: timestamp_ms})[self._partition]
+        return high if found is None else found.offset
 
     def read(self, start: int, end: int) -> list[Message]:
         """Returns the committed records from `start` to before `end` that retention has not deleted.

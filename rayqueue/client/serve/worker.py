@@ -21,7 +21,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from rayqueue.client.serve.messages import ArgumentFormat, TaskMessage, decode_message, failure_item
-from rayqueue.client.serve.result_store import ResultStore, TaskStatus
+from rayqueue.client.serve.result_store import MAX_EXPIRATION_INTERVAL_S, ResultStore, TaskStatus
 from rayqueue.client.share.core import error_text
 from rayqueue.client.share.item_formats import item_format
 from rayqueue.errors import InvalidRecordState, RayQueueError, RecordTooLarge, SerializationError
@@ -88,6 +88,7 @@ class Worker:
         ]
         for receiver in self._receivers:
             receiver.start()
+        threading.Thread(target=self._expire_statuses, name="rayqueue-task-statuses", daemon=True).start()
 
     @property
     def is_receiving(self) -> bool:
@@ -122,6 +123,15 @@ class Worker:
             self._cancels_coroutines = True
             for future in self._coroutines:
                 future.cancel()
+
+    def _expire_statuses(self) -> None:
+        delay_s = 0.0
+        while not self._stopping.wait(delay_s):
+            try:
+                delay_s = self._store.expire_statuses()
+            except RayQueueError as error:
+                log.warning("Failed to delete the expired statuses of %r: %s", self._queues.tasks.name, error)
+                delay_s = MAX_EXPIRATION_INTERVAL_S
 
     # Receiving
 
