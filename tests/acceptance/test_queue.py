@@ -205,6 +205,20 @@ def test_unreadable_item_does_not_block_the_queue(open_queue):
         queue.put(threading.Lock())
 
 
+def test_item_whose_unpickling_exits_does_not_block_the_queue(open_queue):
+    class Exits:
+        def __reduce__(self):
+            return sys.exit, (3,)
+
+    queue = open_queue(max_deliveries=2)
+    queue.put_nowait_batch([Exits(), "next"])
+    for take in (queue.get, queue.receive):
+        with pytest.raises(SystemExit):
+            take(timeout=20)
+    assert queue.get(timeout=20) == "next"
+    wait_until(lambda: queue.dead_letters.qsize() == 1)
+
+
 def test_cancelled_calls_lose_no_item(shared_cluster):
     async def main():
         queue = rayqueue.aio.Queue(bootstrap_servers=shared_cluster.bootstrap_servers)

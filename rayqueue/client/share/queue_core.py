@@ -399,17 +399,15 @@ class QueueCore:
             return False
         return True
 
-    async def reject(self, taking: Taking, position: int, error: str) -> None:
-        """Moves one of the acquired items to the dead letters, and gives the others back."""
+    async def fail(self, taking: Taking, position: int, failure: AcknowledgeType, error: str) -> None:
+        """Rejects or releases one of the acquired items, and gives the others back."""
         if taking.restored is not None:
-            return await self.abandon(taking)
+            return  # The caller abandons the call, which puts these items back.
         counts = [(offset, one.delivery_count) for one in taking.acquired for offset in one.offsets]
-        kinds = (
-            AcknowledgeType.REJECT if index == position else AcknowledgeType.RETURN for index in range(len(counts))
-        )
+        kinds = (failure if index == position else AcknowledgeType.RETURN for index in range(len(counts)))
         outcomes = ((offset, (kind, count)) for (offset, count), kind in zip(counts, kinds, strict=True))
         call = [
-            Acknowledgement(first, end, kind, count, error if kind is AcknowledgeType.REJECT else "")
+            Acknowledgement(first, end, kind, count, error if kind is failure else "")
             for first, end, (kind, count) in runs(outcomes)
         ]
         taking.acquired = []

@@ -237,7 +237,11 @@ class QueueHandle:
             raise
 
     def _acquire(self, session: QueueSession, taking: Taking, timeout: float | None) -> Steps[list[Any]]:
-        """Locks items and deserializes them. An item that cannot be deserialized goes to the dead letters."""
+        """Locks items and deserializes them. An item that cannot be deserialized goes to the dead letters.
+
+        A `SystemExit` can come from a module that the item imports, or from a signal handler. It therefore only fails
+        this delivery, as it does in a task.
+        """
         if not (yield session.driver, session.core.acquire(taking, timeout)):
             count = taking.max_records
             raise Empty(f"The queue {self.name!r} has {'no item' if count == 1 else f'fewer than {count} items'}.")
@@ -247,8 +251,11 @@ class QueueHandle:
                 items.append(self._format.decode(value))
             except Exception as error:
                 failure = SerializationError(f"Failed to read an item as {self.format_name}: {error_text(error)}")
-                yield session.driver, session.core.reject(taking, len(items), error_text(failure))
+                yield session.driver, session.core.fail(taking, len(items), AcknowledgeType.REJECT, error_text(failure))
                 raise SerializationError(f"{failure}. The item was moved to the queue's dead letters.") from error
+            except SystemExit as error:
+                yield session.driver, session.core.fail(taking, len(items), AcknowledgeType.RELEASE, error_text(error))
+                raise
         return items
 
     def resend_dead_letters(self, limit: int | None) -> int:
