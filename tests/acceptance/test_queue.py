@@ -163,6 +163,17 @@ def test_failed_task_is_retried_and_becomes_a_dead_letter(open_queue):
     assert (queue.in_flight(), queue.dead_letters.qsize()) == (0, 0)
 
 
+def test_exception_without_a_text_releases_its_task(open_queue):
+    class Unprintable(Exception):
+        def __str__(self):
+            return self.missing
+
+    queue = open_queue(max_deliveries=1)
+    queue.put("item")
+    fail_next(queue, Unprintable())
+    assert queue.dead_letters.receive(timeout=20).error == "Unprintable"
+
+
 def test_delayed_item_counts_and_does_not_block_others(open_queue):
     queue = open_queue(retry_delay=3600)
     queue.put_nowait_batch("ab")

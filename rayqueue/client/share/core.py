@@ -352,7 +352,10 @@ def decode_acquired(
 
 def error_text(error: str | BaseException | None) -> str:
     """Returns the text of an error for a dead letter."""
-    text = f"{type(error).__name__}: {error}" if isinstance(error, BaseException) else str(error or "")
+    try:
+        text = f"{type(error).__name__}: {error}" if isinstance(error, BaseException) else str(error or "")
+    except Exception:  # The class has a faulty `__str__`, which must not keep the record from being released.
+        text = type(error).__name__
     return text.encode(errors="backslashreplace").decode()[:MAX_ERROR_CHARACTERS]
 
 
