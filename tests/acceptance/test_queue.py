@@ -301,6 +301,24 @@ def test_queue_and_its_locks_survive_the_loss_of_each_broker(start_cluster):
     task.acknowledge()
 
 
+def test_first_call_of_a_handle_follows_its_own_timeout_during_an_outage(start_cluster):
+    env = start_cluster()
+    queue = Queue(name="jobs", bootstrap_servers=env.servers, request_timeout_ms=1000)
+    queue.put("item")
+    pickled = pickle.dumps(queue)
+    queue.shutdown()
+    env.cluster.stop_broker(0)
+    copy = pickle.loads(pickled)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(copy.get)
+        try:
+            with pytest.raises(Empty):
+                copy.get(timeout=0.3)
+        finally:
+            env.cluster.start_broker(0)
+        assert waiting.result() == "item"
+
+
 def test_queue_survives_a_restart_of_the_whole_cluster(start_cluster):
     env = start_cluster(brokers=3, config={"offsets.topic.num.partitions": 1})
     queue = Queue(10, name="jobs", bootstrap_servers=env.cluster.bootstrap_servers)

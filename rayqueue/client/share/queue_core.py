@@ -162,12 +162,19 @@ class QueueCore:
 
     # Opening and deleting
 
-    async def open(self, request: OpenQueueRequest | None) -> TopicInfo:
-        """Sends the request if there is one, and looks up the queue.
+    async def open(self, request: OpenQueueRequest | None, timeout: float | None) -> TopicInfo:
+        """Sends the request if there is one, and looks up the queue. A request is not retried.
+
+        The timeout does not include discovery, because connecting to Ray can take many seconds.
 
         Raises:
             UnknownTopicOrPartition: The queue does not exist, or is not the one with `topic_id`.
         """
+        await self._metadata.bootstrap()
+        attempt = partial(self._open, request)
+        return await self._bounded(self._network.retry(attempt) if request is None else attempt(), timeout or None)
+
+    async def _open(self, request: OpenQueueRequest | None) -> TopicInfo:
         metadata, index = self._metadata, -1
         await metadata.with_default_timeout(metadata.refresh([]))
         if request is not None:
@@ -191,8 +198,9 @@ class QueueCore:
             await self._scheduler.sleep(self._network.backoff(0))
 
     async def _ensure_open(self) -> None:
+        """Looks up the queue unless that has been done. It retries for as long as the cluster is unavailable."""
         if self._layout is None:
-            await self.open(None)
+            await self._network.retry(partial(self._open, None))
         if self.topic_id not in self._leaders.topics:
             raise self._deleted_error()
 
@@ -229,7 +237,6 @@ class QueueCore:
     # The size
 
     async def size(self) -> QueueSizeResponse:
-        await self._ensure_open()
         await self._size_slots.acquire(self._scheduler)
         try:
             return await self._bounded(self._network.retry(partial(self._request_size, 0, 0.0)), None)
@@ -237,6 +244,7 @@ class QueueCore:
             self._size_slots.release()
 
     async def _request_size(self, room: int, wait: float) -> QueueSizeResponse:
+        await self._ensure_open()
         connection = await self._leaders.connect(self._partition)
         request = QueueSizeRequest(self.topic_id, room, math.ceil(wait * 1000))
         return await self._leaders.call(connection, self._partition, QUEUE_SIZE, request, wait)
@@ -256,7 +264,7 @@ class QueueCore:
             DeliveryTimeout: The items may or may not have been written.
             RayQueueError: Nothing was written.
         """
-        await self._ensure_open()
+        await self._metadata.bootstrap()
         put, now = _Put(items), self._scheduler.now
         deadline = now() + timeout if block and timeout else None
         try:
@@ -275,6 +283,7 @@ class QueueCore:
 
     async def _append(self, put: _Put) -> None:
         """Retries until the leader has appended the items or has rejected them."""
+        await self._ensure_open()
         failures = 0
         while True:
             try:
@@ -352,13 +361,13 @@ class QueueCore:
 
     async def acquire(self, taking: Taking, timeout: float | None) -> bool:
         """Waits at most `timeout` seconds for the items, and returns whether `taking` has them."""
-        await self._ensure_open()
+        await self._metadata.bootstrap()
         taking.acquired, taking.restored, taking.acceptance = [], None, None
         await self._fetcher.wait_for_returns()
         if taking.provisional and len(self._restored) >= taking.max_records:
             taking.restored = [self._restored.popleft() for _ in range(taking.max_records)]
             return True
-        fetch = self._fetcher.fetch(taking, timeout)
+        fetch = self._fetch(taking, timeout)
         if timeout is None or taking.needs_answer:
             await self._scheduler.with_timeout(fetch, None if timeout is None else OUTAGE_TIMEOUT_S)
             return bool(taking.acquired)
@@ -369,6 +378,11 @@ class QueueCore:
         finally:
             task.cancel()
         return bool(taking.acquired)
+
+    async def _fetch(self, taking: Taking, timeout: float | None) -> None:
+        started = self._scheduler.now()
+        await self._ensure_open()
+        await self._fetcher.fetch(taking, timeout and max(0.0, started + timeout - self._scheduler.now()))
 
     def messages(self, taking: Taking) -> list[Message]:
         """Decodes the acquired records. Any thread may call this method."""

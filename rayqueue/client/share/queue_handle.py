@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 import uuid
 import weakref
@@ -158,14 +159,14 @@ class QueueHandle:
         """Returns a handle for the queue's dead letters."""
         return QueueHandle(dead_letter_queue_name(self.name), self.format_name, self._settings)
 
-    def open(self) -> Steps[QueueSession]:
+    def open(self, timeout: float | None = None) -> Steps[QueueSession]:
         """Returns the session, after creating or looking up the queue if this handle has not done so."""
         session = self._session
         if session is not None and not session.driver.forked:
             return session
         if not self._topic_id:
             session = QueueSession(self._settings, self.name, b"")
-            topic = yield session.driver, session.core.open(self._request)
+            topic = yield session.driver, session.core.open(self._request, timeout)
             self._topic_id, self.max_size, self._request = topic.topic_id, int(topic.configs["queue.max.size"]), None
         key = self._topic_id, repr(sorted(self._settings.items()))
         shared = _sessions.get(key)
@@ -198,27 +199,25 @@ class QueueHandle:
         """Appends all items or none of them."""
         timeout = _checked_timeout(block, timeout)
         values = [self._format.encode(item) for item in items]
-        session = yield from self.open()
+        started = time.monotonic()
+        session = yield from self.open(timeout)
         if values:
             try:
-                yield session.driver, session.core.put(encode_items(values), block, timeout)
+                yield session.driver, session.core.put(encode_items(values), block, _remaining(timeout, started))
             except QueueFull as error:
                 raise Full(str(error)) from None
 
     def get(self, count: int, block: bool, timeout: float | None) -> Steps[list[Any]]:
         """Removes exactly `count` items, or none."""
-        timeout = _checked_timeout(block, timeout)
-        session = yield from self.open()
+        timeout, started = _checked_timeout(block, timeout), time.monotonic()
+        session = yield from self.open(timeout)
         if not count:
             return []
         taking = Taking(min(count, INT32_MAX), min(count, INT32_MAX), provisional=True, needs_answer=timeout == 0)
-        deadline = time.monotonic() + (timeout or 0)
         try:
             while True:
-                items = yield from self._acquire(session, taking, timeout and max(0.0, deadline - time.monotonic()))
-                if (
-                    yield session.driver, session.core.accept(taking, deadline - time.monotonic() if timeout else None)
-                ):
+                items = yield from self._acquire(session, taking, _remaining(timeout, started))
+                if (yield session.driver, session.core.accept(taking, _remaining(timeout, started) or None)):
                     return items
         except BaseException:
             session.driver.submit(session.core.abandon(taking))
@@ -226,11 +225,11 @@ class QueueHandle:
 
     def receive(self, block: bool, timeout: float | None) -> Steps[Task]:
         """Locks the next item."""
-        timeout = _checked_timeout(block, timeout)
-        session = yield from self.open()
+        timeout, started = _checked_timeout(block, timeout), time.monotonic()
+        session = yield from self.open(timeout)
         taking = Taking(1, needs_answer=timeout == 0)
         try:
-            (item,) = yield from self._acquire(session, taking, timeout)
+            (item,) = yield from self._acquire(session, taking, _remaining(timeout, started))
             return Task(session, session.core.messages(taking)[0], item)
         except BaseException:
             session.driver.submit(session.core.abandon(taking))
@@ -407,3 +406,8 @@ def _checked_timeout(block: bool, timeout: float | None) -> float | None:
     if timeout is not None and not timeout >= 0:
         raise ValueError(f"timeout must be a non-negative number of seconds, or None, not {timeout!r}.")
     return None if timeout is None or timeout == float("inf") else float(timeout)
+
+
+def _remaining(timeout: float | None, started: float) -> float | None:
+    """Returns what is left of a timeout. Only a call that does not block has 0, which makes it wait for an answer."""
+    return timeout and max(math.ulp(0), started + timeout - time.monotonic())
