@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import pickle
 import queue as standard_queue
 import subprocess
@@ -30,6 +31,21 @@ def fail_next(queue, error):
     with pytest.raises(type(error)), queue.receive(timeout=20) as task:
         raise error
     return task
+
+
+unpickled = []
+
+
+def note_unpickling():
+    unpickled.append(True)
+    return "first"
+
+
+class Observed:
+    """An item that records when it is unpickled, and then becomes the string `first`."""
+
+    def __reduce__(self):
+        return note_unpickling, ()
 
 
 def test_items_keep_their_order_and_their_values(open_queue):
@@ -249,6 +265,27 @@ def test_cancelled_calls_lose_no_item(shared_cluster):
         await queue.shutdown()
 
     asyncio.run(main())
+
+
+def test_item_of_a_cancelled_get_is_not_lost_if_the_queue_is_full_when_its_client_closes(open_queue):
+    queue = open_queue(1, name=unique_name("queue"))
+    other = open_queue(name=queue.name, client_id="other")
+
+    async def cancel_after_the_removal():
+        call = asyncio.ensure_future(queue.get_async())
+        while not unpickled:
+            await asyncio.sleep(0)
+        other.put("second", timeout=20)  # This blocks the loop, so the call cannot return the item.
+        call.cancel()
+        await asyncio.wait([call])
+        assert call.cancelled()
+
+    unpickled.clear()
+    other.put(Observed())
+    asyncio.run(cancel_after_the_removal())
+    queue.shutdown()
+    gc.collect()
+    assert (other.dead_letters.get(timeout=20), other.get_nowait()) == ("first", "second")
 
 
 def test_item_that_kills_its_worker_becomes_a_dead_letter(open_queue, shared_cluster):

@@ -10,6 +10,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -51,7 +52,14 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest
-from rayqueue.protocol.share import QUEUE_SIZE, Acknowledgement, AcknowledgeType, QueueSizeRequest, QueueSizeResponse
+from rayqueue.protocol.share import (
+    DEAD_LETTER_MESSAGE,
+    QUEUE_SIZE,
+    Acknowledgement,
+    AcknowledgeType,
+    QueueSizeRequest,
+    QueueSizeResponse,
+)
 
 T = TypeVar("T")
 
@@ -66,6 +74,7 @@ MAX_CONCURRENT_SIZE_REQUESTS = 8
 MAX_BATCH_BYTES = 96 << 20
 # An item that was acknowledged for a cancelled `get` waits this long for the next one, and is then put back.
 RESTORE_DELAY_S = 0.5
+NO_ROOM_ERROR = b"A cancelled call had removed the item, and the queue had no room for it when the client closed."
 
 
 class EncodedItems(NamedTuple):
@@ -155,6 +164,7 @@ class QueueCore:
         self._room_order = Semaphore(1)
         self._restored: deque[bytes | None] = deque()
         self._restorations: dict[Future[None], None] = {}
+        self._is_closing = False
 
     @property
     def _partition(self) -> GroupPartition:
@@ -225,7 +235,11 @@ class QueueCore:
         await metadata.with_default_timeout(self._refresh(response.index))
 
     async def flush(self) -> None:
-        """Waits at most `request.timeout.ms` until the items of cancelled calls are back in the queue."""
+        """Waits at most `request.timeout.ms` until the items of cancelled calls are back in the queue.
+
+        The process is about to lose these items, so those for which the queue has no room become dead letters.
+        """
+        self._is_closing = True
 
         async def wait() -> None:
             await self._fetcher.flush()
@@ -455,7 +469,23 @@ class QueueCore:
             await self._scheduler.wait(acceptance, None)
         await self._scheduler.sleep(RESTORE_DELAY_S)
         while self._restored:
-            await self.put(encode_items([self._restored.popleft()]), block=True, timeout=None)
+            value = self._restored.popleft()
+            try:
+                await self.put(encode_items([value]), block=False, timeout=None)
+            except QueueFull:
+                if self._is_closing:
+                    await self._put_dead_letter(value)
+                    continue
+                self._restored.appendleft(value)  # The next `get` of this process can take it in the meantime.
+                with suppress(RayQueueError):  # The next attempt retries during an outage, and raises other errors.
+                    await self._wait_for_room(1, self._scheduler.now() + RESTORE_DELAY_S)
+
+    async def _put_dead_letter(self, value: bytes | None) -> None:
+        dead_letters = QueueCore(self._metadata, dead_letter_queue_name(self.name), b"")
+        await dead_letters.open(None, None)
+        self._metadata.track([self.name, dead_letters.name])
+        items = encode_items([value], headers=[[(DEAD_LETTER_MESSAGE, NO_ROOM_ERROR)]])
+        await dead_letters.put(items, block=True, timeout=None)
 
 
 async def _result_of(future: Future[None]) -> None:
