@@ -29,6 +29,8 @@ class ShareApis:
     ) -> None:
         if request.min_records < 1 or (request.min_records > 1 and not request.provisional):
             raise ProtocolError("min_records must be 1, or more for a provisional fetch.")
+        if 0 < request.max_records < request.min_records:
+            raise ProtocolError("min_records must not exceed max_records.")
         session = self._manager.open_session(connection, request.group_id, request.member_id)
         connection.request_started()
         connection.start_handler(self._fetch(session, correlation_id, request), connection.request_bytes)
