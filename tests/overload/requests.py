@@ -225,12 +225,13 @@ def native_frames(api: Api[Any, Any], target: Target) -> list[bytes]:
     def to_frame(builder: Builder) -> Encoded:
         message = encode(builder.native(inspect.type_info(api.request)))
         api.decode_request(message)  # This fails if the builder has exceeded the limit of a field.
-        return Encoded(_native_frame(api, message), len(message) / min(api.max_bytes, target.max_request_bytes))
+        return Encoded(native_frame(api, message), len(message) / min(api.max_bytes, target.max_request_bytes))
 
     return _variants(api.name, target, to_frame)
 
 
-def _native_frame(api: Api[Any, Any], message: bytes, buffers: Any = ()) -> bytes:
+def native_frame(api: Api[Any, Any], message: bytes, buffers: Any = ()) -> bytes:
+    """Returns the frame for an encoded request."""
     header = framing.REQUEST_HEADER.pack(api.key, api.max_version, 1, framing.NO_CLIENT_ID)
     return b"".join(framing.build_frame(header, message, buffers))
 
@@ -238,7 +239,7 @@ def _native_frame(api: Api[Any, Any], message: bytes, buffers: Any = ()) -> byte
 def _native_produce(target: Target, count: int, size: int) -> bytes:
     message = records([bytes(size)]).serialize()
     batches = [Batch(target.topic_id, message, partition=at % target.partitions).header() for at in range(count)]
-    return _native_frame(replica.PRODUCE, encode(replica.ProduceRequest(1, 10_000, batches)), [message] * count)
+    return native_frame(replica.PRODUCE, encode(replica.ProduceRequest(1, 10_000, batches)), [message] * count)
 
 
 def kafka_frames(api: KafkaApi, target: Target) -> list[bytes]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -27,7 +28,7 @@ from tests.acceptance.ray_processes import RAY_TIMEOUT
 from tests.kafka.support import FETCH_VERSION, fetch_request, request_frame
 from tests.local_ray import local_ray
 from tests.overload.flood import Flood
-from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Target, kafka_frames, native_frames
+from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Target, kafka_frames, native_frame, native_frames
 from tests.raw_connection import RawConnection, call
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
@@ -62,7 +63,7 @@ class World:
     """A cluster with two brokers. The topic "wide" and the groups are on broker 0, and "watched" is on both."""
 
     def __init__(self, cluster: Cluster, admin: rayqueue.AdminClient) -> None:
-        self._cluster, self._admin = cluster, admin
+        self._cluster, self.admin = cluster, admin
         admin.create_topic("watched", partitions=2, replication_factor=2)
         admin.create_topic("wide", partitions=PARTITIONS, replication_factor=1)
         bootstrap = _address(cluster.bootstrap_servers.split(",")[0])
@@ -90,6 +91,13 @@ class World:
 
     def _running(self, roles: set[str]) -> list[Any]:
         return [one for one in self._cluster.status().processes if one.role in roles and one.state == "running"]
+
+    def locate(self, topic: str) -> tuple[tuple[str, int], groups.GroupPartition]:
+        """Moves a topic with one partition to the overloaded replica actor. Returns its address and the partition."""
+        self.admin.reassign_partitions({(topic, 0): [self.leader]})
+        wait_until(lambda: not self.admin.list_partition_reassignments(), RAY_TIMEOUT, "the reassignment")
+        metadata = call(*self.servers["coordinator"].address, controller.METADATA, controller.MetadataRequest([topic]))
+        return self.servers["replica"].address, groups.GroupPartition(metadata.topics[0].topic_id, 0)
 
     def leaders(self) -> Any:
         """Returns everything that a failover would change."""
@@ -192,6 +200,43 @@ def test_kafka_fetch_sessions(world: World, connections: int) -> None:
     body = {"session_epoch": 0, "topics": [{"topic": "wide", "partitions": partitions}]}
     flood, frame = Flood(), request_frame(apis.FETCH, FETCH_VERSION, body)
     flood.add_many(connections, world.servers["replica"].address, KAFKA_GREETING, [frame])
+    world.run(flood)
+
+
+@pytest.mark.parametrize("provisional", [False, True])
+def test_queue_members(world: World, connections: int, provisional: bool) -> None:
+    """Many members take the items of a real queue and never acknowledge them, while others wait for room."""
+    name, flood = f"jobs-{provisional}", Flood()
+    queue = rayqueue.Queue(20_000, name=name, format="bytes", cluster="overload")
+    queue.put_nowait_batch([b"v"] * 19_900)
+    for _ in range(100):
+        queue.put(bytes(500_000))
+    address, partition = world.locate(name)
+    for number in range(connections):
+        fetch = share.ShareFetchRequest(name, f"member-{number}", 1, [partition], 1 if number % 2 else 1 << 30)
+        fetch.provisional, fetch.max_bytes, fetch.max_wait_ms = provisional, 1 << 30, 500
+        flood.add(address, NATIVE_GREETING, native_frame(share.SHARE_FETCH, encode(fetch)), reads=number % 4 != 3)
+        size = share.QueueSizeRequest(partition.topic_id, 1 << 30, 500)
+        flood.add(address, NATIVE_GREETING, native_frame(share.QUEUE_SIZE, encode(size)), reads=True)
+    world.run(flood)
+    wait_until(lambda: not queue.in_flight(), RAY_TIMEOUT, "the locks to end")
+    assert queue.qsize() + queue.dead_letters.qsize() >= 20_000
+    queue.delete()
+
+
+def test_share_groups_that_wait_for_one_large_record(world: World, connections: int) -> None:
+    world.admin.create_topic("large", config={"max.message.bytes": MAX_REQUEST_BYTES})
+    (address, partition), flood = world.locate("large"), Flood()
+    for number in range(4 * connections):
+        fetch = share.ShareFetchRequest(f"large-{number}", "member", 1, [partition], 1)
+        call(*address, share.SHARE_FETCH, fetch)  # The group now starts before the record.
+    for number in range(4 * connections):
+        fetch = share.ShareFetchRequest(f"large-{number}", "member", 1, [partition], 1, max_wait_ms=30_000)
+        flood.add(address, NATIVE_GREETING, native_frame(share.SHARE_FETCH, encode(fetch)), reads=number % 4 == 0)
+    for _ in range(40):
+        flood.poll(0.05)
+    with rayqueue.Producer(cluster="overload") as producer:
+        producer.produce("large", os.urandom(MAX_REQUEST_BYTES // 2))
     world.run(flood)
 
 

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack, closing
+
 import pytest
 
-from rayqueue import Queue
+from rayqueue import AdminClient, Producer, Queue
 from rayqueue.errors import ProtocolError
+from rayqueue.net.memory import Charges
 from rayqueue.protocol import controller
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import SHARE_FETCH, ShareFetchRequest
 from rayqueue.testing import InProcessCluster
-from tests.raw_connection import call
+from tests.raw_connection import RawConnection, call
 
 
 def locate(cluster: InProcessCluster, name: str) -> tuple[tuple[str, int], GroupPartition]:
@@ -26,3 +29,27 @@ def test_fetch_that_needs_more_records_than_it_may_take_is_rejected(cluster: InP
     address, partition = locate(cluster, "jobs")
     with pytest.raises(ProtocolError):
         call(*address, SHARE_FETCH, ShareFetchRequest("jobs", "member", 1, [partition], 1, 2, provisional=True))
+
+
+def test_fetches_that_one_record_wakes_stay_within_the_memory_budget(tmp_path, monkeypatch) -> None:
+    budget, peaks, add_response = 1 << 20, [], Charges.add_response
+
+    def record_peak(charges: Charges, size: int) -> None:
+        add_response(charges, size)
+        peaks.append(charges.account.response_bytes)
+
+    config = {"queued.max.bytes": budget, "fetch.max.bytes": budget // 4, "offsets.topic.num.partitions": 1}
+    with InProcessCluster(tmp_path, config=config) as cluster, ExitStack() as stack:
+        stack.enter_context(AdminClient(cluster.bootstrap_servers)).create_topic("events")
+        address, partition = locate(cluster, "events")
+        members = [stack.enter_context(closing(RawConnection(*address))) for _ in range(20)]
+        for number, member in enumerate(members):
+            fetch = ShareFetchRequest(f"group-{number}", "member", 1, [partition], 1)
+            member.call(SHARE_FETCH, fetch)  # The group now starts before the record.
+            fetch.max_wait_ms = 30_000
+            member.send(SHARE_FETCH, fetch)
+        monkeypatch.setattr(Charges, "add_response", record_peak)
+        with Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
+            producer.produce("events", b"value")
+        assert all(member.receive()[1] for member in members)
+    assert 0 < max(peaks) < 2 * budget

@@ -522,7 +522,9 @@ class SharePartitionManager:
         charges, config, member_id = session.connection.charges, self._context.config, session.member_id
         is_atomic = params.min_records > 1
         limit = config.socket_request_max_bytes if is_atomic else min(params.max_bytes, config.fetch_max_bytes)
-        charges.add_response(limit)
+        await charges.wait_to_respond()  # One append can wake the fetches of many groups.
+        charged = limit
+        charges.add_response(charged)
         try:
             deliveries: dict[ActiveSharePartition, list[Delivery[T]]] = {}
             for share, ranges in acquired.items():
@@ -534,10 +536,12 @@ class SharePartitionManager:
                         deliveries[share] = []
                 except RayQueueError as error:
                     result.errors[share.key] = error
+            charges.add_response(result.size - charged)  # A single record can exceed the limit.
+            charged = result.size
             if not params.provisional:
                 await self._store_locks([share for share, found in deliveries.items() if found], result)
         finally:
-            charges.add_response(-limit)
+            charges.add_response(-charged)
         if session.closed:
             return  # Its locks have ended, or belong to the member's next session, which may have acquired them again.
         for share, ranges in acquired.items():
