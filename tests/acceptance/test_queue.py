@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import pickle
 import queue as standard_queue
 import subprocess
@@ -30,6 +31,21 @@ def fail_next(queue, error):
     with pytest.raises(type(error)), queue.receive(timeout=20) as task:
         raise error
     return task
+
+
+unpickled = []
+
+
+def note_unpickling():
+    unpickled.append(True)
+    return "first"
+
+
+class Observed:
+    """An item that records when it is unpickled, and then becomes the string `first`."""
+
+    def __reduce__(self):
+        return note_unpickling, ()
 
 
 def test_items_keep_their_order_and_their_values(open_queue):
@@ -180,6 +196,17 @@ def test_failed_task_is_retried_and_becomes_a_dead_letter(open_queue):
     assert (queue.in_flight(), queue.dead_letters.qsize()) == (0, 0)
 
 
+def test_exception_without_a_text_releases_its_task(open_queue):
+    class Unprintable(Exception):
+        def __str__(self):
+            return self.missing
+
+    queue = open_queue(max_deliveries=1)
+    queue.put("item")
+    fail_next(queue, Unprintable())
+    assert queue.dead_letters.receive(timeout=20).error == "Unprintable"
+
+
 def test_delayed_item_counts_and_does_not_block_others(open_queue):
     queue = open_queue(retry_delay=3600)
     queue.put_nowait_batch("ab")
@@ -222,6 +249,20 @@ def test_unreadable_item_does_not_block_the_queue(open_queue):
         queue.put(threading.Lock())
 
 
+def test_item_whose_unpickling_exits_does_not_block_the_queue(open_queue):
+    class Exits:
+        def __reduce__(self):
+            return sys.exit, (3,)
+
+    queue = open_queue(max_deliveries=2)
+    queue.put_nowait_batch([Exits(), "next"])
+    for take in (queue.get, queue.receive):
+        with pytest.raises(SystemExit):
+            take(timeout=20)
+    assert queue.get(timeout=20) == "next"
+    wait_until(lambda: queue.dead_letters.qsize() == 1)
+
+
 def test_cancelled_calls_lose_no_item(shared_cluster):
     async def main():
         queue = rayqueue.aio.Queue(bootstrap_servers=shared_cluster.bootstrap_servers)
@@ -241,6 +282,27 @@ def test_cancelled_calls_lose_no_item(shared_cluster):
         await queue.shutdown()
 
     asyncio.run(main())
+
+
+def test_item_of_a_cancelled_get_is_not_lost_if_the_queue_is_full_when_its_client_closes(open_queue):
+    queue = open_queue(1, name=unique_name("queue"))
+    other = open_queue(name=queue.name, client_id="other")
+
+    async def cancel_after_the_removal():
+        call = asyncio.ensure_future(queue.get_async())
+        while not unpickled:
+            await asyncio.sleep(0)
+        other.put("second", timeout=20)  # This blocks the loop, so the call cannot return the item.
+        call.cancel()
+        await asyncio.wait([call])
+        assert call.cancelled()
+
+    unpickled.clear()
+    other.put(Observed())
+    asyncio.run(cancel_after_the_removal())
+    queue.shutdown()
+    gc.collect()
+    assert (other.dead_letters.get(timeout=20), other.get_nowait()) == ("first", "second")
 
 
 def test_item_that_kills_its_worker_becomes_a_dead_letter(open_queue, shared_cluster):
@@ -291,6 +353,24 @@ def test_queue_and_its_locks_survive_the_loss_of_each_broker(start_cluster):
         consumer.result()
         assert received == list(range(producer.result()))
     task.acknowledge()
+
+
+def test_first_call_of_a_handle_follows_its_own_timeout_during_an_outage(start_cluster):
+    env = start_cluster()
+    queue = Queue(name="jobs", bootstrap_servers=env.servers, request_timeout_ms=1000)
+    queue.put("item")
+    pickled = pickle.dumps(queue)
+    queue.shutdown()
+    env.cluster.stop_broker(0)
+    copy = pickle.loads(pickled)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(copy.get)
+        try:
+            with pytest.raises(Empty):
+                copy.get(timeout=0.3)
+        finally:
+            env.cluster.start_broker(0)
+        assert waiting.result() == "item"
 
 
 def test_queue_survives_a_restart_of_the_whole_cluster(start_cluster):

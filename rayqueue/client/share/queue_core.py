@@ -10,6 +10,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -50,7 +51,14 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest
-from rayqueue.protocol.share import QUEUE_SIZE, Acknowledgement, AcknowledgeType, QueueSizeRequest, QueueSizeResponse
+from rayqueue.protocol.share import (
+    DEAD_LETTER_MESSAGE,
+    QUEUE_SIZE,
+    Acknowledgement,
+    AcknowledgeType,
+    QueueSizeRequest,
+    QueueSizeResponse,
+)
 
 T = TypeVar("T")
 
@@ -65,6 +73,7 @@ MAX_CONCURRENT_SIZE_REQUESTS = 8
 MAX_BATCH_BYTES = 96 << 20
 # An item that was acknowledged for a cancelled `get` waits this long for the next one, and is then put back.
 RESTORE_DELAY_S = 0.5
+NO_ROOM_ERROR = b"A cancelled call had removed the item, and the queue had no room for it when the client closed."
 
 
 class EncodedItems(NamedTuple):
@@ -154,6 +163,7 @@ class QueueCore:
         self._room_order = Semaphore(1)
         self._restored: deque[bytes | None] = deque()
         self._restorations: dict[Future[None], None] = {}
+        self._is_closing = False
 
     @property
     def _partition(self) -> GroupPartition:
@@ -161,12 +171,19 @@ class QueueCore:
 
     # Opening and deleting
 
-    async def open(self, request: OpenQueueRequest | None) -> TopicInfo:
-        """Sends the request if there is one, and looks up the queue.
+    async def open(self, request: OpenQueueRequest | None, timeout: float | None) -> TopicInfo:
+        """Sends the request if there is one, and looks up the queue. A request is not retried.
+
+        The timeout does not include discovery, because connecting to Ray can take many seconds.
 
         Raises:
             UnknownTopicOrPartition: The queue does not exist, or is not the one with `topic_id`.
         """
+        await self._metadata.bootstrap()
+        attempt = partial(self._open, request)
+        return await self._bounded(self._network.retry(attempt) if request is None else attempt(), timeout or None)
+
+    async def _open(self, request: OpenQueueRequest | None) -> TopicInfo:
         metadata, index = self._metadata, -1
         await metadata.with_default_timeout(metadata.refresh([]))
         if request is not None:
@@ -190,8 +207,9 @@ class QueueCore:
             await self._scheduler.sleep(self._network.backoff(0))
 
     async def _ensure_open(self) -> None:
+        """Looks up the queue unless that has been done. It retries for as long as the cluster is unavailable."""
         if self._layout is None:
-            await self.open(None)
+            await self._network.retry(partial(self._open, None))
         if self.topic_id not in self._leaders.topics:
             raise self._deleted_error()
 
@@ -216,7 +234,11 @@ class QueueCore:
         await metadata.with_default_timeout(self._refresh(response.index))
 
     async def flush(self) -> None:
-        """Waits at most `request.timeout.ms` until the items of cancelled calls are back in the queue."""
+        """Waits at most `request.timeout.ms` until the items of cancelled calls are back in the queue.
+
+        The process is about to lose these items, so those for which the queue has no room become dead letters.
+        """
+        self._is_closing = True
 
         async def wait() -> None:
             await self._fetcher.flush()
@@ -228,7 +250,6 @@ class QueueCore:
     # The size
 
     async def size(self) -> QueueSizeResponse:
-        await self._ensure_open()
         await self._size_slots.acquire(self._scheduler)
         try:
             return await self._bounded(self._network.retry(partial(self._request_size, 0, 0.0)), None)
@@ -236,6 +257,7 @@ class QueueCore:
             self._size_slots.release()
 
     async def _request_size(self, room: int, wait: float) -> QueueSizeResponse:
+        await self._ensure_open()
         connection = await self._leaders.connect(self._partition)
         request = QueueSizeRequest(self.topic_id, room, math.ceil(wait * 1000))
         return await self._leaders.call(connection, self._partition, QUEUE_SIZE, request, wait)
@@ -255,7 +277,7 @@ class QueueCore:
             DeliveryTimeout: The items may or may not have been written.
             RayQueueError: Nothing was written.
         """
-        await self._ensure_open()
+        await self._metadata.bootstrap()
         put, now = _Put(items), self._scheduler.now
         deadline = now() + timeout if block and timeout else None
         try:
@@ -274,6 +296,7 @@ class QueueCore:
 
     async def _append(self, put: _Put) -> None:
         """Retries until the leader has appended the items or has rejected them."""
+        await self._ensure_open()
         failures = 0
         while True:
             try:
@@ -351,13 +374,13 @@ class QueueCore:
 
     async def acquire(self, taking: Taking, timeout: float | None) -> bool:
         """Waits at most `timeout` seconds for the items, and returns whether `taking` has them."""
-        await self._ensure_open()
+        await self._metadata.bootstrap()
         taking.acquired, taking.restored, taking.acceptance = [], None, None
         await self._fetcher.wait_for_returns()
         if taking.provisional and len(self._restored) >= taking.max_records:
             taking.restored = [self._restored.popleft() for _ in range(taking.max_records)]
             return True
-        fetch = self._fetcher.fetch(taking, timeout)
+        fetch = self._fetch(taking, timeout)
         if timeout is None or taking.needs_answer:
             await self._scheduler.with_timeout(fetch, None if timeout is None else OUTAGE_TIMEOUT_S)
             return bool(taking.acquired)
@@ -368,6 +391,11 @@ class QueueCore:
         finally:
             task.cancel()
         return bool(taking.acquired)
+
+    async def _fetch(self, taking: Taking, timeout: float | None) -> None:
+        started = self._scheduler.now()
+        await self._ensure_open()
+        await self._fetcher.fetch(taking, timeout and max(0.0, started + timeout - self._scheduler.now()))
 
     def messages(self, taking: Taking) -> list[Message]:
         """Decodes the acquired records. Any thread may call this method."""
@@ -398,17 +426,15 @@ class QueueCore:
             return False
         return True
 
-    async def reject(self, taking: Taking, position: int, error: str) -> None:
-        """Moves one of the acquired items to the dead letters, and gives the others back."""
+    async def fail(self, taking: Taking, position: int, failure: AcknowledgeType, error: str) -> None:
+        """Rejects or releases one of the acquired items, and gives the others back."""
         if taking.restored is not None:
-            return await self.abandon(taking)
+            return  # The caller abandons the call, which puts these items back.
         counts = [(offset, one.delivery_count) for one in taking.acquired for offset in one.offsets]
-        kinds = (
-            AcknowledgeType.REJECT if index == position else AcknowledgeType.RETURN for index in range(len(counts))
-        )
+        kinds = (failure if index == position else AcknowledgeType.RETURN for index in range(len(counts)))
         outcomes = ((offset, (kind, count)) for (offset, count), kind in zip(counts, kinds, strict=True))
         call = [
-            Acknowledgement(first, end, kind, count, error if kind is AcknowledgeType.REJECT else "")
+            Acknowledgement(first, end, kind, count, error if kind is failure else "")
             for first, end, (kind, count) in runs(outcomes)
         ]
         taking.acquired = []
@@ -442,7 +468,23 @@ class QueueCore:
             await self._scheduler.wait(acceptance, None)
         await self._scheduler.sleep(RESTORE_DELAY_S)
         while self._restored:
-            await self.put(encode_items([self._restored.popleft()]), block=True, timeout=None)
+            value = self._restored.popleft()
+            try:
+                await self.put(encode_items([value]), block=False, timeout=None)
+            except QueueFull:
+                if self._is_closing:
+                    await self._put_dead_letter(value)
+                    continue
+                self._restored.appendleft(value)  # The next `get` of this process can take it in the meantime.
+                with suppress(RayQueueError):  # The next attempt retries during an outage, and raises other errors.
+                    await self._wait_for_room(1, self._scheduler.now() + RESTORE_DELAY_S)
+
+    async def _put_dead_letter(self, value: bytes | None) -> None:
+        dead_letters = QueueCore(self._metadata, dead_letter_queue_name(self.name), b"")
+        await dead_letters.open(None, None)
+        self._metadata.track([self.name, dead_letters.name])
+        items = encode_items([value], headers=[[(DEAD_LETTER_MESSAGE, NO_ROOM_ERROR)]])
+        await dead_letters.put(items, block=True, timeout=None)
 
 
 async def _result_of(future: Future[None]) -> None:
