@@ -195,3 +195,10 @@ def test_offsets_take_effect_with_the_transaction(wire: WireClient, topic: Topic
     assert fetch() == (7 if is_commit else -1, [])
     with pytest.raises(errors.ProducerFenced):
         wire.call_shard(group_id, False, rpc.TRANSACTIONAL_COMMIT, commit)
+
+
+def test_offsets_with_a_generation_need_a_member(wire: WireClient, topic: TopicInfo) -> None:
+    session, group_id, offsets = Session(wire, topic), unique_name("g"), [CommittedOffset(topic.topic_id, 0, 7)]
+    commit = rpc.TransactionalCommitRequest(session.name, session.producer, group_id, offsets, member_epoch=3)
+    with pytest.raises(errors.UnknownMember):
+        wire.call_shard(group_id, False, rpc.TRANSACTIONAL_COMMIT, commit)

@@ -680,7 +680,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         if (share_group := self.state.share_groups.get(group_id)) is not None:
             self._dispatch_to_share_group(share_group, request)  # It raises the error for this case.
         group = self.state.group_or_empty(group_id)
-        if request.member_id:
+        if request.member_id or request.instance_id or request.member_epoch > 0:  # The sender claims to be a member.
             sender = KafkaCommitRequest(
                 group_id, request.member_id, request.member_epoch, request.offsets, request.instance_id
             )
