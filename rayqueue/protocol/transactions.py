@@ -207,9 +207,15 @@ WRITE_GROUP_MARKER = Api(10_412, "WriteGroupMarker", WriteGroupMarkerRequest, Em
 
 
 class ListTransactionsRequest(ApiMessage):
-    """Lists the transactional ids of one shard."""
+    """Lists the transactional ids of one shard.
+
+    Attributes:
+        producer_ids: If it is not empty, the response has one listing for each of these ids that is the producer of a
+            transactional id or a writer in its unfinished transaction. The listing has that producer id.
+    """
 
     shard: int
+    producer_ids: LongList[int] = []
 
 
 class TransactionRequest(ApiMessage):

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from rayqueue import errors
+from rayqueue.config.names import TRANSACTION_STATE_TOPIC
 from rayqueue.protocol import transactions as rpc
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.groups import OFFSET_FETCH, CommittedOffset, GroupPartition, OffsetFetchRequest
+from rayqueue.protocol.groups import OFFSET_FETCH, CommittedOffset, GroupPartition, OffsetFetchRequest, shard_of
 from rayqueue.protocol.replica import (
     LATEST_TIMESTAMP,
     LIST_OFFSETS,
@@ -202,3 +203,12 @@ def test_offsets_with_a_generation_need_a_member(wire: WireClient, topic: TopicI
     commit = rpc.TransactionalCommitRequest(session.name, session.producer, group_id, offsets, member_epoch=3)
     with pytest.raises(errors.UnknownMember):
         wire.call_shard(group_id, False, rpc.TRANSACTIONAL_COMMIT, commit)
+
+
+def test_writer_is_listed_with_its_transaction(wire: WireClient, topic: TopicInfo) -> None:
+    session = Session(wire, topic)
+    writer = session.call(rpc.ADD_WRITER, rpc.AddWriterRequest(session.name, session.producer))
+    shard = shard_of(session.name, len(wire.client.topic(TRANSACTION_STATE_TOPIC, refresh=True).partitions))
+    request = rpc.ListTransactionsRequest(shard, [writer.producer_id, 1 << 40])
+    (listing,) = session.call(rpc.LIST_TRANSACTIONS, request).transactions
+    assert (listing.transactional_id, listing.producer_id) == (session.name, writer.producer_id)

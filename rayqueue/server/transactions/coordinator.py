@@ -237,7 +237,7 @@ class TransactionCoordinatorShard(CoordinatorShard):
             case TransactionRequest():
                 return self._describe(request.transactional_id)
             case ListTransactionsRequest():
-                return ListTransactionsResponse(list(map(self._listing, sorted(self.transactions))))
+                return ListTransactionsResponse(self._list(set(request.producer_ids)))
             case _:
                 raise ProtocolError(f"A transaction coordinator does not accept a {type(request).__name__}.")
 
@@ -476,6 +476,14 @@ class TransactionCoordinatorShard(CoordinatorShard):
         if name not in self.transactions:
             raise TransactionalIdNotFound(f"The transactional id {name!r} does not exist.")
         return self.transactions[name]
+
+    def _list(self, producer_ids: set[int]) -> list[TransactionListing]:
+        if not producer_ids:
+            return list(map(self._listing, sorted(self.transactions)))
+        names = {transaction.producer.producer_id: name for name, transaction in self.transactions.items()}
+        names |= {producer_id: name for name, producers in self.participants.items() for producer_id in producers}
+        found = sorted(producer_ids & names.keys())
+        return [replace(self._listing(names[producer_id]), producer_id=producer_id) for producer_id in found]
 
     def _listing(self, name: str) -> TransactionListing:
         transaction = self._existing(name)
