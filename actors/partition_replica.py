@@ -36,6 +36,7 @@ from rayqueue.server.kafka.handlers import serve_kafka_clients
 from rayqueue.server.kafka.log_apis import LogApis
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.produce import ProduceApi
+from rayqueue.server.kafka.producer_apis import ProducerApis
 from rayqueue.server.kafka.share_fetch import ShareFetchApis
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.peers import PeerConnections
@@ -140,9 +141,10 @@ class PartitionReplica(BrokerActor):
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
         cluster, peers = ClusterService(self), PeerConnections(self)
-        TransactionVerifier(context, self.metadata, ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC))
+        transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
+        TransactionVerifier(context, self.metadata, transaction_coordinators)
         self.share_manager = self._serve_share_groups(manager, cluster, peers)
-        self._serve_kafka_clients(manager, self.share_manager, cluster)
+        self._serve_kafka_clients(manager, self.share_manager, cluster, transaction_coordinators)
         await self.listen(f"replica-{self.slot}", options.replica_port(self.slot))
 
         logs = await self.retry(lambda: self.run_blocking(partial(stored_logs, self._files, str(options.directory))))
@@ -176,12 +178,17 @@ class PartitionReplica(BrokerActor):
         return shares
 
     def _serve_kafka_clients(
-        self, manager: ReplicaManager, shares: SharePartitionManager, cluster: ClusterService
+        self,
+        manager: ReplicaManager,
+        shares: SharePartitionManager,
+        cluster: ClusterService,
+        transaction_coordinators: ShardClient,
     ) -> None:
         server, partitions = serve_kafka_clients(self, cluster), LocalPartitions(manager, self.metadata)
         ProduceApi(server, partitions)
         FetchApi(server, partitions)
         LogApis(server, partitions)
+        ProducerApis(server, partitions, transaction_coordinators)
         ShareFetchApis(server, shares)
 
     def registered_incarnation(self, state: ClusterState) -> str | None:

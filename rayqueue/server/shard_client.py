@@ -41,7 +41,13 @@ class ShardClient:
             RayQueueError: The attempt failed. After a retriable error, the request may have taken effect.
         """
         key = request.transactional_id if self._topic == TRANSACTION_STATE_TOPIC else request.group_id
-        lookup = FindGroupCoordinatorRequest(key)
+        return await self._call(FindGroupCoordinatorRequest(key), api, request)
+
+    async def call_shard(self, shard: int, api: Api[Any, Response], request: Any) -> Response:
+        """Makes one attempt to send a request to the coordinator of a shard, like `call`."""
+        return await self._call(FindGroupCoordinatorRequest("", shard=shard), api, request)
+
+    async def _call(self, lookup: FindGroupCoordinatorRequest, api: Api[Any, Response], request: Any) -> Response:
         address = await self._cluster.find_group_coordinator(lookup, self._topic)
         timer: asyncio.TimerHandle
 
@@ -59,7 +65,7 @@ class ShardClient:
         except TimeoutError:
             if not deadline.expired():
                 raise
-            raise NotGroupCoordinator(f"The coordinator of {key!r} has moved.") from None
+            raise NotGroupCoordinator(f"The coordinator of {self._topic}-{address.shard} has moved.") from None
         finally:
             timer.cancel()
 

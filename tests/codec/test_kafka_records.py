@@ -176,7 +176,7 @@ def test_written_batch_is_compressed_only_if_it_becomes_smaller(compression):
         (replace_payload(build_batch([b"v"]), build_batch([b"v", b"w"])[61:]), InvalidRecord),
         (replace_payload(build_batch([b"v"]), b"\xff" * 20), InvalidRecord),
         (replace_payload(build_batch([b"v"]), attributes=5), InvalidRecord),
-        (replace_payload(build_batch([b"v"]), attributes=records.TRANSACTIONAL), InvalidRecord),
+        (replace_payload(build_batch([b"v"]), attributes=records.CONTROL_BATCH), InvalidRecord),
         (replace_payload(build_batch([b"v"]), attributes=1), CorruptRecord),
         (replace_payload(build_batch([b"v"], headers=[("ab", b"")]).replace(b"ab", b"\xff\xfe")), InvalidRecord),
         (build_batch([b"v"], producer=(1, 0, -1)), InvalidRecord),

@@ -98,9 +98,10 @@ def build_batch(
     headers: Any = (),
     timestamp: int = 1_000,
     producer: tuple[int, int, int] = (-1, -1, -1),
+    transactional: bool = False,
 ) -> bytes:
     """Builds a batch with kafka-python. `producer` holds the producer id, the epoch and the first sequence number."""
-    builder = DefaultRecordBatchBuilder(2, 0, False, *producer, 1 << 30)
+    builder = DefaultRecordBatchBuilder(2, 0, transactional, *producer, 1 << 30)
     for offset, value in enumerate(values):
         builder.append(offset, timestamp, key, value, list(headers))
     return bytes(builder.build())
@@ -128,7 +129,8 @@ def parse_batches(data: Any) -> list[Any]:
 
 
 def parse_records(data: Any) -> list[Any]:
-    return [record for batch in parse_batches(data) for record in batch]
+    """Returns the records that a consumer passes to its application."""
+    return [record for batch in parse_batches(data) if not batch.is_control_batch for record in batch]
 
 
 class KafkaEnv(Env):

@@ -115,12 +115,6 @@ def test_idempotent_producer_continues_after_the_leader_has_forgotten_it(start_c
     assert env.read_numbers(topic) == list(range(20))
 
 
-def test_transactional_producer_fails_with_a_fatal_error(env):
-    with pytest.raises(confluent_kafka.KafkaException) as raised:
-        env.kafka_producer(transactional_id="t").init_transactions(TIMEOUT)
-    assert raised.value.args[0].fatal()
-
-
 @pytest.mark.slow
 def test_idempotent_producer_loses_and_repeats_nothing_when_its_leader_stops(start_cluster):
     env = start_cluster(brokers=3)

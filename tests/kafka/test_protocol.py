@@ -59,8 +59,8 @@ def test_api_versions_request_that_is_too_new_gets_an_error_in_version_0(env):
 
 def test_only_supported_features_are_advertised(env):
     listed = {api["api_key"]: api for api in env.connect().call(apis.API_VERSIONS, {})["api_keys"]}
-    transactions, acls, quotas, streams_groups = {24, 25, 26, 28, 65, 66}, {29, 30, 31}, {48, 49}, {88, 89}
-    assert not listed.keys() & (transactions | acls | quotas | streams_groups)
+    acls, quotas, streams_groups = {29, 30, 31}, {48, 49}, {88, 89}
+    assert not listed.keys() & (acls | quotas | streams_groups)
     assert listed[apis.PRODUCE.key]["min_version"] == 0
 
 
@@ -316,14 +316,14 @@ def test_leader_epochs_show_where_an_unclean_election_truncated_the_log(start_cl
     [
         struct.pack(">ihhih", 10, apis.METADATA.key, 99, 1, -1),
         struct.pack(">ihhih", 10, apis.PRODUCE.key, 0, 1, -1),
-        struct.pack(">ihhih", 10, 24, 0, 1, -1),
+        struct.pack(">ihhih", 10, 29, 1, 1, -1),
         struct.pack(">ihhih", 10, -5, 0, 1, -1),
         struct.pack(">ihhih", 10, apis.METADATA.key, 1, 1, 500),
         struct.pack(">ihhihi", 14, apis.METADATA.key, 1, 1, -1, 2**31 - 1),
         struct.pack(">ih", 2, 0),
         struct.pack(">i", 2**31 - 1),
     ],
-    ids=["new version", "old version", "transaction", "negative key", "client id", "array", "short", "huge"],
+    ids=["new version", "old version", "ACLs", "negative key", "client id", "array", "short", "huge"],
 )
 def test_malformed_request_closes_only_its_connection(env, data):
     node = env.kafka_metadata()["brokers"][0]

@@ -2,7 +2,7 @@
 
 An API gets one request for each of its lists, in which that list is as long as the limits allow. A nested list gets a
 second request, in which the enclosing list is long too. Further requests have the longest bytes, and no lists at all.
-The name of a field decides its value, so that the requests refer to a real topic and a real group.
+The name of a field decides its value, so that the requests refer to a real topic, group and transaction.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from rayqueue.protocol.api import HANDSHAKE, MAX_SHORT_LIST, Api, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import KafkaApi
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
+from rayqueue.protocol.transactions import ProducerIdAndEpoch
 from rayqueue.server.kafka.server import MAX_REQUEST_BYTES
 from tests.kafka.support import build_batch, produce_request, request_frame
 from tests.wire.client import Batch, records
@@ -47,6 +48,7 @@ class Target:
     Attributes:
         share_group: The group for the APIs of share groups, which would reject the id of a consumer group.
         max_request_bytes: The cluster's `socket.request.max.bytes`.
+        producer: The current id and epoch of `transactional_id`.
     """
 
     topic: str
@@ -55,6 +57,8 @@ class Target:
     group: str
     share_group: str
     max_request_bytes: int
+    transactional_id: str
+    producer: ProducerIdAndEpoch
 
 
 class Encoded(NamedTuple):
@@ -72,6 +76,7 @@ class Builder:
         lengths: The length of each list that does not have one item.
         bytes_length: The length of every field of bytes.
         omits_lists: Whether lists are null where that is allowed, which usually asks for everything, or else empty.
+            An optional transactional id is then null too.
         lists: The limit of each list that the builder has seen.
         elements: The number of items that it has built.
     """
@@ -95,6 +100,8 @@ class Builder:
         """Returns the real name for the first item of a list, and distinct unknown names for the others."""
         if number or self.api_name == "DeleteTopics":
             return f"unknown-{number}"
+        if "transactional_id" in path[-1]:
+            return self.target.transactional_id
         group = self.target.share_group if "Share" in self.api_name else self.target.group
         return group if "group" in path[-1] or "key" in path[-1] else self.target.topic
 
@@ -115,6 +122,10 @@ class Builder:
             return number
         if name == "share_session_epoch":
             return 0 if self.api_name == "ShareFetch" else -1  # These epochs are valid in a repeated request.
+        if "producer_id" in name:
+            return self.target.producer.producer_id + number
+        if "producer_epoch" in name:
+            return self.target.producer.producer_epoch
         if name == "resource_type":
             return 2  # A topic.
         if name in ("partitions", "num_partitions", "replication_factor") and self.api_name == "CreateTopics":
@@ -166,7 +177,8 @@ class Builder:
         if nullable := typing.get_origin(annotation) in (types.UnionType, typing.Union):
             annotation = typing.get_args(annotation)[0]
         if typing.get_origin(annotation) is not tuple:
-            return None if nullable and name in (None, "string") else self._kafka_value(annotation, name, path, number)
+            is_null = self.omits_lists if path[-1] == "transactional_id" else name in (None, "string")
+            return None if nullable and is_null else self._kafka_value(annotation, name, path, number)
         item = typing.get_args(annotation)[0]
         return self.items(path, MAX_ELEMENTS, nullable, lambda at: self._kafka_value(item, name, path, at))
 

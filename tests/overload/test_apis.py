@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import count, islice
 from typing import Any
@@ -17,8 +17,9 @@ import ray
 import rayqueue
 from rayqueue.cluster import Cluster
 from rayqueue.console.app import MAX_REQUEST_BYTES as MAX_HTTP_BODY_BYTES
+from rayqueue.errors import ConcurrentTransactions, NotGroupCoordinator
 from rayqueue.net import framing
-from rayqueue.protocol import controller, groups, share
+from rayqueue.protocol import controller, groups, share, transactions
 from rayqueue.protocol.api import HandshakeRequest, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
@@ -75,7 +76,10 @@ class World:
         names = (f"group-{number}" for number in count())
         local = (n for n in names if call(*bootstrap, groups.FIND_GROUP_COORDINATOR, find(n)).broker_id == self.leader)
         group, share_group = islice(local, 2)
-        self.target = Target("wide", topic_id, PARTITIONS, group, share_group, MAX_REQUEST_BYTES)
+        lookups = (find(f"transaction-{number}", is_transactional_id=True) for number in count())
+        found = ((one.group_id, call(*bootstrap, groups.FIND_GROUP_COORDINATOR, one)) for one in lookups)
+        transactional_id = next(name for name, address in found if address.broker_id == self.leader)
+        self._names = "wide", topic_id, PARTITIONS, group, share_group, MAX_REQUEST_BYTES, transactional_id
         with rayqueue.Producer(cluster=cluster.name) as producer:
             for number in range(200):
                 producer.produce("wide", bytes(100_000), partition=0)
@@ -87,6 +91,18 @@ class World:
                 self.servers[one.role] = Server(one.role, _address(one.endpoint), process, process.memory_info().rss)
         settings = controller.AlterGroupConfigRequest(share_group, {"share.auto.offset.reset": "earliest"})
         call(*self.servers["coordinator"].address, controller.ALTER_GROUP_CONFIG, settings)
+
+    @property
+    def target(self) -> Target:
+        """What the next flood refers to. Its producer has a new epoch, because a flood can fence the previous one."""
+        request = transactions.InitTransactionsRequest(self._names[-1], timeout_ms=60_000)
+
+        def initialize() -> transactions.ProducerIdAndEpoch | None:
+            with suppress(ConcurrentTransactions, NotGroupCoordinator):
+                return call(*self.servers["groups"].address, transactions.INIT_TRANSACTIONS, request)
+            return None
+
+        return Target(*self._names, wait_until(initialize, RAY_TIMEOUT, "the end of the previous transaction"))
 
     def _running(self, roles: set[str]) -> list[Any]:
         return [one for one in self._cluster.status().processes if one.role in roles and one.state == "running"]

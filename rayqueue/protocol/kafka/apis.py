@@ -67,7 +67,6 @@ SASL_AUTHENTICATE = _supported(36, "SaslAuthenticate", 0, 2)
 METADATA = _supported(3, "Metadata", 0, 13)
 DESCRIBE_CLUSTER = _supported(60, "DescribeCluster", 0, 1)
 FIND_COORDINATOR = _supported(10, "FindCoordinator", 0, 4)
-INIT_PRODUCER_ID = _supported(22, "InitProducerId", 0, 4)
 
 # Records
 PRODUCE = _supported(0, "Produce", 3, 13)
@@ -91,6 +90,17 @@ DESCRIBE_GROUPS = _supported(15, "DescribeGroups", 0, 6)
 CONSUMER_GROUP_DESCRIBE = _supported(69, "ConsumerGroupDescribe", 0, 1)
 DELETE_GROUPS = _supported(42, "DeleteGroups", 0, 2)
 
+# Producer ids and transactions
+INIT_PRODUCER_ID = _supported(22, "InitProducerId", 0, 5)
+ADD_PARTITIONS_TO_TXN = _supported(24, "AddPartitionsToTxn", 0, 3)  # Only Kafka's brokers send later versions.
+ADD_OFFSETS_TO_TXN = _supported(25, "AddOffsetsToTxn", 0, 4)
+END_TXN = _supported(26, "EndTxn", 0, 5)
+TXN_OFFSET_COMMIT = _supported(28, "TxnOffsetCommit", 0, 5)
+LIST_TRANSACTIONS = _supported(66, "ListTransactions", 0, 2)
+DESCRIBE_TRANSACTIONS = _supported(65, "DescribeTransactions", 0, 0)
+DESCRIBE_PRODUCERS = _supported(61, "DescribeProducers", 0, 0)
+WRITE_TXN_MARKERS = _supported(27, "WriteTxnMarkers", 1, 2)
+
 # Share groups
 SHARE_GROUP_HEARTBEAT = _supported(76, "ShareGroupHeartbeat", 1, 1)
 SHARE_FETCH = _supported(78, "ShareFetch", 1, 2)
@@ -113,6 +123,10 @@ ELECT_LEADERS = _supported(43, "ElectLeaders", 0, 2)
 ALTER_PARTITION_REASSIGNMENTS = _supported(45, "AlterPartitionReassignments", 0, 1)
 LIST_PARTITION_REASSIGNMENTS = _supported(46, "ListPartitionReassignments", 0, 0)
 
+# The levels of Kafka's features that ApiVersions reports (KIP-584). A client that knows version 2 of the transaction
+# protocol uses it only if it finds it here (KIP-890).
+FINALIZED_FEATURES = {"transaction.version": 2}
+
 
 class ErrorCode(enum.IntEnum):
     """Kafka's error codes that handlers only return, and that have no exception class."""
@@ -121,14 +135,17 @@ class ErrorCode(enum.IntEnum):
     OFFSET_METADATA_TOO_LARGE = 12
     COORDINATOR_LOAD_IN_PROGRESS = 14
     INVALID_COMMIT_OFFSET_SIZE = 28
+    TOPIC_AUTHORIZATION_FAILED = 29
     UNSUPPORTED_SASL_MECHANISM = 33
     POLICY_VIOLATION = 44
-    TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
+    OPERATION_NOT_ATTEMPTED = 55
     MEMBER_ID_REQUIRED = 79
     PREFERRED_LEADER_NOT_AVAILABLE = 80
     ELIGIBLE_LEADERS_NOT_AVAILABLE = 83
     ELECTION_NOT_NEEDED = 84
     GROUP_SUBSCRIBED_TO_TOPIC = 86
+    UNSTABLE_OFFSET_COMMIT = 88
+    PRODUCER_FENCED = 90
     FENCED_MEMBER_EPOCH = 110
     MISMATCHED_ENDPOINT_TYPE = 114
     UNSUPPORTED_ENDPOINT_TYPE = 115
@@ -168,6 +185,12 @@ class InvalidRequiredAcks(RayQueueError):
     code = 21
 
 
+class TransactionalIdAuthorizationFailed(RayQueueError):
+    """A produce request has a transactional batch, but no transactional id."""
+
+    code = 53
+
+
 class FetchSessionIdNotFound(RayQueueError):
     """The fetch session does not exist, so the client must send a full request."""
 
@@ -190,6 +213,12 @@ class FetchSessionTopicIdError(RayQueueError):
     """A fetch request identifies its topics in another way than its session does."""
 
     code = 106
+
+
+class TransactionAbortable(RayQueueError):
+    """A write is not a part of an ongoing transaction. The producer can continue after an abort (KIP-890)."""
+
+    code = 120
 
 
 class ShareSessionNotFound(RayQueueError):

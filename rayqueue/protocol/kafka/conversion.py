@@ -165,6 +165,12 @@ def to_kafka_inline(slices: list[LogSlice], current: LogSchema, max_bytes: int) 
     return None if converter is None else converter.to_kafka(data, entries, first.base_offset, max_bytes)
 
 
+def ends_with_gap(run: KafkaRun, entries: bytes) -> bool:
+    """Returns whether a run ends in a stored batch without rows. `entries` must include the entry of that batch."""
+    has_gaps = run.next_offset - run.base_offset > run.count
+    return has_gaps and not entry_at(entries, find_entry(entries, run.next_offset - 1)).record_count
+
+
 class StoredRecords:
     """Stored batches that have been checked and decompressed, which one or more fetches convert run by run.
 
@@ -229,6 +235,10 @@ class StoredRecords:
                 raise
             raise CorruptRecord(f"A batch at or after offset {offset} is corrupt. {error}", offset=offset) from error
 
+    def ends_with_gap(self, run: KafkaRun) -> bool:
+        """Returns whether a result of `to_kafka` ends in a stored batch without rows."""
+        return ends_with_gap(run, self._entries)
+
     def _to_kafka_with_json_codec(self, offset: int, max_bytes: int) -> KafkaRun:
         """Converts a run of a typed topic that the extension has declined, or for which there is no converter.
 
@@ -262,10 +272,13 @@ class StoredRecords:
         self._data, self._entries = memoryview(data), bytes(new_entries)
 
     def _join_run(self, offset: int) -> tuple[pa.RecordBatch, BatchHeader]:
-        """Joins the batches from `offset` on that can share a Kafka batch. Returns their rows and a header for them."""
+        """Joins the batches from `offset` on that can share a Kafka batch. Returns their rows and a header for them.
+
+        Batches without rows are joined only with each other, because the offsets of rows follow from their positions.
+        """
         start, count = find_entry(self._entries, offset), len(self._entries) // ENTRY_SIZE
-        key = run_key(self._entry(start))
-        stop = next((row for row in range(start + 1, count) if run_key(self._entry(row)) != key), count)
+        key = _join_key(self._entry(start))
+        stop = next((row for row in range(start + 1, count) if _join_key(self._entry(row)) != key), count)
         batches = self._decode(start, stop, check_crc=False)
         header = self._entry(start).header()
         header.last_offset = self._entry(stop - 1).last_offset
@@ -279,6 +292,10 @@ class StoredRecords:
 
     def _entry(self, row: int) -> IndexEntry:
         return entry_at(self._entries, row)
+
+
+def _join_key(entry: IndexEntry) -> tuple[object, bool]:
+    return run_key(entry), entry.record_count > 0
 
 
 def _stored_form(message: ipc.IpcMessage, header: BatchHeader, position: int) -> tuple[bytes, bytes]:

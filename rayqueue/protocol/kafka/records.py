@@ -19,7 +19,14 @@ import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import COMPRESSION_MASK, CONTROL_BATCH, LOG_APPEND_TIME, NO_PRODUCER, TRANSACTIONAL
+from rayqueue.format.batch_header import (
+    COMPRESSION_MASK,
+    CONTROL_BATCH,
+    LOG_APPEND_TIME,
+    NO_PRODUCER,
+    NO_TIMESTAMP,
+    TRANSACTIONAL,
+)
 from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH, MAX_OFFSET_DELTA, KafkaRun
 
 MAGIC = 2
@@ -38,6 +45,10 @@ _LZ4_HEADER = bytes.fromhex("04224d18 60 40 82")
 _LZ4_END = bytes(4)
 _LZ4_UNCOMPRESSED_BLOCK = 1 << 31
 _BLOCK_SIZE = 64 << 10
+# A commit marker in version 0, with the coordinator epoch 0. These are its length, attributes, timestamp delta and
+# offset delta, then its key and its value with their lengths, and the number of its headers.
+_CONTROL_RECORD = bytes.fromhex("20 00 00 00  08 0000 0001  0c 0000 00000000  00")
+CONTROL_BATCH_SIZE = HEADER_SIZE + len(_CONTROL_RECORD)
 
 
 # Reading the batch of a producer
@@ -56,6 +67,7 @@ class KafkaBatch(NamedTuple):
     producer_epoch: int
     base_sequence: int
     record_count: int
+    is_transactional: bool
     payload: memoryview
 
 
@@ -80,8 +92,8 @@ def read_batch(data: memoryview) -> KafkaBatch:
     attributes, last_delta, base_timestamp, _, producer_id, epoch, sequence, count = _CHECKED_HEADER.unpack_from(
         data, _PREFIX.size
     )
-    if attributes & (TRANSACTIONAL | CONTROL_BATCH):
-        raise InvalidRecord("rayqueue has no transactions. Remove the producer's transactional.id.")
+    if attributes & CONTROL_BATCH:
+        raise InvalidRecord("Clients cannot write control batches.")
     if attributes & COMPRESSION_MASK >= len(CODECS):
         raise InvalidRecord(f"The compression codec {attributes & COMPRESSION_MASK} is unknown.")
     if count <= 0 or count != last_delta + 1:
@@ -92,8 +104,8 @@ def read_batch(data: memoryview) -> KafkaBatch:
         producer_id, epoch, sequence = NO_PRODUCER, -1, -1
     elif epoch < 0 or sequence < 0:
         raise InvalidRecord("An idempotent batch must have a producer epoch and a sequence number.")
-    codec = CODECS[attributes & COMPRESSION_MASK]
-    return KafkaBatch(codec, base_timestamp, producer_id, epoch, sequence, count, data[HEADER_SIZE:])
+    codec, is_transactional = CODECS[attributes & COMPRESSION_MASK], bool(attributes & TRANSACTIONAL)
+    return KafkaBatch(codec, base_timestamp, producer_id, epoch, sequence, count, is_transactional, data[HEADER_SIZE:])
 
 
 def decompress(batch: KafkaBatch, limit: int) -> ipc.Bytes:
@@ -157,27 +169,41 @@ def _snappy_block_size(block: memoryview) -> int:
 # Writing batches for a consumer
 
 
-def write_batch(run: KafkaRun, codec: str = "none") -> list[bytes]:
-    """Returns the pieces of a batch without a producer.
+def write_batch(run: KafkaRun, codec: str = "none", ends_with_gap: bool = False) -> list[bytes]:
+    """Returns the pieces of a batch without a producer, and of a control batch if the run ends without a record.
 
-    A run without records becomes an empty batch, which moves a consumer past offsets that compaction has removed.
+    Markers, aborted transactions and compaction leave offsets without records. A consumer skips those between two
+    records by itself. A control record moves it past those at the end. A batch that only covers them would not be
+    enough, because kafkajs would fetch it forever, and librdkafka would not commit the offset after it.
 
     Args:
-        run: The records.
+        run: The records. A run without any becomes only the control batch.
         codec: One of `CODECS`. The batch is uncompressed if the codec would not make it smaller.
+        ends_with_gap: Whether the last offset of the run has no record.
     """
-    payload = run.payload
-    attributes = LOG_APPEND_TIME if run.log_append_time and run.count else 0
+    last_offset = run.next_offset - 1
+    if not run.count:
+        return _write_control_batch(last_offset, run.leader_epoch)
+    payload, attributes = run.payload, LOG_APPEND_TIME if run.log_append_time else 0
     if codec != "none" and len(compressed := _compress(run.payload, codec)) < len(payload):
         payload, attributes = compressed, attributes | CODECS.index(codec)
-    base_offset = run.base_offset if run.count else run.next_offset - 1
-    last_offset_delta = min(run.next_offset - 1 - base_offset, MAX_OFFSET_DELTA)
+    last_offset_delta = min(last_offset - ends_with_gap - run.base_offset, MAX_OFFSET_DELTA)
     checked = _CHECKED_HEADER.pack(
         attributes, last_offset_delta, run.base_timestamp, run.max_timestamp, NO_PRODUCER, -1, -1, run.count
     )
-    crc = google_crc32c.extend(google_crc32c.value(checked), payload)
-    prefix = _PREFIX.pack(base_offset, HEADER_SIZE - _BEFORE_LENGTH + len(payload), run.leader_epoch, MAGIC, crc)
-    return [prefix + checked, payload]
+    pieces = _with_prefix(run.base_offset, run.leader_epoch, checked, payload)
+    return pieces + _write_control_batch(last_offset, run.leader_epoch) if ends_with_gap else pieces
+
+
+def _write_control_batch(offset: int, leader_epoch: int) -> list[bytes]:
+    checked = _CHECKED_HEADER.pack(CONTROL_BATCH, 0, NO_TIMESTAMP, NO_TIMESTAMP, NO_PRODUCER, -1, -1, 1)
+    return _with_prefix(offset, leader_epoch, checked, _CONTROL_RECORD)
+
+
+def _with_prefix(base_offset: int, leader_epoch: int, checked_header: bytes, payload: bytes) -> list[bytes]:
+    crc = google_crc32c.extend(google_crc32c.value(checked_header), payload)
+    prefix = _PREFIX.pack(base_offset, HEADER_SIZE - _BEFORE_LENGTH + len(payload), leader_epoch, MAGIC, crc)
+    return [prefix + checked_header, payload]
 
 
 def _compress(payload: bytes, codec: str) -> bytes:

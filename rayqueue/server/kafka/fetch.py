@@ -15,7 +15,7 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.kafka.fetch_sessions import CachedPartition, FetchSessionCache, KafkaFetchSession
-from rayqueue.server.kafka.partitions import LocalPartitions
+from rayqueue.server.kafka.partitions import LocalPartitions, isolation_of
 from rayqueue.server.kafka.record_reader import RecordReader
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.partition import FetchIsolation, Partition
@@ -35,6 +35,7 @@ class _PartitionFetch:
         offset: The offset after the batches that have been read.
         available_bytes: What is left of the partition's limit.
         batches: The pieces of the Kafka batches.
+        readable_end: The high watermark, or the last stable offset for `read_committed`.
     """
 
     cached: CachedPartition
@@ -43,7 +44,9 @@ class _PartitionFetch:
     batches: list[bytes]
     error_code: int = 0
     high_watermark: int = -1
+    last_stable_offset: int = -1
     log_start_offset: int = -1
+    readable_end: int = -1
 
 
 @dataclass(slots=True)
@@ -59,6 +62,7 @@ class _Fetch:
 
     request: KafkaRequest
     session: KafkaFetchSession
+    isolation: FetchIsolation
     max_bytes: int
     partitions: dict[CachedPartition, _PartitionFetch] = field(default_factory=dict)
     used_bytes: int = 0
@@ -81,7 +85,8 @@ class FetchApi:
             session = await self._sessions.acquire(request)
         except RayQueueError as error:
             return {"error_code": error.code}
-        fetch = _Fetch(request, session, min(request.body["max_bytes"], self._context.config.fetch_max_bytes))
+        max_bytes = min(request.body["max_bytes"], self._context.config.fetch_max_bytes)
+        fetch = _Fetch(request, session, isolation_of(request.body), max_bytes)
         try:
             await self._read_until_complete(fetch)
             return {"responses": await _finish(fetch), "session_id": session.id}
@@ -111,7 +116,7 @@ class FetchApi:
             if (progress := fetch.partitions.get(cached)) is None:
                 progress = fetch.partitions[cached] = _PartitionFetch(cached, cached.offset, cached.max_bytes, [])
             try:
-                if (partition := self._examine(progress)) is not None and not fetch.is_full:
+                if (partition := self._examine(fetch, progress)) is not None and not fetch.is_full:
                     await self._read(fetch, progress, partition)
                     await asyncio.sleep(0)  # The loop may have converted the records.
             except RayQueueError as error:
@@ -123,13 +128,15 @@ class FetchApi:
             if not number % ITEMS_PER_STEP:
                 await asyncio.sleep(0)
 
-    def _examine(self, progress: _PartitionFetch) -> Partition | None:
+    def _examine(self, fetch: _Fetch, progress: _PartitionFetch) -> Partition | None:
         """Notes the offsets of a partition and watches it. Returns it if it has records to read."""
         cached = progress.cached
         _, partition = self._partitions.leader(cached.key, cached.index, cached.leader_epoch)
-        bounds = partition.read_bounds(FetchIsolation.HIGH_WATERMARK)
+        bounds = partition.read_bounds(fetch.isolation)
         cached.watch(partition)
         progress.high_watermark, progress.log_start_offset = partition.high_watermark, bounds.log_start
+        progress.last_stable_offset = max(bounds.log_start, partition.unified_log.last_stable_offset)
+        progress.readable_end = bounds.limit
         if not bounds.log_start <= progress.offset <= bounds.log_end:
             raise OffsetOutOfRange(f"Offset {progress.offset} is outside partition {partition}.")
         return partition if progress.offset < bounds.limit else None
@@ -146,7 +153,7 @@ class FetchApi:
             return
         if charges.account.fetches_must_wait:
             await charges.wait_to_respond()
-            if (current := self._examine(progress)) is not None:
+            if (current := self._examine(fetch, progress)) is not None:
                 await self._read(fetch, progress, current)
             return
         available_bytes = fetch.max_bytes - fetch.used_bytes
@@ -154,7 +161,7 @@ class FetchApi:
         limit, allows_zstd = charges.account.read_limit(wanted), fetch.request.version >= FIRST_ZSTD_VERSION
         charges.add_response(wanted)  # The first record is read even if it exceeds the limit.
         try:
-            found = await self._reader.read(partition, progress.offset, limit, allows_zstd)
+            found = await self._reader.read(partition, fetch.isolation, progress.offset, limit, allows_zstd)
         finally:
             charges.add_response(-wanted)
         size, traffic = sum(converted.size for converted in found), partition.topic.traffic
@@ -171,7 +178,7 @@ class FetchApi:
         charges.add_response(size)
         # A read checks a whole Arrow batch, which is wasteful for the last few bytes of a response.
         fetch.is_full = fetch.used_bytes >= fetch.max_bytes * 3 // 4
-        fetch.is_complete |= progress.offset < progress.high_watermark or progress.available_bytes <= 0
+        fetch.is_complete |= progress.offset < progress.readable_end or progress.available_bytes <= 0
 
 
 async def _finish(fetch: _Fetch) -> list[Message]:
@@ -184,7 +191,8 @@ async def _finish(fetch: _Fetch) -> list[Message]:
     unserved: dict[CachedPartition, None] = {}
     served: dict[CachedPartition, None] = {}
     for number, (cached, progress) in enumerate(fetch.partitions.items(), 1):
-        offsets = None if progress.error_code else (progress.high_watermark, progress.log_start_offset)
+        current = progress.high_watermark, progress.last_stable_offset, progress.log_start_offset
+        offsets = None if progress.error_code else current
         if progress.batches:
             served[cached] = None  # The client may request the same records again.
         elif progress.error_code or cached.offset < progress.high_watermark:
@@ -195,7 +203,7 @@ async def _finish(fetch: _Fetch) -> list[Message]:
                 "partition_index": cached.index,
                 "error_code": progress.error_code,
                 "high_watermark": progress.high_watermark,
-                "last_stable_offset": progress.high_watermark,
+                "last_stable_offset": progress.last_stable_offset,
                 "log_start_offset": progress.log_start_offset,
                 "records": progress.batches,
             }

@@ -52,7 +52,7 @@ class CachedPartition:
         leader_epoch: The leader epoch that the client knows, or -1.
         offset: The offset that the client has requested last.
         max_bytes: The limit for its records in one response.
-        sent_offsets: The high watermark and the log start offset that the client has received, or None.
+        sent_offsets: The high watermark, last stable offset and log start offset that the client has received, or None.
     """
 
     __slots__ = ("_session", "_watched", "index", "key", "leader_epoch", "max_bytes", "offset", "sent_offsets")
@@ -64,7 +64,7 @@ class CachedPartition:
         self.index = index
         self.leader_epoch = NO_EPOCH
         self.offset = self.max_bytes = 0
-        self.sent_offsets: tuple[int, int] | None = None
+        self.sent_offsets: tuple[int, int, int] | None = None
         self._session = session
         self._watched: Partition | None = None
 

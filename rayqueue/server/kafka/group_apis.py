@@ -1,15 +1,12 @@
 """The Kafka APIs of consumer groups: both membership protocols, committed offsets, and group administration.
 
-For a Kafka client, the coordinator of a group is the replica actor that leads the group's partition of the offsets
-topic. That actor keeps no state of the group. It translates each request to a native RPC, and forwards it to the
-`GroupCoordinator` of its broker. Every other process responds with NOT_COORDINATOR.
+`local_coordinator` describes how their requests reach the group coordinator.
 """
 
 from __future__ import annotations
 
-import asyncio
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -17,46 +14,47 @@ from msgspec.structs import replace
 
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import (
-    BrokerNotAvailable,
+    ConcurrentTransactions,
     GroupCoordinatorNotAvailable,
     GroupNotFound,
+    IllegalGeneration,
+    InvalidTransactionState,
     NotGroupCoordinator,
     PartitionNotOwned,
     ProtocolError,
     RayQueueError,
     RecordTooLarge,
-    RequestTimeout,
     StaleMemberEpoch,
     UnknownTopicOrPartition,
     from_code,
 )
 from rayqueue.net.scheduler import map_in_steps
 from rayqueue.protocol import groups as rpc
-from rayqueue.protocol import kafka_groups
-from rayqueue.protocol.api import Api, Request, Response, decode, encode
+from rayqueue.protocol import kafka_groups, transactions
+from rayqueue.protocol.api import Api, Response
 from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, NO_OFFSET, CommittedOffset, GroupPartition
 from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import ErrorCode, error_code
+from rayqueue.protocol.kafka.apis import ErrorCode, TransactionAbortable, error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.groups import classic_group, consumer_protocol
 from rayqueue.server.groups.group import MAX_ID_LENGTH, check_id
 from rayqueue.server.groups.records import by_topic
+from rayqueue.server.kafka.local_coordinator import REQUEST_TIMEOUT_S, LocalCoordinator
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.kafka.topic_matcher import TopicMatcher
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 
-REQUEST_TIMEOUT_S = 20.0
 # A rebalance takes up to the longest rebalance timeout of all members, which only the group coordinator knows. A member
 # waits at least for Kafka's default timeout. If the rebalance takes even longer, the member joins again.
 MIN_REBALANCE_WAIT_S = 300.0
-# A waiting request checks at this interval whether the group has moved, in case its coordinator hangs.
-LEADERSHIP_CHECK_INTERVAL_S = 0.25
 
 # The first versions with these features.
 JOIN_REQUIRES_MEMBER_ID = 4  # KIP-394
 JOIN_CAN_SKIP_ASSIGNMENT = 9  # KIP-814
 DESCRIBE_REPORTS_NOT_FOUND = 6  # KIP-1043
+TXN_COMMIT_REPORTS_ABORTABLE = 4  # KIP-890
+TXN_COMMIT_ADDS_GROUP = 5  # KIP-890
 
 CONSUMER_MEMBER_TYPE = 1
 # DescribeGroups knows only the states of classic groups.
@@ -67,6 +65,10 @@ COMMIT_ERRORS = {
     PartitionNotOwned.code: StaleMemberEpoch.code,
     RecordTooLarge.code: ErrorCode.OFFSET_METADATA_TOO_LARGE,
 }
+# A transactional producer knows only the errors of classic groups. It aborts its transaction after ILLEGAL_GENERATION.
+TXN_COMMIT_ERRORS = COMMIT_ERRORS | dict.fromkeys(
+    [PartitionNotOwned.code, StaleMemberEpoch.code], IllegalGeneration.code
+)
 # Old consumers without a group store offsets under the empty id (KIP-289). That group cannot have members.
 _ALLOW_EMPTY_GROUP_ID = (kafka_groups.KAFKA_COMMIT, rpc.OFFSET_FETCH, rpc.DESCRIBE_GROUP, rpc.DELETE_GROUP)
 # These handlers receive all offsets or members of a group, or all groups, however small the request is.
@@ -79,61 +81,17 @@ _READ_STORED_STATE = (
 )
 
 
-class LocalGroupCoordinator:
-    """A process's connection to the group coordinator of its broker. All Kafka clients of the process share it."""
+class LocalGroupCoordinator(LocalCoordinator):
+    """The `LocalCoordinator` for the offsets topic."""
 
     def __init__(self, actor: ServerProcess, peers: PeerConnections) -> None:
-        self._actor = actor
-        self._peers = peers
-
-    def led_shards(self) -> list[int]:
-        """Returns the partitions of the offsets topic that this process leads."""
-        topic = self._actor.metadata.state.topics.get(GROUPS_TOPIC)
-        return [shard for shard in range(len(topic.partitions)) if self._leads(shard)] if topic else []
+        super().__init__(actor, peers, GROUPS_TOPIC)
 
     async def call(self, api: Api[Any, Response], request: Any, timeout_s: float = REQUEST_TIMEOUT_S) -> Response:
-        """Sends a request about the group `request.group_id`, like `call_shard`."""
+        """Checks the id `request.group_id`, and sends a request about that group, like `call_shard`."""
         if request.group_id or api not in _ALLOW_EMPTY_GROUP_ID:
             check_id("group id", request.group_id)
-        topic = self._actor.metadata.state.topics.get(GROUPS_TOPIC)
-        if topic is None:
-            raise _not_coordinator_error()
-        return await self.call_shard(rpc.shard_of(request.group_id, len(topic.partitions)), api, request, timeout_s)
-
-    async def call_shard(self, shard: int, api: Api[Request, Response], request: Request, timeout_s: float) -> Response:
-        """Sends a request to a shard that this process leads.
-
-        Raises:
-            NotGroupCoordinator: This process does not lead the shard, or has stopped leading it.
-            GroupCoordinatorNotAvailable: The group coordinator did not respond.
-            ProtocolError: The request exceeds a limit of the RPC.
-            RayQueueError: The group coordinator responded with this error.
-        """
-        if not self._leads(shard):
-            raise _not_coordinator_error()
-        decode(encode(request), api.request)  # The coordinator would close the shared connection for such a request.
-        call = asyncio.ensure_future(self._send(api, request, timeout_s))
-        try:
-            while not (await asyncio.wait([call], timeout=LEADERSHIP_CHECK_INTERVAL_S))[0]:
-                if not self._leads(shard):
-                    raise _not_coordinator_error()
-            return call.result()
-        except (BrokerNotAvailable, RequestTimeout) as error:
-            raise GroupCoordinatorNotAvailable(f"Failed to reach the group coordinator: {error}") from error
-        finally:
-            call.cancel()
-
-    def _leads(self, shard: int) -> bool:
-        state = self._actor.metadata.state
-        leader = state.leader_actor(state.topics[GROUPS_TOPIC].partitions[shard])
-        return leader is not None and leader.incarnation == self._actor.incarnation
-
-    async def _send(self, api: Api[Request, Response], request: Request, timeout_s: float) -> Response:
-        broker_id = self._actor.options.broker_id
-        peer = self._actor.metadata.state.group_actors.get(broker_id)
-        if peer is None:
-            raise BrokerNotAvailable(f"The group coordinator of broker {broker_id} is starting.")
-        return await self._peers.call(peer, api, request, timeout_s)
+        return await self.call_for(request.group_id, api, request, timeout_s)
 
 
 class GroupApis:
@@ -150,6 +108,7 @@ class GroupApis:
             apis.LEAVE_GROUP: self._leave_group,
             apis.CONSUMER_GROUP_HEARTBEAT: self._consumer_group_heartbeat,
             apis.OFFSET_COMMIT: self._offset_commit,
+            apis.TXN_OFFSET_COMMIT: self._txn_offset_commit,
             apis.OFFSET_FETCH: self._offset_fetch,
             apis.OFFSET_DELETE: self._offset_delete,
             apis.LIST_GROUPS: self._list_groups,
@@ -303,7 +262,7 @@ class GroupApis:
         return GroupPartition(topic.topic_id, number) if topic and 0 <= number < len(topic.partitions) else None
 
     def _partitions(self, topics: list[Message]) -> list[tuple[GroupPartition | None, Message]]:
-        """Resolves the partitions in the `topics` of an OffsetCommit or OffsetDelete request."""
+        """Resolves the partitions in the `topics` of a request that commits or deletes offsets."""
         return [
             (self._partition(topic["name"], entry["partition_index"]), entry)
             for topic in topics
@@ -311,6 +270,52 @@ class GroupApis:
         ]
 
     async def _offset_commit(self, request: KafkaRequest) -> Message:
+        body = request.body
+
+        async def send(offsets: list[CommittedOffset]) -> rpc.OffsetCommitResponse:
+            commit = kafka_groups.KafkaCommitRequest(
+                body["group_id"],
+                body["member_id"],
+                body["generation_id_or_member_epoch"],
+                offsets,
+                body.get("group_instance_id") or "",
+            )
+            return await self._coordinator.call(kafka_groups.KAFKA_COMMIT, commit)
+
+        return await self._commit(request, send, COMMIT_ERRORS)
+
+    async def _txn_offset_commit(self, request: KafkaRequest) -> Message:
+        body = request.body
+
+        async def send(offsets: list[CommittedOffset]) -> rpc.OffsetCommitResponse:
+            commit = transactions.TransactionalCommitRequest(
+                transactional_id=body["transactional_id"],
+                producer=transactions.ProducerIdAndEpoch(body["producer_id"], body["producer_epoch"]),
+                group_id=body["group_id"],
+                offsets=offsets,
+                adds_group=request.version >= TXN_COMMIT_ADDS_GROUP,
+                member_id=body.get("member_id", ""),
+                member_epoch=body.get("generation_id", kafka_groups.NO_GENERATION),
+                instance_id=body.get("group_instance_id") or "",
+            )
+            try:
+                return await self._coordinator.call(transactions.TRANSACTIONAL_COMMIT, commit)
+            except RayQueueError as error:
+                if isinstance(error, InvalidTransactionState) and request.version >= TXN_COMMIT_REPORTS_ABORTABLE:
+                    raise TransactionAbortable(str(error)) from error
+                if isinstance(error, ConcurrentTransactions):  # Most clients treat this code as fatal in this API.
+                    raise GroupCoordinatorNotAvailable(str(error)) from error
+                raise
+
+        return await self._commit(request, send, TXN_COMMIT_ERRORS)
+
+    async def _commit(
+        self,
+        request: KafkaRequest,
+        send: Callable[[list[CommittedOffset]], Awaitable[rpc.OffsetCommitResponse]],
+        kafka_codes: Mapping[int, int],
+    ) -> Message:
+        """Passes the offsets of the existing partitions to `send`, and replaces the errors that `kafka_codes` lists."""
         body = request.body
         partitions = self._partitions(body["topics"])
         offsets = [
@@ -324,23 +329,16 @@ class GroupApis:
             for partition, entry in partitions
             if partition is not None
         ]
-        commit = kafka_groups.KafkaCommitRequest(
-            body["group_id"],
-            body["member_id"],
-            body["generation_id_or_member_epoch"],
-            offsets,
-            body.get("group_instance_id") or "",
-        )
         try:
-            response = await self._coordinator.call(kafka_groups.KAFKA_COMMIT, commit)
+            response = await send(offsets)
         except RayQueueError as error:
             request.connection.count_rejection("", error)
             code = ErrorCode.INVALID_COMMIT_OFFSET_SIZE if isinstance(error, RecordTooLarge) else error_code(error.code)
-            return _partition_errors(body["topics"], [code] * len(partitions))
+            return _partition_errors(body["topics"], [kafka_codes.get(code, code)] * len(partitions))
         self._count_rejected_offset(request, offsets, response)
         errors = iter(response.errors)
         codes = [UnknownTopicOrPartition.code if partition is None else next(errors) for partition, _ in partitions]
-        return _partition_errors(body["topics"], [COMMIT_ERRORS.get(code, code) for code in codes])
+        return _partition_errors(body["topics"], [kafka_codes.get(code, code) for code in codes])
 
     def _count_rejected_offset(
         self, request: KafkaRequest, offsets: list[CommittedOffset], response: rpc.OffsetCommitResponse
@@ -353,13 +351,17 @@ class GroupApis:
                 return
 
     async def _offset_fetch(self, request: KafkaRequest) -> Message:
+        fetch = partial(self._fetch_offsets, requires_stable=request.body.get("require_stable", False))
         if "groups" not in request.body:
-            return await self._fetch_offsets(request.body)
+            return await fetch(request.body)
         groups = {group["group_id"]: group for group in request.body["groups"]}
-        return {"groups": await map_in_steps(self._fetch_offsets, groups.values())}
+        return {"groups": await map_in_steps(fetch, groups.values())}
 
-    async def _fetch_offsets(self, group: Message) -> Message:
-        """Returns the offsets of one group. Each partition appears once, so a small request has a small response."""
+    async def _fetch_offsets(self, group: Message, requires_stable: bool) -> Message:
+        """Returns the offsets of one group. Each partition appears once, so a small request has a small response.
+
+        With `requires_stable`, a partition with an offset in an unfinished transaction has an error (KIP-447).
+        """
         group_id = group["group_id"]
         wanted = {
             (topic["name"], number): self._partition(topic["name"], number)
@@ -367,16 +369,17 @@ class GroupApis:
             for number in topic["partition_indexes"]
         }
         partitions = None if group["topics"] is None else [key for key in wanted.values() if key is not None]
-        code, offsets = 0, []
+        code, response = 0, rpc.OffsetFetchResponse([])
         try:
-            fetch = rpc.OffsetFetchRequest(group_id, partitions)
-            offsets = (await self._coordinator.call(rpc.OFFSET_FETCH, fetch)).offsets
+            response = await self._coordinator.call(rpc.OFFSET_FETCH, rpc.OffsetFetchRequest(group_id, partitions))
         except RayQueueError as error:
             code = error_code(error.code)
         found: dict[GroupPartition | None, CommittedOffset] = {}
-        for offset in offsets:
+        unstable = set(response.unstable_partitions if requires_stable else ())
+        for offset in response.offsets:
             partition = GroupPartition(offset.topic_id, offset.partition)
-            found[partition] = offset
+            if partition not in unstable:
+                found[partition] = offset
             if partitions is None and (topic := self._loader.state.topics_by_id.get(offset.topic_id)) is not None:
                 wanted[topic.name, offset.partition] = partition
         topics: dict[str, list[Message]] = {}
@@ -387,7 +390,8 @@ class GroupApis:
                 "committed_offset": offset.offset,
                 "committed_leader_epoch": offset.leader_epoch,
                 "metadata": offset.metadata,
-                "error_code": code,  # Version 1 has no error code for the group.
+                # Version 1 has no error code for the group.
+                "error_code": ErrorCode.UNSTABLE_OFFSET_COMMIT if key in unstable else code,
             }
             topics.setdefault(name, []).append(entry)
         entries = [{"name": name, "partitions": entries} for name, entries in topics.items()]
@@ -419,7 +423,7 @@ class GroupApis:
 
         async def list_shard(shard: int) -> rpc.ListGroupsResponse:
             listing = rpc.ListGroupsRequest(shard)
-            return await self._coordinator.call_shard(shard, rpc.LIST_GROUPS, listing, REQUEST_TIMEOUT_S)
+            return await self._coordinator.call_shard(shard, rpc.LIST_GROUPS, listing)
 
         try:
             responses = await map_in_steps(list_shard, self._coordinator.led_shards())
@@ -491,10 +495,6 @@ class GroupApis:
             return {}
 
         return {"results": await for_each_group(request, request.body["groups_names"], delete)}
-
-
-def _not_coordinator_error() -> NotGroupCoordinator:
-    return NotGroupCoordinator("This node is not the coordinator of the group. Look up the coordinator again.")
 
 
 def _check_heartbeat(body: Message) -> None:

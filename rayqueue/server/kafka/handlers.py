@@ -5,12 +5,15 @@ A replica actor adds the APIs that need its logs. They are not registered here, 
 
 from __future__ import annotations
 
+from rayqueue.config.names import TRANSACTION_STATE_TOPIC
 from rayqueue.server.cluster_service import ClusterService
 from rayqueue.server.kafka.admin_apis import AdminApis
 from rayqueue.server.kafka.group_apis import GroupApis, LocalGroupCoordinator
+from rayqueue.server.kafka.local_coordinator import LocalCoordinator
 from rayqueue.server.kafka.metadata_apis import MetadataApis
 from rayqueue.server.kafka.server import KafkaServer
 from rayqueue.server.kafka.share_group_apis import ShareGroupApis
+from rayqueue.server.kafka.transaction_apis import TransactionApis
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 
@@ -24,4 +27,5 @@ def serve_kafka_clients(actor: ServerProcess, cluster: ClusterService) -> KafkaS
     coordinator = LocalGroupCoordinator(actor, peers)
     GroupApis(server, coordinator)
     ShareGroupApis(server, coordinator, peers)
+    TransactionApis(server, cluster, LocalCoordinator(actor, peers, TRANSACTION_STATE_TOPIC))
     return server

@@ -12,10 +12,10 @@ from rayqueue.net.scheduler import in_steps, map_in_steps
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, error_code
 from rayqueue.protocol.kafka.codec import Message
-from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
+from rayqueue.server.kafka.partitions import LocalPartitions, isolation_of, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.apis import DELETE_RECORDS_TIMEOUT_S
-from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH
 
 # The special timestamps of ListOffsets. A Kafka client therefore cannot search for a time before 1970.
@@ -34,7 +34,7 @@ class LogApis:
     def __init__(self, server: KafkaServer, partitions: LocalPartitions) -> None:
         self._partitions = partitions
         self._directory = str(server.actor.options.directory)
-        server.register(apis.LIST_OFFSETS, partial(self._for_each_partition, _list_offset))
+        server.register(apis.LIST_OFFSETS, self._list_offsets)
         server.register(apis.OFFSET_FOR_LEADER_EPOCH, partial(self._for_each_partition, _offset_for_leader_epoch))
         server.register(apis.DELETE_RECORDS, self._delete_records)
         server.register(apis.DESCRIBE_LOG_DIRS, self._describe_log_dirs)
@@ -53,6 +53,9 @@ class LogApis:
         async for topic in in_steps(request.body["topics"]):
             topic["partitions"] = await map_in_steps(partial(run, topic_key(topic)), topic["partitions"])
         return {"topics": request.body["topics"]}
+
+    def _list_offsets(self, request: KafkaRequest) -> Awaitable[Message]:
+        return self._for_each_partition(partial(_list_offset, isolation_of(request.body)), request)
 
     def _delete_records(self, request: KafkaRequest) -> Awaitable[Message]:
         timeout_s = min(request.body["timeout"] / 1000, DELETE_RECORDS_TIMEOUT_S)
@@ -84,17 +87,17 @@ class LogApis:
         return {"results": [{"log_dir": self._directory, "topics": described}]}
 
 
-async def _list_offset(partition: Partition, entry: Message) -> Message:
-    log, high_watermark, timestamp = partition.leader_log(), partition.high_watermark, entry["timestamp"]
+async def _list_offset(isolation: FetchIsolation, partition: Partition, entry: Message) -> Message:
+    log, end, timestamp = partition.leader_log(), partition.read_bounds(isolation).limit, entry["timestamp"]
     found: tuple[int, int] | None
     if timestamp == LATEST_TIMESTAMP:
-        return {"offset": high_watermark, "leader_epoch": partition.leader_epoch}
+        return {"offset": end, "leader_epoch": partition.leader_epoch}
     if timestamp == EARLIEST_TIMESTAMP:
         found = log.start_offset, -1
     elif timestamp == MAX_TIMESTAMP:
-        found = await partition.read_log(lambda log: log.offset_of_largest_timestamp(high_watermark))
+        found = await partition.read_log(lambda log: log.offset_of_largest_timestamp(end))
     elif timestamp >= 0:
-        found = await partition.read_log(lambda log: log.offset_for_timestamp(timestamp, high_watermark))
+        found = await partition.read_log(lambda log: log.offset_for_timestamp(timestamp, end))
     else:
         raise UnsupportedVersion(f"The special timestamp {timestamp} is not supported.")
     if found is None:

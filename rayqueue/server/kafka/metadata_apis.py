@@ -1,11 +1,11 @@
-"""The Kafka APIs by which a client finds the nodes, the leaders and its group coordinator, and gets a producer id."""
+"""The Kafka APIs by which a client finds the nodes, the leaders, and the coordinators of its group or transaction."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
 
-from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, is_topic_name
+from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, TRANSACTION_STATE_TOPIC, is_topic_name
 from rayqueue.errors import (
     GroupCoordinatorNotAvailable,
     InvalidTopic,
@@ -26,6 +26,7 @@ log = logging.getLogger(__name__)
 
 GROUP_KEY_TYPE = 0
 TRANSACTION_KEY_TYPE = 1
+COORDINATOR_TOPICS = {GROUP_KEY_TYPE: GROUPS_TOPIC, TRANSACTION_KEY_TYPE: TRANSACTION_STATE_TOPIC}
 BROKER_ENDPOINT_TYPE = 1
 CONTROLLER_ENDPOINT_TYPE = 2
 
@@ -39,7 +40,6 @@ class MetadataApis:
         server.register(apis.METADATA, self._metadata)
         server.register(apis.DESCRIBE_CLUSTER, self._describe_cluster)
         server.register(apis.FIND_COORDINATOR, self._find_coordinator)
-        server.register(apis.INIT_PRODUCER_ID, self._init_producer_id)
 
     async def _metadata(self, request: KafkaRequest) -> Message:
         wanted = request.body["topics"]
@@ -92,44 +92,31 @@ class MetadataApis:
     async def _find_coordinator(self, request: KafkaRequest) -> Message:
         key_type = request.body.get("key_type", GROUP_KEY_TYPE)
         keys = request.body["coordinator_keys"] if "coordinator_keys" in request.body else [request.body["key"]]
-        if keys and key_type == GROUP_KEY_TYPE:
+        if keys and key_type in COORDINATOR_TOPICS:
+            lookup = FindGroupCoordinatorRequest(keys[0])
             try:
-                await self._cluster.find_group_coordinator(FindGroupCoordinatorRequest(keys[0]))
-            except RayQueueError as error:  # This call only creates the offsets topic and waits for a failover.
-                log.debug("Failed to find the coordinator of group %r: %s", keys[0], error)
+                await self._cluster.find_group_coordinator(lookup, COORDINATOR_TOPICS[key_type])
+            except RayQueueError as error:  # This call only creates the internal topic and waits for a failover.
+                log.debug("Failed to find the coordinator of %r: %s", keys[0], error)
         coordinators = [self._coordinator_of(key, key_type) async for key in in_steps(keys)]
         return {"coordinators": coordinators} if "coordinator_keys" in request.body else coordinators[0]
 
     def _coordinator_of(self, key: str, key_type: int) -> Message:
-        """Returns the node that leads the group's partition of the offsets topic. It forwards the group's requests."""
+        """Returns the node that leads the key's partition of an internal topic. It forwards the key's requests."""
         failure = {"key": key, "node_id": NO_NODE, "port": -1}
-        if key_type == TRANSACTION_KEY_TYPE:
-            # Clients treat this code as fatal. After most other codes, they would retry until their timeout.
-            code = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-            return {**failure, "error_code": code, "error_message": "rayqueue has no transactions."}
-        if key_type != GROUP_KEY_TYPE:
+        if (topic := COORDINATOR_TOPICS.get(key_type)) is None:
             message = f"The key type {key_type} is not supported. Look up a share group with the key type of groups."
             return {**failure, "error_code": ProtocolError.code, "error_message": message}
         try:
-            address = find_group_coordinator(self._loader.state, FindGroupCoordinatorRequest(key))
+            address = find_group_coordinator(self._loader.state, FindGroupCoordinatorRequest(key), topic)
         except GroupCoordinatorNotAvailable as error:
             return {**failure, "error_code": error.code, "error_message": str(error)}
         state = self._loader.state
-        leader = _online_leader(state, state.topics[GROUPS_TOPIC].partitions[address.shard])
+        leader = _online_leader(state, state.topics[topic].partitions[address.shard])
         if leader is None:
-            message = f"The leader of {GROUPS_TOPIC}-{address.shard} is offline."
+            message = f"The leader of {topic}-{address.shard} is offline."
             return {**failure, "error_code": GroupCoordinatorNotAvailable.code, "error_message": message}
         return {"key": key, **_describe_node(leader)}
-
-    async def _init_producer_id(self, request: KafkaRequest) -> Message:
-        if request.body["transactional_id"] == "":
-            return {"error_code": ProtocolError.code, "producer_epoch": -1}
-        if request.body["transactional_id"] is not None:
-            return {"error_code": ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "producer_epoch": -1}
-        try:
-            return {"producer_id": await self._cluster.new_producer_id(), "producer_epoch": 0}
-        except RayQueueError:  # No coordinator is active, and this error makes the client ask again.
-            return {"error_code": ErrorCode.COORDINATOR_LOAD_IN_PROGRESS, "producer_epoch": -1}
 
 
 def missing_topic_code(name: str) -> int:

@@ -7,7 +7,7 @@ from rayqueue.protocol.kafka.apis import UnknownTopicId
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.coordinator_client import MetadataLoader
-from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH
 from rayqueue.server.replication.replica_manager import ReplicaManager
 
@@ -15,6 +15,11 @@ from rayqueue.server.replication.replica_manager import ReplicaManager
 def topic_key(entry: Message) -> str | bytes:
     """Returns the topic of an entry in a request. It is a name in older versions, and a topic id in newer ones."""
     return entry["topic_id"] if "topic_id" in entry else entry["name"] if "name" in entry else entry["topic"]
+
+
+def isolation_of(request: Message) -> FetchIsolation:
+    """Returns the isolation of a Fetch or ListOffsets request. The level 0 is `read_uncommitted`."""
+    return FetchIsolation.of_consumer(read_committed=request.get("isolation_level", 0) != 0)
 
 
 class LocalPartitions:

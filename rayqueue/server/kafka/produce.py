@@ -10,17 +10,22 @@ from collections.abc import Awaitable
 from dataclasses import dataclass
 from functools import partial
 
-from rayqueue.errors import RayQueueError, RequestTimeout, from_code
+from rayqueue.config.names import MAX_TRANSACTIONAL_ID_CHARACTERS
+from rayqueue.errors import InvalidProducerIdMapping, InvalidTransactionState, RayQueueError, RequestTimeout, from_code
 from rayqueue.format import codec
 from rayqueue.format.batch_header import NO_PRODUCER
 from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.net.framing import Buffer
 from rayqueue.net.scheduler import ITEMS_PER_STEP, in_steps
-from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.kafka import apis, conversion, records
-from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
+from rayqueue.protocol.kafka.apis import (
+    InvalidRequiredAcks,
+    TransactionAbortable,
+    TransactionalIdAuthorizationFailed,
+    error_code,
+)
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.protocol.kafka.conversion import ProducedBatch
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord
@@ -41,6 +46,10 @@ RESCUE_WORK_FACTOR = 8
 # The loop converts a request of this size itself, because a thread switch would cost more than the work.
 MAX_INLINE_REQUEST_BYTES = 256 << 10 if codec.NAME == "compiled" else 8 << 10
 
+# The first versions with these features of KIP-890.
+REPORTS_ABORTABLE = 11
+ADDS_PARTITIONS = 12
+
 
 @dataclass(slots=True)
 class _Append:
@@ -50,13 +59,16 @@ class _Append:
     partition: Partition
     source: KafkaBatch
     response: Message
-    connection: ServerConnection
+    request: KafkaRequest
     rescued_records: int = 0
 
     def fail(self, error: RayQueueError) -> None:
         """Sets and counts the error of the batch. Any thread may call it."""
+        is_outside_transaction = self.source.is_transactional and isinstance(error, InvalidTransactionState)
+        if is_outside_transaction and self.request.version >= REPORTS_ABORTABLE:
+            error = TransactionAbortable(str(error))
         _set_error(self.response, error)
-        self.connection.count_rejection(self.topic.name, error)
+        self.request.connection.count_rejection(self.topic.name, error)
 
 
 # A batch that has been converted, with the arguments for `ReplicaManager.append`.
@@ -94,8 +106,10 @@ class ProduceApi:
             if request.body["acks"] not in (-1, 0, 1):
                 raise InvalidRequiredAcks(f"acks must be -1, 0 or 1, not {request.body['acks']}.")
             batch = records.read_batch(entry["records"] or memoryview(b""))
+            if batch.is_transactional:
+                _check_transactional_id(request.body["transactional_id"])
             topic, partition = self._partitions.leader(key, entry["index"])
-            appends.append(_Append(topic, partition, batch, response, request.connection))
+            appends.append(_Append(topic, partition, batch, response, request))
         except RayQueueError as error:
             _set_error(response, error)
             request.connection.count_rejection(self._partitions.topic_name(key), error)
@@ -196,6 +210,14 @@ class ProduceApi:
         return future
 
 
+def _check_transactional_id(transactional_id: str | None) -> None:
+    """Rejects an id that no coordinator can know, so that the leader sends only valid requests to the coordinator."""
+    if transactional_id is None:
+        raise TransactionalIdAuthorizationFailed("A request with a transactional batch must have a transactional id.")
+    if not 0 < len(transactional_id) <= MAX_TRANSACTIONAL_ID_CHARACTERS:
+        raise InvalidProducerIdMapping(f"A transactional id has 1 to {MAX_TRANSACTIONAL_ID_CHARACTERS} characters.")
+
+
 def _describe(append: _Append, schema: LogSchema, produced: ProducedBatch) -> _Converted:
     """Returns the arguments with which a converted batch is appended."""
     source, append.rescued_records = append.source, produced.records.rescued_count
@@ -214,6 +236,9 @@ def _describe(append: _Append, schema: LogSchema, produced: ProducedBatch) -> _C
         schema_version=schema.version,
         is_pipelined=source.producer_id != NO_PRODUCER,
     )
+    if source.is_transactional:
+        batch.transactional_id = append.request.body["transactional_id"]
+        batch.adds_partition = append.request.version >= ADDS_PARTITIONS
     return append, batch, produced.message
 
 

@@ -11,6 +11,10 @@ A read from disk needs a thread of the read pool. Three caches save reads, and e
 * *Remainders.* The rest of a large Arrow batch is kept for the next fetch, which would otherwise read all of it again.
 
 Every entry has only committed records. It is not used after a new leader epoch or a compaction, which can change them.
+Only the writes are shared between the isolation levels, because they still have the aborted records.
+
+A Kafka batch that the server has joined has no producer id, so a consumer could not recognize aborted records. The
+server therefore removes them for `read_committed`, and the consumer receives no list of aborted transactions.
 """
 
 from __future__ import annotations
@@ -25,9 +29,9 @@ from rayqueue.errors import CorruptRecord, RecordTooLarge
 from rayqueue.format import codec
 from rayqueue.format.segment import LogSlice
 from rayqueue.protocol.kafka import records
-from rayqueue.protocol.kafka.conversion import StoredRecords, to_kafka_inline
+from rayqueue.protocol.kafka.conversion import StoredRecords, ends_with_gap, to_kafka_inline
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.server.replication.partition import FetchIsolation, Partition
+from rayqueue.server.replication.partition import FetchIsolation, Partition, ReadBounds
 from rayqueue.server.replication.read_cache import ExpiringCache, RecentWrites, content_of
 from rayqueue.server.storage.log import Log
 
@@ -73,21 +77,25 @@ class RecordReader:
         # The reads from disk that are in progress. The result is None if the read has failed.
         self._reading: dict[Hashable, asyncio.Future[Converted | None]] = {}
 
-    async def read(self, partition: Partition, offset: int, limit: int, allows_zstd: bool) -> list[Converted]:
-        """Returns records from `offset` up to at most the current high watermark.
+    async def read(
+        self, partition: Partition, isolation: FetchIsolation, offset: int, limit: int, allows_zstd: bool
+    ) -> list[Converted]:
+        """Returns records from `offset` up to at most the current limit of an isolation level.
 
         Args:
             partition: A partition that this process leads.
-            offset: The first offset. It must be between the start of the log and the high watermark.
-            limit: The maximum size in bytes. Only a single record can exceed it.
+            isolation: The consumer's isolation level.
+            offset: The first offset. It must be between the start of the log and that limit.
+            limit: The maximum size in bytes. Only a single record and a control batch can exceed it.
             allows_zstd: Whether the consumer can read that codec.
 
         Raises:
             RayQueueError: See `Partition.read_log`.
         """
-        end = partition.read_bounds(FetchIsolation.HIGH_WATERMARK).limit
+        bounds = partition.read_bounds(isolation)
+        end, content = bounds.limit, (content_of(partition), isolation)
         # Consumers can share a conversion if they agree in these values and in the offset.
-        variant = content_of(partition), partition.topic.schemas.latest, allows_zstd
+        variant = content, partition.topic.schemas.latest, allows_zstd
         found: list[Converted] = []
         while offset < end and len(found) < MAX_SHARED_PER_READ and (shared := self._shared.get((variant, offset))):
             if shared.size > limit:
@@ -99,25 +107,28 @@ class RecordReader:
         if offset >= end:
             return found
         key = variant, offset
-        converted = self._convert_writes(partition, offset, end, limit)
+        converted = self._convert_writes(partition, offset, bounds, limit)
         if converted is None:
-            read = partial(self._read_log, partition, offset, end, min(limit, MAX_READ_BYTES), allows_zstd)
+            read = partial(self._read_log, partition, content, offset, bounds, min(limit, MAX_READ_BYTES), allows_zstd)
             converted = await self._read_once(key, read, limit)
         if converted.next_offset >= end and converted.size <= MAX_SHARED_BYTES:  # The consumer is at the tail.
             self._shared.put(key, converted, converted.size)
             self._writes.watch(partition)
         return found if found and converted.size > limit else [*found, converted]
 
-    def _convert_writes(self, partition: Partition, offset: int, end: int, limit: int) -> Converted | None:
-        """Converts the records from `offset` to `end` if they are in memory and the work is small."""
+    def _convert_writes(self, partition: Partition, offset: int, bounds: ReadBounds, limit: int) -> Converted | None:
+        """Converts all readable records from `offset` on if they are in memory and the work is small."""
         writes, size, next_offset = [], 0, offset
-        while next_offset < end:
+        while next_offset < bounds.limit:
             batches = self._writes.get(partition, next_offset)
             if batches is None or (size := size + len(batches.data)) > MAX_INLINE_INPUT_BYTES:
                 return None
+            # The last stable offset can be in the middle of a write. Aborted batches are removed on the read pool.
+            if batches.next_offset > bounds.limit or bounds.aborted.reaches(next_offset):
+                return None
             writes.append(batches)
             next_offset = batches.next_offset
-        return _convert_inline(partition, writes, end, limit)
+        return _convert_inline(partition, writes, bounds.limit, limit)
 
     async def _read_once(self, key: Hashable, read: Callable[[], Awaitable[Converted]], limit: int) -> Converted:
         """Calls `read`, unless another consumer is reading the same records and its result fits the limit."""
@@ -131,10 +142,11 @@ class RecordReader:
             self._reading.pop(key).set_result(converted)
         return converted
 
-    async def _read_log(self, partition: Partition, offset: int, end: int, limit: int, allows_zstd: bool) -> Converted:
-        content = content_of(partition)
+    async def _read_log(
+        self, partition: Partition, content: Hashable, offset: int, bounds: ReadBounds, limit: int, allows_zstd: bool
+    ) -> Converted:
         stored = self._remainders.take((content, offset))
-        converted, remainder = await partition.read_log(partial(_convert, stored, offset, end, limit, allows_zstd))
+        converted, remainder = await partition.read_log(partial(_convert, stored, offset, bounds, limit, allows_zstd))
         if remainder is not None:
             self._remainders.put((content, converted.next_offset), remainder, remainder.size)
         return converted
@@ -151,7 +163,8 @@ async def convert_batches(partition: Partition, batches: LogSlice, limit: int) -
         return converted
 
     def convert(log: Log) -> Converted:
-        return _convert(StoredRecords(batches, log.schemas), first, end, min(limit, MAX_READ_BYTES), True, log)[0]
+        bounds = ReadBounds(first, end, end)
+        return _convert(StoredRecords(batches, log.schemas), first, bounds, min(limit, MAX_READ_BYTES), True, log)[0]
 
     return await partition.read_log(convert)
 
@@ -162,19 +175,20 @@ def _convert_inline(partition: Partition, slices: list[LogSlice], end: int, limi
     run = to_kafka_inline(slices, partition.topic.schemas.current, max_bytes)
     if run is None or run.next_offset < end:
         return None
-    return Converted(records.write_batch(run), records.HEADER_SIZE + len(run.payload), run.count, end)
+    pieces = records.write_batch(run, ends_with_gap=ends_with_gap(run, slices[-1].entries))
+    return Converted(pieces, sum(map(len, pieces)), run.count, end)
 
 
 def _convert(
-    stored: StoredRecords | None, offset: int, end: int, limit: int, allows_zstd: bool, log: Log
+    stored: StoredRecords | None, offset: int, bounds: ReadBounds, limit: int, allows_zstd: bool, log: Log
 ) -> tuple[Converted, StoredRecords | None]:
     """Converts the records from `offset` on to Kafka batches. This runs on the read pool.
 
     Args:
         stored: The batches from `offset` on, if an earlier fetch has read them.
         offset: The first offset.
-        end: The high watermark.
-        limit: The maximum size before compression. Only a single record can exceed it.
+        bounds: The readable offsets and the aborted transactions, from before the read.
+        limit: The maximum size before compression. Only a single record and a control batch can exceed it.
         allows_zstd: Whether the consumer can read that codec.
         log: The partition's log.
 
@@ -184,11 +198,11 @@ def _convert(
     pieces: list[bytes] = []
     uncompressed_size, count, empty_run = 0, 0, None
     deadline_s = time.monotonic() + MAX_CONVERSION_S
-    while not pieces or stored is not None:  # The log is read again only while compaction has left no records.
+    while not pieces or stored is not None:  # The log is read again only while it has had no records.
         if stored is None:
-            if (found := log.read(offset, max(1, limit), end)) is None:
+            if (found := log.read(offset, max(1, limit), bounds.limit)) is None:
                 break
-            stored = StoredRecords(found, log.schemas)
+            stored = StoredRecords(bounds.aborted.remove_from(found, log.schemas), log.schemas)
         available = limit - uncompressed_size - records.HEADER_SIZE
         try:
             run = stored.to_kafka(offset, available)
@@ -199,12 +213,11 @@ def _convert(
         if pieces and run.count and len(run.payload) > available:
             break
         if run.count:
-            is_readable = stored.codec != "zstd" or allows_zstd
-            pieces += records.write_batch(run, stored.codec if is_readable else "none")
-            uncompressed_size += records.HEADER_SIZE + len(run.payload)
+            is_readable, has_gap = stored.codec != "zstd" or allows_zstd, stored.ends_with_gap(run)
+            pieces += records.write_batch(run, stored.codec if is_readable else "none", has_gap)
+            uncompressed_size += records.HEADER_SIZE + len(run.payload) + has_gap * records.CONTROL_BATCH_SIZE
             count += run.count
-        else:
-            empty_run = run
+        empty_run = None if run.count else run
         offset = run.next_offset
         if offset >= stored.next_offset:
             stored = None
@@ -212,6 +225,6 @@ def _convert(
             break
         if time.monotonic() >= deadline_s:
             break
-    if not pieces and empty_run is not None:
-        pieces = records.write_batch(empty_run)
+    if empty_run is not None:
+        pieces += records.write_batch(empty_run)
     return Converted(pieces, sum(map(len, pieces)), count, offset), stored

@@ -317,7 +317,7 @@ class KafkaSession:
     # ApiVersions and SASL
 
     def _api_versions(self, request: KafkaRequest) -> Message:
-        api = apis.API_VERSIONS
+        api, features = apis.API_VERSIONS, apis.FINALIZED_FEATURES.items()
         return {
             "error_code": 0 if api.min_version <= request.version <= api.max_version else UnsupportedVersion.code,
             "api_keys": [
@@ -328,6 +328,13 @@ class KafkaSession:
                     "max_version": one.max_version,
                 }
                 for key, one in sorted(apis.SUPPORTED.items())
+            ],
+            "supported_features": [
+                {"name": name, "min_version": level, "max_version": level} for name, level in features
+            ],
+            "finalized_features_epoch": 0,  # The levels never change.
+            "finalized_features": [
+                {"name": name, "min_version_level": level, "max_version_level": level} for name, level in features
             ],
         }
 

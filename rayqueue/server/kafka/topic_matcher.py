@@ -65,7 +65,7 @@ def match_topics(regex: str, topics: Sequence[str]) -> list[str]:
         while start < len(names):
             if time.thread_time() > deadline_s:
                 raise InvalidRegularExpression(
-                    f"Matching the topics took over {MAX_CPU_TIME_S:g} s. Simplify {regex!r}."
+                    f"Matching the names took over {MAX_CPU_TIME_S:g} s. Simplify {regex!r}."
                 )
             chunk = names[start : 2 * start + 1]  # The chunks double, so each takes as long as all previous ones.
             matches += chunk.filter(pc.match_substring_regex(chunk, f"^(?:{regex})$")).to_pylist()

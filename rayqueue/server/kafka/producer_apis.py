@@ -1,0 +1,156 @@
+"""The Kafka APIs with which an operator lists the producers of a partition and aborts a transaction (KIP-664).
+
+Kafka's leader writes an operator's marker without asking the coordinator, which can then commit the rest of the
+transaction. Here the coordinator aborts every transaction that it knows, in all of its partitions. The leader writes
+the marker itself only for a *hanging* transaction, which no coordinator knows.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from rayqueue.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.errors import (
+    InvalidTransactionState,
+    NotLeaderOrFollower,
+    ProducerFenced,
+    ProtocolError,
+    RayQueueError,
+    from_code,
+)
+from rayqueue.format.batch_header import SEQUENCE_MODULUS
+from rayqueue.net.scheduler import in_steps, map_in_steps
+from rayqueue.protocol import transactions as rpc
+from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.apis import error_code
+from rayqueue.protocol.kafka.codec import Message
+from rayqueue.protocol.transactions import NO_TRANSACTION, Marker, PartitionMarker, TransactionState
+from rayqueue.server.kafka.group_apis import error_fields
+from rayqueue.server.kafka.partitions import LocalPartitions
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.replication.producer_state import ProducerStateEntry
+from rayqueue.server.replication.transaction_index import UnstableTransaction
+from rayqueue.server.shard_client import ShardClient
+
+MARKER_TIMEOUT_MS = 10_000
+NO_COORDINATOR_EPOCH = -1  # A marker has the number of its transaction instead.
+
+
+class ProducerApis:
+    """Handles these requests for one replica actor.
+
+    Args:
+        server: The actor's server.
+        partitions: Its partitions.
+        coordinators: Reaches the transaction coordinators.
+    """
+
+    def __init__(self, server: KafkaServer, partitions: LocalPartitions, coordinators: ShardClient) -> None:
+        self._partitions = partitions
+        self._coordinators = coordinators
+        server.register(apis.DESCRIBE_PRODUCERS, self._describe_producers, large_response=True)
+        server.register(apis.WRITE_TXN_MARKERS, self._write_markers)
+
+    async def _describe_producers(self, request: KafkaRequest) -> Message:
+        """Describes each partition once, so that a small request cannot cause a huge response."""
+        wanted = [(topic["name"], number) for topic in request.body["topics"] for number in topic["partition_indexes"]]
+        topics: dict[str, list[Message]] = {}
+        async for name, number in in_steps(dict.fromkeys(wanted)):
+            entry = {"partition_index": number}
+            try:
+                producers = self._partitions.leader(name, number)[1].unified_log.producers
+                entry["active_producers"] = [
+                    _describe_producer(producer_id, state, producers.transactions.open.get(producer_id))
+                    async for producer_id, state in in_steps(producers.entries.items())
+                ]
+            except RayQueueError as error:
+                entry |= error_fields(error)
+            topics.setdefault(name, []).append(entry)
+        return {"topics": [{"name": name, "partitions": entries} for name, entries in topics.items()]}
+
+    async def _write_markers(self, request: KafkaRequest) -> Message:
+        codes: dict[tuple[Marker, str, int], int] = {}  # A marker that the request repeats is written once.
+
+        async def write(marker: Marker, name: str, number: int) -> Message:
+            if (marker, name, number) not in codes:
+                try:
+                    await self._abort(marker, name, number)
+                    codes[marker, name, number] = 0
+                except RayQueueError as error:
+                    request.connection.count_rejection(name, error)
+                    # The admin client retries only after the errors that make it look up the leader again.
+                    codes[marker, name, number] = (
+                        NotLeaderOrFollower.code if error.retriable else error_code(error.code)
+                    )
+            return {"partition_index": number, "error_code": codes[marker, name, number]}
+
+        async for entry in in_steps(request.body["markers"]):
+            marker = Marker(entry["producer_id"], entry["producer_epoch"], NO_TRANSACTION, entry["transaction_result"])
+            async for topic in in_steps(entry["topics"]):
+                numbers = in_steps(topic["partition_indexes"])
+                topic["partitions"] = [await write(marker, topic["name"], number) async for number in numbers]
+        return {"markers": request.body["markers"]}
+
+    async def _abort(self, marker: Marker, name: str, number: int) -> None:
+        """Aborts the transaction that the marker's producer has open in a partition.
+
+        Raises:
+            ProtocolError: The marker is a commit.
+            ProducerFenced: The transaction has another epoch.
+            InvalidTransactionState: The producer has no open transaction, or has committed it.
+            RayQueueError: The partition or a coordinator is not available.
+        """
+        if marker.is_commit:
+            raise ProtocolError("Only the transaction coordinator can commit a transaction.")
+        first_offset = self._first_offset(marker, name, number)
+        key = GroupPartition(*self._partitions.leader(name, number)[1].key)
+        transaction = await self._find_transaction(marker.producer_id, key)
+        if transaction is None:
+            # The transaction may have ended normally during the search, and its producer may have started the next.
+            if self._first_offset(marker, name, number) != first_offset:
+                raise InvalidTransactionState(f"The transaction of producer {marker.producer_id} has already ended.")
+            target = PartitionMarker(key.topic_id, key.partition, marker)
+            (result,) = await self._partitions.manager.write_markers([target], MARKER_TIMEOUT_MS)
+            if result.error:
+                raise from_code(result.error, result.message)
+        elif transaction.state is not TransactionState.PREPARE_ABORT:
+            await self._coordinators.call(rpc.ABORT_TRANSACTION, rpc.TransactionRequest(transaction.transactional_id))
+
+    def _first_offset(self, marker: Marker, name: str, number: int) -> int:
+        """Returns the first offset of the open transaction that a marker would end. It raises like `_abort`."""
+        _, partition = self._partitions.leader(name, number)
+        producer_id, producers = marker.producer_id, partition.unified_log.producers
+        if producer_id not in producers.transactions.open:
+            raise InvalidTransactionState(f"Producer {producer_id} has no open transaction in partition {partition}.")
+        if (epoch := producers.entries[producer_id].producer_epoch) != marker.producer_epoch:
+            raise ProducerFenced(f"Producer {producer_id} has epoch {epoch}, not {marker.producer_epoch}.")
+        return producers.transactions.open[producer_id].first_offset
+
+    async def _find_transaction(self, producer_id: int, key: GroupPartition) -> rpc.TransactionDescription | None:
+        """Returns the transaction whose coordinator will write a producer's marker to a partition, if there is one."""
+        topic = self._partitions.metadata.state.topics.get(TRANSACTION_STATE_TOPIC)
+        shards = range(len(topic.partitions)) if topic else ()
+        for response in await map_in_steps(partial(self._list_shard, producer_id), shards):
+            for listing in response.transactions:
+                lookup = rpc.TransactionRequest(listing.transactional_id)
+                description = await self._coordinators.call(rpc.DESCRIBE_TRANSACTION, lookup)
+                if key in description.partitions:
+                    return description
+        return None
+
+    async def _list_shard(self, producer_id: int, shard: int) -> rpc.ListTransactionsResponse:
+        listing = rpc.ListTransactionsRequest(shard, [producer_id])
+        return await self._coordinators.call_shard(shard, rpc.LIST_TRANSACTIONS, listing)
+
+
+def _describe_producer(producer_id: int, state: ProducerStateEntry, transaction: UnstableTransaction | None) -> Message:
+    has_records = any(batch.record_count and batch.producer_epoch == state.producer_epoch for batch in state.batches)
+    return {
+        "producer_id": producer_id,
+        "producer_epoch": state.producer_epoch,
+        "last_sequence": (state.next_sequence - 1) % SEQUENCE_MODULUS if has_records else -1,
+        "last_timestamp": state.batches[-1].timestamp,
+        "coordinator_epoch": NO_COORDINATOR_EPOCH,
+        "current_txn_start_offset": -1 if transaction is None else transaction.first_offset,
+    }
