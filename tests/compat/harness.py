@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import signal
 import subprocess
 import tempfile
 import uuid
@@ -20,7 +22,6 @@ PROGRAMS_DIR = Path(__file__).parent / "programs"
 TIMEOUT_S = 300
 
 # The reasons for which a test of an outside suite may be excluded.
-TRANSACTIONS = "Transactions are not supported."
 ACLS = "ACLs are not supported."
 
 
@@ -82,6 +83,25 @@ class Cluster:
 
             wait_until(has_read_all, TIMEOUT_S, f"{count} records of {topic}")
         return sorted(messages, key=lambda message: (message.partition, message.offset))
+
+    def read_committed(self, topic: str) -> list[rayqueue.Message]:
+        """Returns the records below the last stable offsets that have not been aborted, in each partition's order."""
+        settings = {"auto_offset_reset": "earliest", "stop_at": "latest", "isolation_level": "read_committed"}
+        with rayqueue.Consumer(topic, **settings, **self.client_settings) as consumer:
+            return list(consumer)
+
+
+def kill_leader(cluster: Cluster, topic: str) -> None:
+    """Kills the process that leads partition 0, and waits until the partition has a new leader and a full ISR."""
+    before = cluster.admin.describe_topic(topic).partitions[0]
+    [leader] = [one for one in rayqueue.status(cluster.name).processes if one.endpoint == before.endpoint]
+    os.kill(leader.pid, signal.SIGKILL)
+
+    def has_recovered() -> bool:
+        partitions = cluster.admin.describe_topic(topic).partitions
+        return partitions[0].leader_epoch > before.leader_epoch and all(len(one.isr) == 3 for one in partitions)
+
+    wait_until(has_recovered, TIMEOUT_S, "the recovery of the killed leader")
 
 
 def unique_name(prefix: str) -> str:

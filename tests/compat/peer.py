@@ -58,8 +58,11 @@ class Peer:
         except ConnectionError:
             self.close()
             response, self._connection = CLOSED, RawKafkaConnection(*self._address)
-        self.responses.append({api.name: _comparable(response, _IGNORED_FIELDS.union(omit))})
+        self.record(api, response, omit)
         return response
+
+    def record(self, api: KafkaApi, response: Any, omit: tuple[str, ...] = ()) -> None:
+        self.responses.append({api.name: _comparable(response, _IGNORED_FIELDS.union(omit))})
 
     # Topics
 

@@ -9,6 +9,7 @@ from typing import Any
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.codec import Message
 from tests.compat.peer import TIME_MS, Peer
+from tests.compat.transaction import Transaction
 from tests.kafka.support import build_batch, replace_payload, timed_batch
 
 Probe = Callable[[Peer], Any]
@@ -514,6 +515,85 @@ SETTINGS: dict[str, Probe] = {
     "unknown resource type": lambda p: p.ask(apis.LIST_CONFIG_RESOURCES, resource_types=[99]),
 }
 
+
+def with_transaction(protocol: int, probe: Callable[[Transaction], Any]) -> Probe:
+    return lambda peer: probe(Transaction(peer.create(2), protocol).init())
+
+
+def commit_as_member(transaction: Transaction, **changes: Any) -> None:
+    """Commits an offset for a member of a classic group, with changes to the fields that identify the member."""
+    member = transaction.peer.stable_member(5, group_instance_id="instance")
+    transaction.add_group().commit_offset(**member | changes).end(True).peer.committed()
+
+
+# Each of these runs with both versions of the protocol. The producer has been initialized.
+TRANSACTION_STEPS: dict[str, Callable[[Transaction], Any]] = {
+    "commit": lambda t: t.add().write().write().read().end(True).read().describe(),
+    "abort": lambda t: t.add().write().end(False).read().add().write().end(True).read(),
+    "open transaction": lambda t: t.add().write().add(1).write(1).add_group().commit_offset().describe().producers(),
+    "repeated commit": lambda t: t.add().write().end(True, keeps_epoch=True).end(True).read(),
+    "repeated abort": lambda t: t.add().write().end(False, keeps_epoch=True).end(False).read(),
+    "abort after a commit": lambda t: t.add().write().end(True, keeps_epoch=True).end(False).read(),
+    "commit after an abort": lambda t: t.add().write().end(False, keeps_epoch=True).end(True).read(),
+    "commit without a transaction": lambda t: t.end(True),
+    "abort without a transaction": lambda t: t.end(False),
+    "write after the end": lambda t: t.add().write().end(True, keeps_epoch=True).write().commit_offset(),
+    "duplicate batch": lambda t: t.add().write().write(sequence=0).write(sequence=5).end(True).read(),
+    "fenced producer": lambda t: t.add().write().fence().add().write().write(1).add_group().commit_offset().end(True),
+    "fenced producer initializes": lambda t: t.fence().init(resumes=True).init(3, resumes=True),
+    "new epoch": lambda t: t.init(resumes=True).add().write().init(resumes=True).read(),
+    "other producer id": lambda t: t.impersonate().add().write().add_group().commit_offset().end(False),
+    "timeout and commit": lambda t: t.init(transaction_timeout=1000).add().write().expire().write().end(True).read(),
+    "timeout and abort": lambda t: t.init(transaction_timeout=1000).add().write().expire().end(False),
+    "timeout and new epoch": lambda t: t.init(transaction_timeout=1000).add().write().expire().init(resumes=True),
+    "committed offset": lambda t: t.add_group().commit_offset().offsets().end(True).offsets(),
+    "aborted offset": lambda t: t.add_group().commit_offset().end(False).offsets(),
+    "offset of a missing partition": lambda t: t.add_group().commit_offset(partition=9),
+    "offset of a member": commit_as_member,
+    "offset of an old generation": lambda t: commit_as_member(t, generation_id=7),
+    "offset of an unknown member": lambda t: commit_as_member(t, member_id="other"),
+    "offset of a fenced instance": lambda t: commit_as_member(t, member_id="other", group_instance_id="instance"),
+    "offset of an instance without an id": lambda t: commit_as_member(
+        t, member_id="", generation_id=-1, group_instance_id="instance"
+    ),
+    "offset of a generation without a member": lambda t: commit_as_member(t, member_id=""),
+    "offset without a member": lambda t: commit_as_member(t, member_id="", generation_id=-1),
+}
+
+TRANSACTIONS: dict[str, Probe] = {
+    **{
+        f"{name} in version {protocol}": with_transaction(protocol, probe)
+        for name, probe in TRANSACTION_STEPS.items()
+        for protocol in (1, 2)
+    },
+    "coordinators": lambda p: p.ask(apis.FIND_COORDINATOR, key_type=1, coordinator_keys=["a", ""]),
+    "invalid timeouts": lambda p: [Transaction(p, 1).init(transaction_timeout=ms) for ms in (0, -1, HOUR_MS)],
+    "id without an epoch": lambda p: Transaction(p, 1).init(producer_id=5).init(transactional_id=None, producer_id=5),
+    "long id": lambda p: Transaction(p, 1).init(transactional_id=p.name + "x" * 300),
+    "unknown id": lambda p: Transaction(p.create(), 1).add().write().add_group().commit_offset().end(True).describe(),
+    "write without adding": with_transaction(1, lambda t: t.write(version=10).write().add(1).write()),
+    "offset without adding": with_transaction(1, lambda t: t.commit_offset(3).commit_offset()),
+    "fencing in old versions": with_transaction(1, lambda t: t.fence().add(version=1).add_group(1).end(True, 1)),
+    "missing partition": with_transaction(1, lambda t: t.add(0, 9).describe()),
+    "internal topic": with_transaction(1, lambda t: t.add(topic="__consumer_offsets")),
+    "batch without an id": with_transaction(2, lambda t: t.write(transactional_id=None)),
+    "ordinary batch in a transaction": with_transaction(2, lambda t: t.write().write(transactional=False)),
+    "first sequence is not 0": with_transaction(2, lambda t: t.write(sequence=5)),
+    "timestamps": with_transaction(2, lambda t: t.write().search().end(True).search()),
+    "list": with_transaction(
+        2, lambda t: t.list().write().list(state_filters=["Ongoing", "x"]).list(duration_filter=HOUR_MS)
+    ),
+    "list by pattern": with_transaction(
+        2, lambda t: [t.list(transactional_id_pattern=one) for one in ("pro.*", "pro", "(")]
+    ),
+    "producers of a missing partition": lambda p: Transaction(p.create(), 2).producers(9),
+    "operator aborts": with_transaction(2, lambda t: t.write().write_marker(False).await_markers().read()),
+    "operator aborts an old epoch": with_transaction(
+        2, lambda t: t.write().end(True, keeps_epoch=True).write_marker(False)
+    ),
+    "operator commits": with_transaction(2, lambda t: t.write().write_marker(True)),
+}
+
 PROBES: dict[str, Probe] = {
     f"{area}: {name}": probe
     for area, probes in {
@@ -524,6 +604,7 @@ PROBES: dict[str, Probe] = {
         "offsets": OFFSETS,
         "classic groups": CLASSIC_GROUPS,
         "consumer groups": CONSUMER_GROUPS,
+        "transactions": TRANSACTIONS,
         "topics": TOPICS,
         "settings": SETTINGS,
     }.items()

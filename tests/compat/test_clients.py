@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import random
 import re
 from collections.abc import Callable
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
 
+import rayqueue
 from tests.compat import install
 from tests.compat.harness import PROGRAMS_DIR, Cluster, run, unique_name
 
 pytestmark = pytest.mark.compat
 
 ALL_CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
+UNCOMMITTED, COMMITTED = "read_uncommitted", "read_committed"
 HEADERS = [("source", "compat"), ("trace", "1234")]
 # The values compress well, because some clients send a batch uncompressed if that is smaller.
 RECORDS = [(f"key-{number}", f"value-{number}-{'x' * 200}") for number in range(1000)]
@@ -37,8 +41,9 @@ class Kcat:
         used = re.findall(r"Produce MessageSet with .*, (\w+)\)$", log, re.MULTILINE)
         assert ("uncompressed" if codec == "none" else codec) in used
 
-    def consume(self, cluster: Cluster, topic: str, group: str, count: int) -> str:
-        options = ["-Xauto.offset.reset=earliest", "-c", count, "-f", r"%p\t%o\t%h\t%k\t%s\n", "-G", group, topic]
+    def consume(self, cluster: Cluster, topic: str, group: str, count: int, isolation: str = UNCOMMITTED) -> str:
+        options = [f"-Xisolation.level={isolation}"]
+        options += ["-Xauto.offset.reset=earliest", "-c", count, "-f", r"%p\t%o\t%h\t%k\t%s\n", "-G", group, topic]
         return run([*self._command(cluster), *options]).stdout
 
     def _command(self, cluster: Cluster) -> list[str]:
@@ -61,11 +66,12 @@ class JavaConsole:
         lines = "".join(f"{headers}\t{key}\t{value}\n" for key, value in RECORDS)
         run([*self._command("ConsoleProducer", cluster, topic), *options], input=lines)
 
-    def consume(self, cluster: Cluster, topic: str, group: str, count: int) -> str:
-        options = ["--group", group, "--from-beginning", "--max-messages", count]
+    def consume(self, cluster: Cluster, topic: str, group: str, count: int, isolation: str = UNCOMMITTED) -> str:
+        options = ["--group", group, "--from-beginning", "--max-messages", count, "--isolation-level", isolation]
         options += [f"--formatter-property=print.{field}=true" for field in ("partition", "offset", "headers", "key")]
         output = run([*self._command("consumer.ConsoleConsumer", cluster, topic), *options]).stdout
-        return re.sub("(Partition|Offset):", "", output).replace(":", "=")
+        rows = [line.split("\t") for line in re.sub("(Partition|Offset):", "", output).splitlines()]
+        return "".join("\t".join([*row[:2], row[2].replace(":", "="), *row[3:]]) + "\n" for row in rows)
 
     def _command(self, tool: str, cluster: Cluster, topic: str) -> list[str]:
         command = [*install.java(), f"org.apache.kafka.tools.{tool}"]
@@ -93,8 +99,12 @@ class Script:
     def produce(self, cluster: Cluster, topic: str, codec: str) -> None:
         self._run(cluster, topic=topic, codec=codec, headers=HEADERS, records=RECORDS)
 
-    def consume(self, cluster: Cluster, topic: str, group: str, count: int) -> str:
-        return self._run(cluster, topic=topic, group=group, count=count)
+    def consume(self, cluster: Cluster, topic: str, group: str, count: int, isolation: str = UNCOMMITTED) -> str:
+        return self._run(cluster, topic=topic, group=group, count=count, isolation=isolation)
+
+    def transact(self, cluster: Cluster, topic: str, group: str) -> None:
+        """Commits the value "committed" with the offset 1 for partition 0, and then aborts another value and offset."""
+        self._run(cluster, topic=topic, group=group, transactional_id=unique_name("txn"))
 
     def _run(self, cluster: Cluster, **task: object) -> str:
         task |= {"servers": cluster.bootstrap_servers, "token": cluster.token, "ca_file": str(cluster.ca_file)}
@@ -138,6 +148,14 @@ def test_native_consumer_reads_what_the_client_produced(client: str, codec: str,
     assert all([(name, value.decode()) for name, value in record.headers] == HEADERS for record in stored)
 
 
+@pytest.mark.parametrize("client", ["kafkajs", "aiokafka"])
+def test_client_aborts_and_commits(client: str, cluster: Cluster) -> None:
+    topic, group = cluster.create_topic(), unique_name("group")
+    CLIENTS[client].transact(cluster, topic, group)
+    assert [record.value for record in cluster.read_committed(topic)] == [b"committed"]
+    assert cluster.committed_offsets(group) == {0: 1}
+
+
 @pytest.mark.parametrize("client", CLIENTS)
 def test_group_commits_and_resumes(client: str, cluster: Cluster) -> None:
     topic, group = cluster.create_topic(), unique_name("group")
@@ -149,6 +167,36 @@ def test_group_commits_and_resumes(client: str, cluster: Cluster) -> None:
         output += CLIENTS[client].consume(cluster, topic, group, len(records))
         assert by_partition(output) == stored_lines(cluster, topic)
         assert cluster.committed_offsets(group) == cluster.end_offsets(topic)
+
+
+@pytest.mark.parametrize("isolation", [UNCOMMITTED, COMMITTED])
+@pytest.mark.parametrize("kind", ["untyped", "typed", "gzip"])
+@pytest.mark.parametrize("client", CLIENTS)
+def test_client_reads_past_markers_and_aborted_records(
+    client: str, kind: str, isolation: str, cluster: Cluster
+) -> None:
+    """A fetch reads one segment, so the small segments cause responses that have only markers or aborted records."""
+    topic, is_typed = unique_name("topic"), kind == "typed"
+    config = {"segment.bytes": 4096, "compression.type": "gzip" if kind == "gzip" else "producer"}
+    cluster.admin.create_topic(topic, 1, config=config, schema=pa.schema({"text": pa.string()}) if is_typed else None)
+    generator, expected = random.Random(0), []
+    with rayqueue.Producer(transactional_id=unique_name("txn"), **cluster.client_settings) as producer:
+        producer.init_transactions()
+        for number, is_commit in enumerate([False, True, True, False, False, True, False, True]):
+            producer.begin_transaction()
+            for size in (1, 5000, 1):
+                value = {"text": generator.randbytes(size).hex()}
+                text = json.dumps(value, separators=(",", ":"))
+                producer.produce(topic, value if is_typed else text, f"key-{number}", headers=HEADERS)
+                producer.flush()
+                expected += [text] * (is_commit or isolation == UNCOMMITTED)
+            if is_commit:
+                producer.commit_transaction()
+            else:
+                producer.abort_transaction()
+
+    output = CLIENTS[client].consume(cluster, topic, unique_name("group"), len(expected), isolation)
+    assert [line.split("\t")[-1] for line in output.splitlines()] == expected
 
 
 @pytest.mark.parametrize("client", CLIENTS)

@@ -51,6 +51,11 @@ DIFFERENCES = {
     "consumer groups: dynamic member leaves temporarily": ACCEPTED,
     "consumer groups: classic member joins": "A group has one protocol at a time.",
     "consumer groups: describe as a classic group": ACCEPTED,
+    "transactions: timeout and abort in version 1": ACCEPTED,
+    "transactions: long id": "A transactional id has at most 255 characters.",
+    "transactions: timestamps": "A search by time does not find markers.",
+    "transactions: operator aborts an old epoch": "WriteTxnMarkers needs an open transaction.",
+    "transactions: operator commits": "WriteTxnMarkers cannot commit.",
     "topics: colliding names": ACCEPTED,
     "settings: max.message.bytes=2147483647": "The value is lowered to socket.request.max.bytes.",
     "settings: min.insync.replicas=2": "min.insync.replicas cannot exceed the replication factor.",
@@ -62,7 +67,7 @@ DIFFERENCES = {
 
 
 def wait_for_coordinators(address: Address) -> Address:
-    """Waits until a server can manage groups and allocate producer ids, and returns its address."""
+    """Waits until a server can manage groups and transactions and allocate producer ids, and returns its address."""
     with closing(Peer(*address, "")) as peer:
 
         def is_ready() -> bool:
@@ -70,6 +75,8 @@ def wait_for_coordinators(address: Address) -> Address:
                 peer.call(apis.FIND_COORDINATOR, 0, key="a"),
                 peer.call(apis.OFFSET_FETCH, 7, group_id="a", topics=None),
                 peer.call(apis.INIT_PRODUCER_ID, transactional_id=None),
+                peer.call(apis.FIND_COORDINATOR, 1, key="a", key_type=1),
+                peer.call(apis.INIT_PRODUCER_ID, transactional_id="a", transaction_timeout=1000),
             ]
             return not any(response["error_code"] for response in responses)
 
@@ -81,6 +88,8 @@ def wait_for_coordinators(address: Address) -> Address:
 def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Address]:
     install.java()
     settings = {**SETTINGS, "offsets.topic.replication.factor": 1}
+    settings |= {f"transaction.state.log.{name}": 1 for name in ("num.partitions", "replication.factor", "min.isr")}
+    settings["transaction.abort.timed.out.transaction.cleanup.interval.ms"] = 100
     with local_kafka(tmp_path_factory.mktemp("kafka") / "broker", install.CACHE_DIR, settings) as port:
         yield wait_for_coordinators(("127.0.0.1", port))
 

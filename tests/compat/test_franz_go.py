@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.compat import install
-from tests.compat.harness import TRANSACTIONS, Cluster, difference, listed_tests, run
+from tests.compat.harness import Cluster, difference, listed_tests, run
 
 pytestmark = pytest.mark.compat
 
@@ -46,6 +46,7 @@ ALLOWED = [
     "TestShareGroupAckOnClose",
     "TestShareGroupETL",
     "TestShareGroupOffsetsAdmin",
+    "TestTxnEtl",
     "TestUnknownGroupOffsetFetchPinned",
 ]
 EXCLUDED = {
@@ -53,7 +54,6 @@ EXCLUDED = {
     "TestIssueProduceBrokerTooOldFailsRecords": difference(
         "Produce is advertised from version 0 although message formats 0 and 1 are rejected, so the test skips itself."
     ),
-    "TestTxnEtl": TRANSACTIONS,
 }
 # This test stops polling when it has seen any two of three topics, so it needs all of them in one response.
 SINGLE_NODE = ["Test848RegexBrokerResolves"]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat import install
-from tests.compat.harness import ACLS, PROGRAMS_DIR, TRANSACTIONS, Cluster, difference, listed_tests, run
+from tests.compat.harness import ACLS, PROGRAMS_DIR, Cluster, difference, listed_tests, run
 
 pytestmark = pytest.mark.compat
 
@@ -71,6 +71,8 @@ ALLOWED = [
     "producer::test_idempotent_producer_max_in_flight[2]",
     "producer::test_idempotent_producer_max_in_flight[5]",
     "producer::test_idempotent_producer_high_throughput",
+    "producer::test_transactional_producer_messages",
+    "producer::test_transactional_producer_offsets",
     "sasl::test_admin[PLAIN]",
     "sasl::test_produce_and_consume[PLAIN]",
     "sasl::test_client[PLAIN]",
@@ -82,8 +84,6 @@ EXCLUDED = {
     "admin::test_alter_replica_log_dirs": difference("AlterReplicaLogDirs is not supported."),
     "admin::test_describe_metadata_quorum": difference("DescribeQuorum is not supported."),
     "consumer::test_kafka_consumer_offsets_for_time_old": difference("The protocol of Kafka 0.10 is not supported."),
-    "producer::test_transactional_producer_messages": TRANSACTIONS,
-    "producer::test_transactional_producer_offsets": TRANSACTIONS,
     **{
         f"sasl::{test}[{mechanism}]": difference("PLAIN is the only SASL mechanism.")
         for test in ("test_admin", "test_produce_and_consume", "test_client")
@@ -92,6 +92,8 @@ EXCLUDED = {
 }
 # These tests assume one node. They put a replica on every node, or expect the records of all partitions in one poll.
 SINGLE_NODE = ["admin::test_alter_partition_reassignments", "admin::test_delete_records"]
+# The tests of transactions expect that this topic is created automatically with four partitions.
+TRANSACTIONS_TOPIC = "transactional_test_topic"
 
 
 def run_pytest(*arguments: str, cluster: object = None) -> str:
@@ -119,6 +121,8 @@ def test_suite(name: str, cluster: Cluster, extra_cluster: Callable[..., Cluster
     protocol = {"sasl": "SASL_PLAINTEXT", "ssl": "SSL"}.get(file, "PLAINTEXT")
     if protocol != "PLAINTEXT" or name in SINGLE_NODE:
         cluster = extra_cluster(protocol, brokers=1)
+    if "transactional" in name and TRANSACTIONS_TOPIC not in cluster.admin.list_topics():
+        cluster.admin.create_topic(TRANSACTIONS_TOPIC, partitions=4)
     if cluster.ca_file:
         shutil.copy(cluster.ca_file, tmp_path / "ca-cert")
     description = {

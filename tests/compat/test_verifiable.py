@@ -7,17 +7,22 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
-import signal
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-import rayqueue
 from rayqueue.testing import wait_until
 from tests.compat import install
-from tests.compat.harness import TIMEOUT_S, BackgroundProgram, Cluster, running, unique_name, write_properties
+from tests.compat.harness import (
+    TIMEOUT_S,
+    BackgroundProgram,
+    Cluster,
+    kill_leader,
+    running,
+    unique_name,
+    write_properties,
+)
 
 pytestmark = pytest.mark.compat
 
@@ -60,19 +65,6 @@ def wait_for_balance(consumers: list[BackgroundProgram]) -> None:
 def wait_for_more_acks(producer: BackgroundProgram) -> None:
     target = len(producer.lines()) + 500
     wait_until(lambda: len(producer.lines()) >= target, TIMEOUT_S, "more acknowledgements")
-
-
-def kill_leader(cluster: Cluster, topic: str) -> None:
-    """Kills the process that leads partition 0, and waits until the partition has a new leader and a full ISR."""
-    before = cluster.admin.describe_topic(topic).partitions[0]
-    [leader] = [one for one in rayqueue.status(cluster.name).processes if one.endpoint == before.endpoint]
-    os.kill(leader.pid, signal.SIGKILL)
-
-    def has_recovered() -> bool:
-        partitions = cluster.admin.describe_topic(topic).partitions
-        return partitions[0].leader_epoch > before.leader_epoch and all(len(one.isr) == 3 for one in partitions)
-
-    wait_until(has_recovered, TIMEOUT_S, "the recovery of the killed leader")
 
 
 @pytest.mark.parametrize(

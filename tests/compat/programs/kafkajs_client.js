@@ -15,8 +15,22 @@ async function produce(kafka, task) {
   await producer.disconnect();
 }
 
+async function transact(kafka, task) {
+  const producer = kafka.producer({ transactionalId: task.transactional_id, idempotent: true, maxInFlightRequests: 1 });
+  await producer.connect();
+  for (const [value, offset] of [["committed", "1"], ["aborted", "2"]]) {
+    const transaction = await producer.transaction();
+    const topics = [{ topic: task.topic, partitions: [{ partition: 0, offset }] }];
+    await transaction.send({ topic: task.topic, messages: [{ value }] });
+    await transaction.sendOffsets({ consumerGroupId: task.group, topics });
+    await (value === "committed" ? transaction.commit() : transaction.abort());
+  }
+  await producer.disconnect();
+}
+
 async function consume(kafka, task) {
-  const consumer = kafka.consumer({ groupId: task.group, maxWaitTimeInMs: 200 });
+  const readUncommitted = task.isolation === "read_uncommitted";
+  const consumer = kafka.consumer({ groupId: task.group, maxWaitTimeInMs: 200, readUncommitted });
   await consumer.connect();
   await consumer.subscribe({ topics: [task.topic], fromBeginning: true });
   let remaining = task.count;
@@ -45,7 +59,7 @@ const kafka = new Kafka({
   logCreator: () => (entry) => console.error(JSON.stringify(entry.log)),
   ...security,
 });
-(task.records ? produce : consume)(kafka, task).catch((error) => {
+(task.transactional_id ? transact : task.records ? produce : consume)(kafka, task).catch((error) => {
   console.error(error);
   process.exit(1);
 });
