@@ -224,6 +224,28 @@ def test_offset_is_unstable_until_its_transaction_ends(env):
     assert committed(True) == (0, 7)
 
 
+@pytest.mark.slow
+def test_librdkafka_commits_while_each_broker_fails(start_cluster):
+    env = start_cluster(brokers=3, config={"offsets.topic.num.partitions": 1})
+    topic, consumer = env.topic(), env.kafka_consumer()
+    producer = env.kafka_producer(transactional_id="txn")
+    producer.init_transactions(TIMEOUT)
+    for broker_id in range(3):
+        producer.begin_transaction()
+        producer.produce(topic, b"before")
+        assert producer.flush(TIMEOUT) == 0
+        env.cluster.kill_broker(broker_id)
+        producer.produce(topic, b"after")
+        position = [confluent_kafka.TopicPartition(topic, 0, broker_id + 1)]
+        producer.send_offsets_to_transaction(position, consumer.consumer_group_metadata(), TIMEOUT)
+        producer.commit_transaction(TIMEOUT)
+        assert consumer.committed(position, TIMEOUT)[0].offset == broker_id + 1
+        env.cluster.start_broker(broker_id)
+        for name in (topic, "__consumer_offsets", "__transaction_state"):
+            wait_until(lambda name=name: len(env.partition(name).isr) == 3, TIMEOUT, f"the full ISR of {name}")
+    assert [one.value() for one in env.kafka_read(topic)] == [b"before", b"after"] * 3
+
+
 # Reading
 
 
