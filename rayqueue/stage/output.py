@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
+
+import numpy as np
 
 from rayqueue.client.producer.accumulator import TopicBatch
 from rayqueue.producer import Producer
@@ -24,6 +26,8 @@ class OutputProducer(Producer):
         state, _ = self._call(partial(self._core.find_topic, topic))
         partition, batches = source_partition % state.partition_count, []
         for part in result if isinstance(result, Iterator) else [result]:
+            if isinstance(part, Mapping):
+                part = {name: _as_array(column) for name, column in part.items()}
             if part is not None:
                 batches += self._call(partial(self._core.prepare_table, state, part, None, None, partition))
         return batches
@@ -35,3 +39,8 @@ class OutputProducer(Producer):
     def keep_transaction_alive(self) -> None:
         """Renews the timeout of the open transaction, so that a slow batch does not abort it."""
         self._driver.run(self._transactions().keep_alive())
+
+
+def _as_array(column: Any) -> Any:
+    """Converts a list to an array of its objects. As in Ray Data, a function may return either kind of column."""
+    return np.fromiter(column, object, len(column)) if isinstance(column, list | tuple) else column

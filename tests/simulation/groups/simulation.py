@@ -231,7 +231,7 @@ class Faults:
         coordinators = self._cluster.coordinators
         alive = [broker_id for broker_id in BROKER_IDS if coordinators[broker_id].process.alive]
         self._cluster.elect(leader := self._random.choice(alive or BROKER_IDS))
-        return _event(f"elect broker {leader}")
+        return Injected(f"elect broker {leader}")
 
     def zombie_coordinator(self) -> Injected | None:
         """Elects another leader, while the previous one receives neither the metadata nor any append error."""
@@ -259,12 +259,12 @@ class Faults:
         def heal() -> None:
             log.reject_rate = log.loss_rate = log.delay_rate = 0.0
 
-        return Injected("failing appends", heal, _increase(lambda: log.faulty_appends, "faulty appends"))
+        return Injected("failing appends", heal, increase(lambda: log.faulty_appends, "faulty appends"))
 
     def compaction(self) -> Injected | None:
         removed = self._cluster.partition.compact(self._random)
         self._cluster.checker.compacted(self._cluster.partition.records)
-        return _event(f"compaction removes {removed} records") if removed else None
+        return Injected(f"compaction removes {removed} records") if removed else None
 
     def clock_drift(self) -> Injected | None:
         coordinator = self._cluster.coordinators[self._random.choice(BROKER_IDS)]
@@ -278,7 +278,7 @@ class Faults:
         broker_id = self._random.choice(BROKER_IDS)
         step_ms = self._random.choice((-3_600_000, -1_000, 1_000, 3_600_000))
         self._cluster.coordinators[broker_id].clock.step_wall(step_ms)
-        return _event(f"wall clock of broker {broker_id} steps by {step_ms} ms")
+        return Injected(f"wall clock of broker {broker_id} steps by {step_ms} ms")
 
     # Consumers and topics
 
@@ -319,22 +319,22 @@ class Faults:
         static = [(consumer.group_id, consumer.instance_id) for consumer in self._consumers if consumer.instance_id]
         group_id, instance_id = self._random.choice(static) if static and self._random.random() < 0.5 else ("g", "")
         self._consumers.append(SimulatedConsumer(self._cluster, name, group_id, topics, instance_id))
-        return _event(f"{name} joins")
+        return Injected(f"{name} joins")
 
     def subscribe(self) -> Injected | None:
         if (consumer := self._pick_consumer()) is None:
             return None
         topics = _random_subscription(self._cluster, 0.5) + (["missing"] if self._random.random() < 0.2 else [])
         consumer.subscribe(topics)
-        return _event(f"{consumer.name} subscribes to {topics}")
+        return Injected(f"{consumer.name} subscribes to {topics}")
 
     def change_topics(self) -> Injected:
         cluster, name = self._cluster, f"t{self._random.randrange(4)}"
         if name in cluster.topics and self._random.random() < 0.4 and len(cluster.topics) > 1:
             cluster.delete_topic(name)
-            return _event(f"delete {name}")
+            return Injected(f"delete {name}")
         cluster.add_partitions(name, self._random.randint(1, 3))
-        return _event(f"add partitions to {name}")
+        return Injected(f"add partitions to {name}")
 
     # The network
 
@@ -342,7 +342,7 @@ class Faults:
         streams = [consumer.stream for consumer in self._consumers if consumer.stream is not None]
         for stream in streams:
             stream.reset()
-        return _event(f"reset {len(streams)} streams") if streams else None
+        return Injected(f"reset {len(streams)} streams") if streams else None
 
     def stall_streams(self) -> Injected | None:
         """Delays heartbeats, and one request of each Kafka consumer, until the members may have reconnected."""
@@ -352,7 +352,7 @@ class Faults:
         for consumer in self._kafka_consumers:
             consumer.stall_us = self._random.randrange(100_000, 4_000_000)
         stalled = len(streams) + len(self._kafka_consumers)
-        return _event(f"stall {stalled} connections") if stalled else None
+        return Injected(f"stall {stalled} connections") if stalled else None
 
     def black_hole(self) -> Injected | None:
         consumer, black_holes = self._pick_consumer(), self._cluster.black_holes
@@ -371,7 +371,7 @@ class Faults:
         def heal() -> None:
             network.loss = network.duplication = 0.0
 
-        evidence = _increase(lambda: network.lost + network.duplicated, "lost or duplicated messages")
+        evidence = increase(lambda: network.lost + network.duplicated, "lost or duplicated messages")
         return Injected(f"lose {network.loss:.0%} of the messages", heal, evidence)
 
     def slow_network(self) -> Injected | None:
@@ -385,7 +385,7 @@ class Faults:
         def heal() -> None:
             network.delay_us_max = usual_us
 
-        return Injected("slow network", heal, _increase(lambda: network.sent, "delayed messages"))
+        return Injected("slow network", heal, increase(lambda: network.sent, "delayed messages"))
 
 
 def _random_subscription(cluster: Cluster, probability_of_all: float) -> list[str]:
@@ -401,15 +401,4 @@ def _restart(*nodes: Coordinator | SimulatedConsumer | KafkaConsumer) -> None:
 
 def _pause(name: str, process: Process | CoordinatorProcess) -> Injected:
     process.pause()
-    return Injected(f"pause {name}", process.resume, _increase(lambda: process.waited, "delayed events"))
-
-
-def _event(description: str) -> Injected:
-    """Returns a fault that has already taken effect and needs no healing."""
-    return Injected(description, lambda: None, lambda: "done")
-
-
-def _increase(counter: Callable[[], int], unit: str) -> Callable[[], str]:
-    """Returns the evidence that a fault took effect, which is empty until the counter increases."""
-    start = counter()
-    return lambda: f"{counter() - start} {unit}" if counter() > start else ""
+    return Injected(f"pause {name}", process.resume, increase(lambda: process.waited, "delayed events"))
