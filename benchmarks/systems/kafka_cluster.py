@@ -45,6 +45,8 @@ _BROKER_SETTINGS = {
     "offsets.topic.replication.factor": 1,
     "share.coordinator.state.topic.replication.factor": 1,
     "share.coordinator.state.topic.min.isr": 1,
+    "transaction.state.log.replication.factor": 1,
+    "transaction.state.log.min.isr": 1,
     # By default, the share coordinator waits 5 ms for further writes, which would limit a single consumer.
     "share.coordinator.append.linger.ms": 0,
     "group.initial.rebalance.delay.ms": 0,

@@ -18,6 +18,7 @@ from benchmarks.workloads import (
     ray_data,
     records,
     share_groups,
+    transactions,
 )
 from benchmarks.workloads.base import Workload
 
@@ -44,6 +45,9 @@ WORKLOADS: list[Workload] = [
     queues.THROUGHPUT,
     queues.WAIT,
     share_groups.WORKLOAD,
+    transactions.THROUGHPUT,
+    transactions.LATENCY,
+    transactions.STAGE,
     asyncio_client.WORKLOAD,
     connections.WORKLOAD,
     overload.WORKLOAD,

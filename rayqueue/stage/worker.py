@@ -51,7 +51,7 @@ log = logging.getLogger("rayqueue.stage")
 
 # The transaction of a dead worker blocks the target's readers for at most this time. A live worker renews it.
 TRANSACTION_TIMEOUT_MS = 20_000
-IDLE_POLL_S = 0.25
+MAX_POLL_S = 0.25  # A waiting worker notices a request to stop after this time.
 MAX_RETRY_DELAY_S = 60.0
 MIN_RECOVERY_DELAY_S = 0.05
 MAX_RECOVERY_DELAY_S = 5.0
@@ -220,7 +220,9 @@ class StageWorker:
     def _step(self) -> None:
         """Processes the next records, and commits if that is due."""
         self._waiting_since_s = started_s = time.monotonic()
-        timeout = IDLE_POLL_S if self._commit_at_s is None else max(0.0, self._commit_at_s - started_s)
+        timeout = MAX_POLL_S
+        if self._commit_at_s is not None:
+            timeout = min(timeout, max(0.0, self._commit_at_s - started_s))
         try:
             table = self._consumer.consume_arrow(self._spec.batch_size, timeout, self._columns)
         finally:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from rayqueue.server.groups.group import ConsumerGroup
-from tests.simulation.framework import Injected, Nemesis, Process, Result, problem_of
+from tests.simulation.framework import Injected, Nemesis, Process, Result, increase, problem_of
 from tests.simulation.groups.checker import classic_partitions
 from tests.simulation.groups.cluster import BROKER_IDS, Cluster, Coordinator
 from tests.simulation.groups.consumer import SimulatedConsumer

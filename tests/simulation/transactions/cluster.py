@@ -6,6 +6,8 @@ replicas through simulated connections, and their leaders run the real `Transact
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
@@ -27,7 +29,7 @@ from tests.simulation.partitions.coordinator import TOPIC_ID
 from tests.simulation.partitions.event_loop import EventLoop
 from tests.simulation.partitions.transport import SimulatedConnector
 from tests.simulation.partitions.world import BROKER_CONFIG, World
-from tests.simulation.runtime.coordinators import Coordinators
+from tests.simulation.runtime.coordinators import MAX_LATE_US, Coordinators
 from tests.simulation.runtime.leaders import Leaders
 from tests.simulation.runtime.process import CoordinatorProcess
 
@@ -134,7 +136,18 @@ class CoordinatorServices:
         self.groups.shards[0].step(groups.TransactionVerified(effect.verification, result))
 
     async def call(self, peer: Any, api: Any, request: Any, timeout_s: float) -> Any:
-        """Sends markers to a leader. The timeouts are short, so that repeated markers overtake each other."""
+        """Sends markers to a leader. While messages are disturbed, a copy can arrive much later."""
+        random = self._cluster.world.random
+        if random.random() < self._cluster.coordinators.fault_rate:
+            self._process.spawn(self._repeat(random.randrange(MAX_LATE_US) / 1e6, peer, api, request))
+        return await self._send(peer, api, request)
+
+    async def _repeat(self, delay_s: float, *call: Any) -> None:
+        await asyncio.sleep(delay_s)
+        with suppress(RayQueueError):  # The copy is lost.
+            await self._send(*call)
+
+    async def _send(self, peer: Any, api: Any, request: Any) -> Any:
         connection = await self._connector.connect(peer.host, peer.port, REQUEST_TIMEOUT_S)
         try:
             return await connection.call(api, request, REQUEST_TIMEOUT_S)
