@@ -138,7 +138,7 @@ class Queue:
         """Adds all items, or raises `Full` and adds none. Together, they can have up to 96 MiB."""
         run(self._handle.put(items, False, None))
 
-    # Taking
+    # ItemRequest
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
         """Removes and returns the oldest item. A consumer that dies or is interrupted while it waits loses nothing.
@@ -209,5 +209,9 @@ class Queue:
         self._handle.disconnect()
 
     def delete(self) -> None:
-        """Permanently deletes the queue with its items and its dead letters. Deleting it again has no effect."""
+        """Permanently deletes the queue with its items and its dead letters. Deleting it again has no effect.
+
+        Raises:
+            InvalidTopic: The queue holds the dead letters of another queue, which still needs it.
+        """
         run(self._handle.delete())

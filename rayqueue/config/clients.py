@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
+from rayqueue.config.names import MAX_ID_CHARACTERS
 from rayqueue.config.settings import (
     INT32_MAX,
     INT64_MAX,
@@ -35,7 +36,6 @@ from rayqueue.config.topic import PARTITIONERS
 from rayqueue.errors import ConfigError
 
 # The same limit as for a topic name.
-GROUP_ID_CHARS_MAX = 249
 BY_DURATION = "by_duration"
 
 # A partition leader keeps the sequence numbers of this many batches per producer to detect duplicates.
@@ -129,8 +129,8 @@ def offset_reset(value: Any) -> str:
 
 
 def _group_id(value: Any) -> str:
-    if not isinstance(value, str) or not 1 <= len(value) <= GROUP_ID_CHARS_MAX:
-        raise ValueError(f"a string of 1 to {GROUP_ID_CHARS_MAX} characters")
+    if not isinstance(value, str) or not 1 <= len(value) <= MAX_ID_CHARACTERS:
+        raise ValueError(f"a string of 1 to {MAX_ID_CHARACTERS} characters")
     return text(value)
 
 

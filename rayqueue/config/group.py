@@ -15,6 +15,7 @@ from rayqueue.errors import ConfigError
 MAX_RECORD_LOCKS = 10_000
 # Kafka's protocol has 16 bits for a delivery count.
 MAX_DELIVERY_COUNT = 2**15 - 1
+DEAD_LETTER_SETTING = "errors.deadletterqueue.topic.name"
 
 
 def _start_position(value: Any) -> str:

@@ -7,6 +7,7 @@ import re
 from rayqueue.errors import InvalidTopic
 
 MAX_NAME_LENGTH = 249
+MAX_ID_CHARACTERS = 249  # The limit for the ids of groups, members and instances.
 # Stores the members and the offsets of consumer groups. Each partition is the log of one shard of the groups.
 GROUPS_TOPIC = "__consumer_offsets"
 # Stores the delivery state of share groups. Each partition is the log of one shard of the share coordinator.

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import pickle
 import queue as standard_queue
+import signal
 import subprocess
 import sys
 import threading
@@ -317,6 +318,38 @@ def test_item_that_kills_its_worker_becomes_a_dead_letter(open_queue, shared_clu
         subprocess.run([sys.executable, "-c", program, queue.name, shared_cluster.bootstrap_servers]).returncode == -9
     )
     assert (queue.dead_letters.get(timeout=20), queue.get()) == ("poison", "next")
+
+
+def test_consumer_that_dies_while_it_waits_loses_nothing(open_queue, shared_cluster):
+    queue = open_queue(name=unique_name("queue"))
+    queue.put("first")
+    program = (
+        "import sys, rayqueue\n"
+        "queue = rayqueue.Queue(name=sys.argv[1], bootstrap_servers=sys.argv[2])\n"
+        "print(queue.get(), flush=True)\n"
+        "queue.get()"
+    )
+    command = [sys.executable, "-c", program, queue.name, shared_cluster.bootstrap_servers]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as consumer:
+        try:
+            assert consumer.stdout.readline() == "first\n"
+            with pytest.raises(Empty):  # The consumer's fetch reaches the leader before this one ends.
+                queue.get(timeout=0.2)
+            consumer.send_signal(signal.SIGSTOP)  # The leader then locks the item for a process that never reads it.
+            queue.put("second")
+        finally:
+            consumer.kill()
+    assert queue.get(timeout=20) == "second"
+
+
+def test_dead_letters_can_be_deleted_only_with_their_queue(open_queue):
+    queue = open_queue()
+    with pytest.raises(errors.InvalidTopic):
+        queue.dead_letters.delete()
+    queue.put("item")
+    queue.receive().reject("It is invalid.")
+    assert queue.dead_letters.get(timeout=20) == "item"
+    queue.delete()
 
 
 def test_queue_and_its_locks_survive_the_loss_of_each_broker(start_cluster):

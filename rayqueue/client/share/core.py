@@ -54,7 +54,7 @@ log = logging.getLogger("rayqueue.consumer")
 DELIVERY_COUNT = "delivery_count"
 ACKNOWLEDGE_TYPES = {kind.name.lower(): kind for kind in AcknowledgeType if kind is not AcknowledgeType.RETURN}
 # A poll waits this much longer than its timeout for a response that is on its way.
-RESPONSE_MARGIN_S = 0.5
+POLL_MARGIN_S = 0.5
 # The first use of a share group creates two internal topics.
 SUBSCRIBE_TIMEOUT_S = 30.0
 # Only the first ranges of a call have its error, so that the request stays small.
@@ -172,7 +172,7 @@ class ShareConsumerCore:
         self._polls[task] = None
         try:
             if not self._wakeup_requested:
-                await self._scheduler.wait(task, None if timeout is None else timeout + RESPONSE_MARGIN_S)
+                await self._scheduler.wait(task, None if timeout is None else timeout + POLL_MARGIN_S)
         finally:
             del self._polls[task]
             has_ended = task.done

@@ -65,14 +65,14 @@ class Demand:
     The caller owns this object, so it can give the records back even if an interrupt hides the end of its operation.
 
     Attributes:
-        needs_answer: Whether the fetch continues after its timeout until a leader has responded.
+        needs_response: Whether the fetch continues after its timeout until a leader has responded.
         acquired: The records, which all belong to one topic.
     """
 
     max_records: int
     min_records: int = 1
     provisional: bool = False
-    needs_answer: bool = False
+    needs_response: bool = False
     acquired: list[AcquiredBatches] = field(default_factory=list)
 
 
@@ -127,13 +127,13 @@ class ShareFetcher:
             wait = max(0.0, min(MAX_WAIT_S, min(deadline, retry_at) - scheduler.now()))
             if not partitions:
                 scheduler.record_error(self._last_error or no_leader_error())
-                await scheduler.sleep(retry_at - scheduler.now() if demand.needs_answer else wait)
+                await scheduler.sleep(retry_at - scheduler.now() if demand.needs_response else wait)
             elif len(partitions) == 1:
                 await self._acquire(*next(iter(partitions.items())), demand, wait)
             else:
                 await self._acquire_from_any(partitions, demand, wait)
-            is_answered = bool(partitions) and not self._failures
-            if demand.acquired or (scheduler.now() >= deadline and (is_answered or not demand.needs_answer)):
+            has_responded = bool(partitions) and not self._failures
+            if demand.acquired or (scheduler.now() >= deadline and (has_responded or not demand.needs_response)):
                 return
 
     async def open_partitions(self) -> None:

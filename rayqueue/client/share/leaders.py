@@ -19,7 +19,7 @@ from rayqueue.protocol.groups import GroupPartition
 
 CHECK_INTERVAL_S = 0.5
 # A leader can wait this long for the share coordinator before it responds.
-COORDINATOR_WAIT_S = 10.0
+MAX_LEADER_DELAY_S = 10.0
 
 
 class _Pending(NamedTuple):
@@ -103,7 +103,7 @@ class LeaderClient:
             del self._pending[token]
             on_response(self.as_retriable(response) if isinstance(response, RayQueueError) else response, received)
 
-        timeout = self.metadata.network.request_timeout + COORDINATOR_WAIT_S + wait_s
+        timeout = self.metadata.network.request_timeout + MAX_LEADER_DELAY_S + wait_s
         connection.send(api, request, receive, timeout, buffers)
 
     async def call(

@@ -128,7 +128,7 @@ class _Put:
 
 
 @dataclass(eq=False)
-class Taking(Demand):
+class ItemRequest(Demand):
     """The progress of one `get` or `receive`.
 
     Attributes:
@@ -370,86 +370,86 @@ class QueueCore:
         finally:
             self._room_order.release()
 
-    # Taking
+    # ItemRequest
 
-    async def acquire(self, taking: Taking, timeout: float | None) -> bool:
-        """Waits at most `timeout` seconds for the items, and returns whether `taking` has them."""
+    async def acquire(self, wanted: ItemRequest, timeout: float | None) -> bool:
+        """Waits at most `timeout` seconds for the items, and returns whether `wanted` has them."""
         await self._metadata.bootstrap()
-        taking.acquired, taking.restored, taking.acceptance = [], None, None
+        wanted.acquired, wanted.restored, wanted.acceptance = [], None, None
         await self._fetcher.wait_for_returns()
-        if taking.provisional and len(self._restored) >= taking.max_records:
-            taking.restored = [self._restored.popleft() for _ in range(taking.max_records)]
+        if wanted.provisional and len(self._restored) >= wanted.max_records:
+            wanted.restored = [self._restored.popleft() for _ in range(wanted.max_records)]
             return True
-        fetch = self._fetch(taking, timeout)
-        if timeout is None or taking.needs_answer:
+        fetch = self._fetch(wanted, timeout)
+        if timeout is None or wanted.needs_response:
             await self._scheduler.with_timeout(fetch, None if timeout is None else OUTAGE_TIMEOUT_S)
-            return bool(taking.acquired)
+            return bool(wanted.acquired)
         task = self._scheduler.start(fetch)
         try:
             if await self._scheduler.wait(task, timeout + RESPONSE_MARGIN_S):
                 task.result()
         finally:
             task.cancel()
-        return bool(taking.acquired)
+        return bool(wanted.acquired)
 
-    async def _fetch(self, taking: Taking, timeout: float | None) -> None:
+    async def _fetch(self, wanted: ItemRequest, timeout: float | None) -> None:
         started = self._scheduler.now()
         await self._ensure_open()
-        await self._fetcher.fetch(taking, timeout and max(0.0, started + timeout - self._scheduler.now()))
+        await self._fetcher.fetch(wanted, timeout and max(0.0, started + timeout - self._scheduler.now()))
 
-    def messages(self, taking: Taking) -> list[Message]:
+    def messages(self, wanted: ItemRequest) -> list[Message]:
         """Decodes the acquired records. Any thread may call this method."""
         assert self._layout is not None
         return [
             message
-            for acquired in taking.acquired
+            for acquired in wanted.acquired
             for decoded in decode_acquired(acquired, self._layout, Deserializers(None, None))
             for message in decoded.messages(0, len(decoded.offsets))
         ]
 
-    def values(self, taking: Taking) -> list[bytes | None]:
+    def values(self, wanted: ItemRequest) -> list[bytes | None]:
         """Returns the serialized items. Any thread may call this method."""
-        return [message.value for message in self.messages(taking)] if taking.restored is None else taking.restored
+        return [message.value for message in self.messages(wanted)] if wanted.restored is None else wanted.restored
 
-    async def accept(self, taking: Taking, timeout: float | None) -> bool:
+    async def accept(self, wanted: ItemRequest, timeout: float | None) -> bool:
         """Removes the items from the queue. Returns False if their locks had ended, which leaves them queued."""
-        if taking.restored is not None:
+        if wanted.restored is not None:
             return True
         call = [
             Acknowledgement(one.offsets.start, one.offsets.stop, AcknowledgeType.ACCEPT, one.delivery_count)
-            for one in taking.acquired
+            for one in wanted.acquired
         ]
-        acceptance = taking.acceptance = self._fetcher.acknowledgements.send(self._partition, call)
+        acceptance = wanted.acceptance = self._fetcher.acknowledgements.send(self._partition, call)
         try:
             await self._bounded(_result_of(acceptance), timeout)
         except InvalidRecordState:
             return False
         return True
 
-    async def fail(self, taking: Taking, position: int, failure: AcknowledgeType, error: str) -> None:
+    async def fail(self, wanted: ItemRequest, position: int, failure: AcknowledgeType, error: str) -> None:
         """Rejects or releases one of the acquired items, and gives the others back."""
-        if taking.restored is not None:
+        if wanted.restored is not None:
             return  # The caller abandons the call, which puts these items back.
-        counts = [(offset, one.delivery_count) for one in taking.acquired for offset in one.offsets]
+        counts = [(offset, one.delivery_count) for one in wanted.acquired for offset in one.offsets]
         kinds = (failure if index == position else AcknowledgeType.RETURN for index in range(len(counts)))
         outcomes = ((offset, (kind, count)) for (offset, count), kind in zip(counts, kinds, strict=True))
         call = [
             Acknowledgement(first, end, kind, count, error if kind is failure else "")
             for first, end, (kind, count) in runs(outcomes)
         ]
-        taking.acquired = []
+        wanted.acquired = []
         await self._scheduler.wait(self._fetcher.acknowledgements.send(self._partition, call), RESPONSE_MARGIN_S)
 
     async def finish(self, acknowledgement: Acknowledgement) -> None:
         """Sends the outcome of an item that `receive` has returned, and waits until it has been stored."""
         await self._bounded(_result_of(self._fetcher.acknowledgements.send(self._partition, [acknowledgement])), None)
 
-    async def abandon(self, taking: Taking) -> None:
+    async def abandon(self, wanted: ItemRequest) -> None:
         """Undoes a call that has failed or was cancelled, so that its items are not lost."""
-        if taking.restored is None and taking.acceptance is None:
-            self._fetcher.give_back(taking.acquired)
+        if wanted.restored is None and wanted.acceptance is None:
+            self._fetcher.give_back(wanted.acquired)
             return
-        acceptance, values = taking.acceptance, partial(self.values, taking)
+        acceptance, values = wanted.acceptance, partial(self.values, wanted)
         restoration = self._scheduler.spawn(self._put_back(acceptance))
         self._restorations[restoration] = None
         restoration.add_done_callback(partial(self._restorations.pop, restoration))

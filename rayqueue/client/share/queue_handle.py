@@ -28,7 +28,7 @@ from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.share.core import error_text
 from rayqueue.client.share.item_formats import item_format
-from rayqueue.client.share.queue_core import QueueCore, Taking, encode_items
+from rayqueue.client.share.queue_core import ItemRequest, QueueCore, encode_items
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
@@ -213,47 +213,49 @@ class QueueHandle:
         session = yield from self.open(timeout)
         if not count:
             return []
-        taking = Taking(min(count, INT32_MAX), min(count, INT32_MAX), provisional=True, needs_answer=timeout == 0)
+        wanted = ItemRequest(
+            min(count, INT32_MAX), min(count, INT32_MAX), provisional=True, needs_response=timeout == 0
+        )
         try:
             while True:
-                items = yield from self._acquire(session, taking, _remaining(timeout, started))
-                if (yield session.driver, session.core.accept(taking, _remaining(timeout, started) or None)):
+                items = yield from self._acquire(session, wanted, _remaining(timeout, started))
+                if (yield session.driver, session.core.accept(wanted, _remaining(timeout, started) or None)):
                     return items
         except BaseException:
-            session.driver.submit(session.core.abandon(taking))
+            session.driver.submit(session.core.abandon(wanted))
             raise
 
     def receive(self, block: bool, timeout: float | None) -> Steps[Task]:
         """Locks the next item."""
         timeout, started = _checked_timeout(block, timeout), time.monotonic()
         session = yield from self.open(timeout)
-        taking = Taking(1, needs_answer=timeout == 0)
+        wanted = ItemRequest(1, needs_response=timeout == 0)
         try:
-            (item,) = yield from self._acquire(session, taking, _remaining(timeout, started))
-            return Task(session, session.core.messages(taking)[0], item)
+            (item,) = yield from self._acquire(session, wanted, _remaining(timeout, started))
+            return Task(session, session.core.messages(wanted)[0], item)
         except BaseException:
-            session.driver.submit(session.core.abandon(taking))
+            session.driver.submit(session.core.abandon(wanted))
             raise
 
-    def _acquire(self, session: QueueSession, taking: Taking, timeout: float | None) -> Steps[list[Any]]:
+    def _acquire(self, session: QueueSession, wanted: ItemRequest, timeout: float | None) -> Steps[list[Any]]:
         """Locks items and deserializes them. An item that cannot be deserialized goes to the dead letters.
 
         A `SystemExit` can come from a module that the item imports, or from a signal handler. It therefore only fails
         this delivery, as it does in a task.
         """
-        if not (yield session.driver, session.core.acquire(taking, timeout)):
-            count = taking.max_records
+        if not (yield session.driver, session.core.acquire(wanted, timeout)):
+            count = wanted.max_records
             raise Empty(f"The queue {self.name!r} has {'no item' if count == 1 else f'fewer than {count} items'}.")
         items = []
-        for value in session.core.values(taking):
+        for value in session.core.values(wanted):
             try:
                 items.append(self._format.decode(value))
             except Exception as error:
                 failure = SerializationError(f"Failed to read an item as {self.format_name}: {error_text(error)}")
-                yield session.driver, session.core.fail(taking, len(items), AcknowledgeType.REJECT, error_text(failure))
+                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.REJECT, error_text(failure))
                 raise SerializationError(f"{failure}. The item was moved to the queue's dead letters.") from error
             except SystemExit as error:
-                yield session.driver, session.core.fail(taking, len(items), AcknowledgeType.RELEASE, error_text(error))
+                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.RELEASE, error_text(error))
                 raise
         return items
 

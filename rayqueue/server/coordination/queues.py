@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from rayqueue.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
-from rayqueue.config.names import INTERNAL_TOPICS, check_topic_name, dead_letter_queue_name
+from rayqueue.config.group import DEAD_LETTER_SETTING, MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
+from rayqueue.config.names import INTERNAL_TOPICS, MAX_ID_CHARACTERS, check_topic_name, dead_letter_queue_name
 from rayqueue.errors import ConfigError, InvalidGroup, InvalidTopic
 from rayqueue.protocol.controller import (
     MAX_QUEUE_ITEM_BYTES,
@@ -25,10 +25,8 @@ from rayqueue.server.coordination import topics
 from rayqueue.server.coordination.metadata import ClusterState, ControllerResult, GroupConfigRecord, Record
 from rayqueue.server.coordination.topics import ControllerContext, TopicCreator
 
-MAX_GROUP_ID_CHARACTERS = 249
 # Every process keeps the settings of all groups in memory.
 MAX_CONFIGURED_GROUPS = 100_000
-_DEAD_LETTER_SETTING = "errors.deadletterqueue.topic.name"
 
 # A record is larger than its item, and a dead letter is larger than its record.
 _RECORD_MARGIN_BYTES = 1 << 20
@@ -51,8 +49,8 @@ def describe_group_config(state: ClusterState, request: DescribeGroupConfigReque
 def alter_group_config(state: ClusterState, request: AlterGroupConfigRequest) -> ControllerResult:
     """Sets and removes overrides of a group atomically. The response waits for the connected replica actors."""
     group_id = request.group_id
-    if not 0 < len(group_id) <= MAX_GROUP_ID_CHARACTERS:
-        raise InvalidGroup(f"The group id must have 1 to {MAX_GROUP_ID_CHARACTERS} characters, not {len(group_id)}.")
+    if not 0 < len(group_id) <= MAX_ID_CHARACTERS:
+        raise InvalidGroup(f"The group id must have 1 to {MAX_ID_CHARACTERS} characters, not {len(group_id)}.")
     overrides = _changed_overrides(state, group_id, request.configs)
     response = GroupConfigResponse(-1, overrides)
     if request.validate_only:
@@ -66,7 +64,7 @@ def _changed_overrides(
 ) -> dict[str, str]:
     """Validates changes of a group's settings, and returns all of its overrides afterwards."""
     changes = GroupConfig.to_changes(given)
-    if (target := changes.get(_DEAD_LETTER_SETTING)) and target not in new_topics:
+    if (target := changes.get(DEAD_LETTER_SETTING)) and target not in new_topics:
         check_dead_letter_topic(state, target)
     merged = {**state.group_overrides.get(group_id, {}), **changes}
     if group_id not in state.group_overrides and len(state.group_overrides) >= MAX_CONFIGURED_GROUPS:
@@ -114,10 +112,10 @@ def open_queue(state: ClusterState, request: OpenQueueRequest, context: Controll
         records += _altered_topic(state, name, request.topic_configs, context)
     else:
         creator.add(_queue_spec(state, name, request.topic_configs, MAX_QUEUE_ITEM_BYTES + _RECORD_MARGIN_BYTES))
-        group_settings = {**_QUEUE_GROUP_SETTINGS, _DEAD_LETTER_SETTING: dead_letter_name, **group_settings}
+        group_settings = {**_QUEUE_GROUP_SETTINGS, DEAD_LETTER_SETTING: dead_letter_name, **group_settings}
     overrides = _changed_overrides(state, name, group_settings, [dead_letter_name])
     records += _group_records(state, name, overrides)
-    if overrides.get(_DEAD_LETTER_SETTING) == dead_letter_name and dead_letter_name not in state.topics:
+    if overrides.get(DEAD_LETTER_SETTING) == dead_letter_name and dead_letter_name not in state.topics:
         records += _add_dead_letter_queue(state, creator, dead_letter_name)
     waits = creator.waits if name not in state.topics else {name: topics.leader_waits(state, state.topics[name])}
     return topics.await_leaders([*records, *creator.records], [NamedError(name)], waits, request.timeout_ms)
@@ -138,5 +136,5 @@ def _add_dead_letter_queue(state: ClusterState, creator: TopicCreator, name: str
     """Creates a queue that is its own dead-letter topic, so that an item which fails there only moves to its end."""
     settings = {"errors.deadletterqueue.group.enable": "true"}
     creator.add(_queue_spec(state, name, settings, MAX_QUEUE_ITEM_BYTES + 2 * _RECORD_MARGIN_BYTES))
-    group_settings = {_DEAD_LETTER_SETTING: name, "share.delivery.count.limit": str(MAX_DELIVERY_COUNT)}
+    group_settings = {DEAD_LETTER_SETTING: name, "share.delivery.count.limit": str(MAX_DELIVERY_COUNT)}
     return _group_records(state, name, _changed_overrides(state, name, _QUEUE_GROUP_SETTINGS | group_settings, [name]))

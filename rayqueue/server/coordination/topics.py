@@ -13,6 +13,7 @@ from typing import Protocol
 import msgspec
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
+from rayqueue.config.group import DEAD_LETTER_SETTING
 from rayqueue.config.names import INTERNAL_TOPICS, check_topic_name
 from rayqueue.config.settings import INT64_MAX
 from rayqueue.config.topic import TopicConfig
@@ -313,6 +314,7 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
     records: list[Record] = []
     results = []
     waits: dict[str, Callable[[], frozenset[ActorKey]]] = {}
+    dependent_queues = _queues_by_dead_letter_topic(state, set(request.names))
     for name in request.names:
         try:
             topic = _find_topic(state, name)
@@ -322,6 +324,11 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
                 raise InvalidTopic(f"Cannot delete the internal topic {name!r}, which stores the progress of groups.")
             if name in waits:
                 raise UnknownTopicOrPartition(f"Topic {name!r} is listed twice.")
+            if (queue := dependent_queues.get(name)) is not None:
+                raise InvalidTopic(
+                    f"Cannot delete {name!r}, because it receives the dead letters of the queue {queue!r}. Remove its "
+                    f"items with get(), or delete both with `rayqueue queue delete {queue}`."
+                )
         except RayQueueError as error:
             results.append(NamedError(name, error.code, str(error)))
             continue
@@ -332,6 +339,17 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
         results.append(NamedError(name))
     progress = "The topic was deleted from the metadata, but its replicas have not all been removed yet."
     return _await_actors(records, results, waits, request.timeout_ms, progress, await_disconnected=False)
+
+
+def _queues_by_dead_letter_topic(state: ClusterState, deleted: set[str]) -> dict[str, str]:
+    """Returns the queues that remain after a deletion. A queue cannot finish a failed item without its dead letters."""
+    return {
+        target: group_id
+        for group_id, overrides in state.group_overrides.items()
+        if (target := overrides.get(DEAD_LETTER_SETTING)) in deleted
+        and group_id not in deleted
+        and state.is_queue(group_id)
+    }
 
 
 def alter_config(state: ClusterState, request: AlterConfigRequest, context: ControllerContext) -> ControllerResult:

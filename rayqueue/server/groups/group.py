@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from rayqueue.config.names import MAX_ID_CHARACTERS
 from rayqueue.errors import (
     FencedInstance,
     GroupMaxSizeReached,
@@ -71,8 +72,6 @@ from rayqueue.server.groups.records import (
     unpack_epochs,
 )
 from rayqueue.server.groups.share_group import ShareGroup
-
-MAX_ID_LENGTH = 249
 
 # The metadata of a group that has never had members.
 NO_METADATA = GroupMetadata(0, 0, 0, "")
@@ -593,8 +592,8 @@ class ShardState:
 
 def check_id(description: str, value: str) -> None:
     """Raises `InvalidGroup` if an id is empty or too long."""
-    if not 0 < len(value) <= MAX_ID_LENGTH:
-        raise InvalidGroup(f"The {description} must have 1 to {MAX_ID_LENGTH} characters, not {len(value)}.")
+    if not 0 < len(value) <= MAX_ID_CHARACTERS:
+        raise InvalidGroup(f"The {description} must have 1 to {MAX_ID_CHARACTERS} characters, not {len(value)}.")
 
 
 def fenced_instance_error(group_id: str, instance_id: str) -> FencedInstance:

@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.config.names import GROUPS_TOPIC, MAX_ID_CHARACTERS
 from rayqueue.errors import (
     BrokerNotAvailable,
     GroupCoordinatorNotAvailable,
@@ -39,7 +39,7 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.groups import classic_group, consumer_protocol
-from rayqueue.server.groups.group import MAX_ID_LENGTH, check_id
+from rayqueue.server.groups.group import check_id
 from rayqueue.server.groups.records import by_topic
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.kafka.topic_matcher import TopicMatcher
@@ -519,7 +519,7 @@ def authorized_operations(request: KafkaRequest) -> Message:
 
 def _new_member_id(prefix: str) -> str:
     suffix = f"-{uuid.uuid4()}"
-    return prefix[: MAX_ID_LENGTH - len(suffix)] + suffix
+    return prefix[: MAX_ID_CHARACTERS - len(suffix)] + suffix
 
 
 def error_fields(error: RayQueueError) -> Message:

@@ -210,7 +210,7 @@ class ActiveSharePartition:
         """Returns the offset at which the group starts if it has no state."""
         partition, reset = self.partition, self._config.share_auto_offset_reset
         log_start, end = partition.leader_log().start_offset, self.readable_end
-        if reset == "earliest" or (partition.config.queue_enable and self.group_id == partition.topic.name):
+        if reset == "earliest" or partition.config.queue_enable:
             return log_start
         if reset == "latest":
             return end
@@ -370,7 +370,7 @@ class ActiveSharePartition:
 
     def close_if_unused(self) -> None:
         """Frees the state if no member uses it and all work is done. A queue always keeps the state of its group."""
-        is_queue = self.partition.config.queue_enable and self.group_id == self.partition.topic.name
+        is_queue = self.partition.config.queue_enable
         if self.members or is_queue or self._writing is not None or self._archiving is not None:
             return
         if self.machine is None or not self.machine.in_flight_count:
