@@ -112,7 +112,8 @@ class TopicReader(RangeReader):
     def offsets_at(self, topic: str, partitions: Sequence[int], timestamp: int) -> list[int]:
         """Returns the offset of each partition for a time, `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`."""
         queries = [PartitionQuery(topic, partition, timestamp) for partition in partitions]
-        results = self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, self._core.metadata.list_offsets, queries))
+        list_offsets, read_committed = self._core.metadata.list_offsets, self._core.config.read_committed
+        results = self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, list_offsets, queries, read_committed))
         return [result.offset for result in results]
 
     def locate_dead_letters(self, group_id: str) -> DeadLetterBacklog:

@@ -128,6 +128,7 @@ class Sample:
         groups_complete: False if groups may be missing, because their coordinator did not respond.
         rates: The traffic of the replica actors that responded, without internal topics.
         logs: The leader's description of each partition, or the reason why there is none.
+        skipped: The numbers of markers and aborted records that the descriptions of these logs need.
         offline_replicas: The number of replicas on each broker that are fenced or cannot open their log.
     """
 
@@ -141,6 +142,7 @@ class Sample:
     groups_complete: bool
     rates: Rates | None
     logs: descriptions.Logs
+    skipped: descriptions.Skipped
     offline_replicas: dict[int, int]
 
     @property

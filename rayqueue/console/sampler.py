@@ -12,13 +12,13 @@ import dataclasses
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from aiohttp import web
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin import descriptions, queues
-from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, RecordKey
+from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, RangeKey, RecordKey
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.history import History
@@ -35,12 +35,12 @@ from rayqueue.console.timeline import Timeline
 from rayqueue.health.model import HealthModel
 from rayqueue.health.poller import ProcessPoller, cluster_report, expected_processes
 from rayqueue.health.status import ClusterStatus, TopicStatus
-from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import MetadataRequest, TopicInfo
 from rayqueue.protocol.groups import SHARE_GROUP, DescribeGroupResponse, shard_of
 from rayqueue.protocol.health import REPORT_TIMEOUT_S, Process
 from rayqueue.protocol.metrics import METRICS, ProcessMetrics, Traffic
-from rayqueue.protocol.replica import FIND_TIMESTAMPS, FindTimestampsRequest, LogDescription, TimestampQuery
+from rayqueue.protocol.replica import COUNT_SKIPPED, CountSkippedRequest, SkippedQuery, FIND_TIMESTAMPS, FindTimestampsRequest, LogDescription, TimestampQuery
 from rayqueue.protocol.share import SharePartitionSummary
 from rayqueue.server.coordination.metadata import (
     ClusterState,
@@ -50,6 +50,7 @@ from rayqueue.server.coordination.metadata import (
 )
 
 T = TypeVar("T")
+Key = TypeVar("Key", RecordKey, RangeKey)
 Responses = dict[Process, ProcessMetrics | None]
 
 # The pause between samples is the CPU time of the last sample times `PAUSE_FACTOR`, within these bounds.
@@ -82,6 +83,7 @@ class Sampler:
         self._view: MetadataView | None = None
         self._poller = ProcessPoller(context.connector)
         self._timestamps: dict[RecordKey, int] = {}
+        self._skipped: dict[RangeKey, int] = {}
         self._traffic = TrafficMeter()
         self._progress = ProgressMeter()
 
@@ -149,10 +151,16 @@ class Sampler:
         found, progress, is_complete = view.groups(responses)
         consumed = [(group, descriptions.group_topics(group, view.topics, view.topics_by_id)) for group in found]
         unconsumed = [descriptions.first_unconsumed(group.offsets, topics, logs) for group, topics in consumed]
-        await self._update_timestamps(view, [*unconsumed, queues.oldest_items(view.queues, progress, logs)])
+        ranges = descriptions.topic_ranges(logs)
+        for group, topics in consumed:
+            ranges |= descriptions.group_ranges(group.offsets, progress.get(group.group_id, ()), topics, logs)
+        await asyncio.gather(
+            self._update_timestamps(view, [*unconsumed, queues.oldest_items(view.queues, progress, logs)]),
+            self._update_skipped(view, ranges),
+        )
         described = [
             descriptions.describe_group(
-                group, topics, logs, self._timestamps, time_ms, progress.get(group.group_id, ())
+                group, topics, logs, self._timestamps, self._skipped, time_ms, progress.get(group.group_id, ())
             )
             for group, topics in consumed
         ]
@@ -170,7 +178,7 @@ class Sampler:
             status=status,
             processes=responses,
             brokers=[_broker_sample(broker, responses, totals) for broker in view.brokers],
-            topics=_topic_samples(view, status, logs, rates.values(), described),
+            topics=_topic_samples(view, status, logs, self._skipped, rates.values(), described),
             groups=groups,
             queues={
                 q.name: queues.describe_queue(q, view.topics, progress, logs, self._timestamps, time_ms)
@@ -179,6 +187,7 @@ class Sampler:
             groups_complete=is_complete,
             rates=add_rates(totals.values()) if totals else None,
             logs=logs,
+            skipped=self._skipped,
             offline_replicas=view.offline_replicas,
         )
 
@@ -196,22 +205,41 @@ class Sampler:
         self._timestamps = {
             key: at for key, at in self._timestamps.items() if key in keys and at != descriptions.NO_RECORD
         }
-        missing: defaultdict[Process, list[RecordKey]] = defaultdict(list)
-        for key in keys - self._timestamps.keys():
-            missing[view.leaders[key[0], key[1]]].append(key)
 
-        async def look_up(leader: Process, wanted: list[RecordKey]) -> None:
+        def request(batch: list[RecordKey]) -> FindTimestampsRequest:
+            return FindTimestampsRequest([TimestampQuery(*key) for key in batch])
+
+        results = await self._ask_leaders(view, keys - self._timestamps.keys(), FIND_TIMESTAMPS, request)
+        self._timestamps.update((key, descriptions.found_timestamp(result)) for key, result in results.items())
+
+    async def _update_skipped(self, view: MetadataView, ranges: set[RangeKey]) -> None:
+        """Counts the markers and the aborted records in ranges. The counts of the previous sample remain valid."""
+
+        def request(batch: list[RangeKey]) -> CountSkippedRequest:
+            return CountSkippedRequest([SkippedQuery(*key) for key in batch])
+
+        known = {key: count for key, count in self._skipped.items() if key in ranges}
+        results = await self._ask_leaders(view, ranges - known.keys(), COUNT_SKIPPED, request)
+        self._skipped = known | {key: result.count for key, result in results.items()}
+
+    async def _ask_leaders(
+        self, view: MetadataView, keys: set[Key], api: Api[T, Any], request: Callable[[list[Key]], T]
+    ) -> dict[Key, Any]:
+        """Returns the result for each key whose leader has responded without an error."""
+        by_leader: defaultdict[Process, list[Key]] = defaultdict(list)
+        for key in keys:
+            by_leader[view.leaders[key[0], key[1]]].append(key)
+        results: dict[Key, Any] = {}
+
+        async def ask(leader: Process, wanted: list[Key]) -> None:
             for start in range(0, len(wanted), MAX_SHORT_LIST):
                 batch = wanted[start : start + MAX_SHORT_LIST]
-                request = FindTimestampsRequest([TimestampQuery(*key) for key in batch])
-                if (response := await self._poller.call(leader, FIND_TIMESTAMPS, request)) is None:
+                if (response := await self._poller.call(leader, api, request(batch))) is None:
                     return
-                results = zip(batch, response.results, strict=True)
-                self._timestamps.update(
-                    (key, descriptions.found_timestamp(result)) for key, result in results if not result.error
-                )
+                results.update((key, one) for key, one in zip(batch, response.results, strict=True) if not one.error)
 
-        await asyncio.gather(*(look_up(leader, wanted) for leader, wanted in missing.items()))
+        await asyncio.gather(*(ask(leader, wanted) for leader, wanted in by_leader.items()))
+        return results
 
 
 class MetadataView:
@@ -336,6 +364,7 @@ def _topic_samples(
     view: MetadataView,
     status: ClusterStatus,
     logs: descriptions.Logs,
+    skipped: descriptions.Skipped,
     rates: Iterable[dict[bytes, Rates]],
     groups: list[GroupDescription],
 ) -> dict[str, TopicSample]:
@@ -356,7 +385,7 @@ def _topic_samples(
         return TopicSample(
             info=topic,
             status=status,
-            records=sum(one.high_watermark - one.log_start for one in found) if is_complete else None,
+            records=add_known(descriptions.count_records(one, skipped) for one in found) if is_complete else None,
             size=sum(one.size for one in found) if is_complete else None,
             rates=add_rates(topic_rates[topic.topic_id]) if topic.topic_id in topic_rates else None,
             groups={group: add_known(values) for group, values in lags.get(topic.name, {}).items()},
@@ -422,7 +451,7 @@ class ProgressMeter:
     def _measure(self, group: GroupDescription, now_s: float) -> GroupSample:
         window, lag = self._windows[group.group], group.lag
         if lag is not None:
-            end = sum(offset.end or 0 for offset in group.offsets)
+            end = sum(offset.last_stable_offset or 0 for offset in group.offsets)
             committed = [offset.committed for offset in group.offsets if offset.committed is not None]
             # A share group finishes records out of order, so its oldest unfinished offset understates its progress.
             position = end - lag if group.type == SHARE_GROUP else sum(committed)

@@ -249,7 +249,7 @@ async def describe_topic(request: web.Request) -> web.Response:
         raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
 
     def describe(index: int) -> Json:
-        partition = describe_partition(topic.info.partitions[index], sample.logs[name, index])
+        partition = describe_partition(topic.info.partitions[index], sample.logs[name, index], sample.skipped)
         return {**asdict(partition), "offline": topic.status.partitions[index].offline}
 
     return json_response(

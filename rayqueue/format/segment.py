@@ -121,6 +121,7 @@ class Segment:
         synced_size: The value that `size` had before the last fsync of the data file.
         checkpointed: Whether the file names and the index were durable at the last checkpoint, and have not changed.
         timestamps: The result of the last call to `load_timestamps`.
+        skipped_counts: The results that `Log.count_skipped` remembers for parts of the index.
     """
 
     __slots__ = (
@@ -137,6 +138,7 @@ class Segment:
         "layout",
         "next_offset",
         "size",
+        "skipped_counts",
         "synced_size",
         "timestamps",
     )
@@ -155,6 +157,7 @@ class Segment:
         self.index = (0, b"")
         self.checkpointed = False
         self.timestamps = Timestamps()
+        self.skipped_counts: dict[tuple[int, bool], tuple[int, int]] = {}
 
     @property
     def sparse(self) -> bool:
@@ -225,6 +228,7 @@ class Segment:
         """
         written, buffered = self.index
         kept = min(written, batch_count)
+        self.skipped_counts = {}
         self.close_files()
         data_file = self._files.open_append(self.data_path, create=False)
         index_file = self._files.open_append(self.index_path)

@@ -356,12 +356,17 @@ class ListOffsetsRequest(ApiMessage):
 
 
 class OffsetResult(ApiMessage):
-    """An offset and the timestamp of its record. The offset is -1 if there is no such record."""
+    """An offset and the timestamp of its record. The offset is -1 if there is no such record.
+
+    Attributes:
+        last_marker_offset: For `LATEST_TIMESTAMP`, the same as in `LogDescription`.
+    """
 
     offset: int = -1
     timestamp: int = -1
     error: int = 0
     message: str = ""
+    last_marker_offset: int = -1
 
 
 class ListOffsetsResponse(ApiMessage):
@@ -381,7 +386,7 @@ class DeleteRecordsRequest(ApiMessage):
 
 
 class TimestampQuery(ApiMessage):
-    """Looks up the first committed record at or after an offset. The result has its offset and its timestamp."""
+    """Looks up the offset and the timestamp of the first record from `offset` on that `read_committed` returns."""
 
     topic_id: TopicId
     partition: int
@@ -390,6 +395,36 @@ class TimestampQuery(ApiMessage):
 
 class FindTimestampsRequest(ApiMessage):
     queries: ShortList[TimestampQuery]
+
+
+class SkippedQuery(ApiMessage):
+    """Counts the offsets from `start` up to but excluding `end` that a consumer skips because of transactions.
+
+    A lag is the length of a range minus this number. It is 0 for a range that starts after the log's last marker.
+
+    Attributes:
+        read_committed: Whether aborted records count as well as markers.
+    """
+
+    topic_id: TopicId
+    partition: int
+    start: int
+    end: int
+    read_committed: bool = True
+
+
+class CountSkippedRequest(ApiMessage):
+    queries: ShortList[SkippedQuery]
+
+
+class SkippedResult(ApiMessage):
+    count: int = 0
+    error: int = 0
+    message: str = ""
+
+
+class CountSkippedResponse(ApiMessage):
+    results: list[SkippedResult]
 
 
 class MeasureQuery(ApiMessage):
@@ -505,7 +540,11 @@ class FindWrittenResponse(ApiMessage):
 
 
 class LogDescription(ApiMessage):
-    """Describes the log of one replica. The size is in bytes."""
+    """Describes the log of one replica. The size is in bytes.
+
+    Attributes:
+        last_marker_offset: No marker or aborted record is above this offset. It is -1 if the log has never had one.
+    """
 
     topic_id: bytes
     partition: int
@@ -517,6 +556,7 @@ class LogDescription(ApiMessage):
     high_watermark: int
     leader_epoch: int
     last_stable_offset: int
+    last_marker_offset: int
 
 
 class DescribeLogsResponse(ApiMessage):
@@ -536,3 +576,4 @@ VERIFY_BATCH = Api(10_109, "VerifyBatch", VerifyBatchRequest, Empty)
 SHARE_MEMORY = Api(10_110, "ShareMemory", Empty, SharedMemory)
 LOCATE_DATA = Api(10_111, "LocateData", Empty, DataDirectory)
 FIND_TIMESTAMPS = Api(10_112, "FindTimestamps", FindTimestampsRequest, ListOffsetsResponse)
+COUNT_SKIPPED = Api(10_113, "CountSkipped", CountSkippedRequest, CountSkippedResponse)

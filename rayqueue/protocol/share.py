@@ -327,10 +327,10 @@ class SharePartitionSummary(ApiMessage):
     dead_count: int
     leader_epoch: int
 
-    def waiting(self, log_start: int, high_watermark: int) -> int:
-        """Returns the number of records that wait for a delivery, given the offsets of the partition's log."""
+    def waiting(self, log_start: int, end: int) -> int:
+        """Returns the number of offsets below `end` that wait for a delivery, including those that will be skipped."""
         available = min(self.available, max(0, self.next_offset - log_start))
-        return available + max(0, high_watermark - max(self.next_offset, log_start))
+        return available + max(0, end - max(self.next_offset, log_start))
 
 
 class ShareGroupState(ApiMessage):

@@ -155,6 +155,7 @@ from rayqueue.protocol.replica import (
     FindTimestampsRequest,
     LogDescription,
     OffsetResult,
+    SkippedResult,
     TimestampQuery,
 )
 from rayqueue.protocol.share import (
@@ -264,7 +265,8 @@ class AdminCore:
             by_name = await self._topics(names)
             topics = [by_name[name] for name in names]
         logs = await self._describe_logs(topics)
-        return [descriptions.describe_topic(topic, logs) for topic in topics]
+        skipped = await self._count_skipped(descriptions.topic_ranges(logs), topics)
+        return [descriptions.describe_topic(topic, logs, skipped) for topic in topics]
 
     # Schemas
 
@@ -333,11 +335,13 @@ class AdminCore:
             _check_results(validated.results, "change")
             candidates = [RetentionChange.of(info, changes, stored)]
         deleting = [change for change in candidates if change.changes]
-        logs = await self._describe_logs([change.topic for change in deleting])
+        topics = [change.topic for change in deleting]
+        logs = await self._describe_logs(topics)
+        skipped = await self._count_skipped(descriptions.topic_ranges(logs), topics)
         affected = []
         for change in deleting:
-            description = descriptions.describe_topic(change.topic, logs)
-            if any(partition.records != 0 for partition in description.partitions):
+            description = descriptions.describe_topic(change.topic, logs, skipped)
+            if any(one.error or one.start_offset != one.end_offset for one in description.partitions):
                 affected.append(change.describe(description, await self._first_recent_offsets(change, description)))
         return affected
 
@@ -466,7 +470,8 @@ class AdminCore:
         topics = descriptions.group_topics(response, known, {topic.topic_id: topic for topic in known.values()})
         logs = await self._describe_logs(topics)
         timestamps = await self._find_timestamps(descriptions.first_unconsumed(response.offsets, topics, logs))
-        return descriptions.describe_group(response, topics, logs, timestamps, wall_ms(), shares)
+        skipped = await self._count_skipped(descriptions.group_ranges(response.offsets, shares, topics, logs), topics)
+        return descriptions.describe_group(response, topics, logs, timestamps, skipped, wall_ms(), shares)
 
     async def reset_group_offsets(
         self, group: str, to: str | datetime | int | PartitionMap[int], dry_run: bool, topics: Iterable[str] | None
@@ -607,14 +612,14 @@ class AdminCore:
         reader_group = name if queues.is_queue(topic) else queues.resend_group_name(group)
         shares = await self._share_progress(reader_group)
         logs = await self._describe_logs([topic])
-        offsets = descriptions.describe_offsets(descriptions.start_offsets(shares), {}, [topic], logs, {}, wall_ms())
+        skipped = await self._count_skipped(descriptions.group_ranges((), shares, [topic], logs), [topic])
+        offsets = descriptions.describe_share_offsets(shares, [topic], logs, {}, skipped, wall_ms())
         for offset in offsets:
-            if offset.error:
-                raise NotLeaderOrFollower(f"Cannot read {name}-{offset.partition}. {offset.error}")
+            if offset.waiting is None:
+                reason = offset.error or "The leader did not respond."
+                raise NotLeaderOrFollower(f"Cannot read {name}-{offset.partition}. {reason}")
         queue = source if source is not None and queues.is_queue(source) else None
-        return DeadLetterBacklog(
-            group, queue, topic, reader_group, descriptions.with_share_progress(offsets, [topic], shares)
-        )
+        return DeadLetterBacklog(group, queue, topic, reader_group, offsets)
 
     async def _queues(self, names: Iterable[str] | None) -> tuple[list[TopicInfo], dict[str, TopicInfo]]:
         """Returns the named queues or all of them, and all topics."""
@@ -701,6 +706,13 @@ class AdminCore:
         return {
             key: descriptions.found_timestamp(outcome) for key, outcome in outcomes if isinstance(outcome, OffsetResult)
         }
+
+    async def _count_skipped(self, ranges: set[descriptions.RangeKey], topics: list[TopicInfo]) -> descriptions.Skipped:
+        """Returns the number of skipped offsets in each range, unless its leader is unavailable."""
+        names, keys = {topic.topic_id: topic.name for topic in topics}, list(ranges)
+        queries = [PartitionQuery(names[topic_id], number, (start, end), topic_id) for topic_id, number, start, end in keys]
+        outcomes = zip(keys, await self._ask_available_leaders(queries, self._metadata.count_skipped), strict=True)
+        return {key: outcome.count for key, outcome in outcomes if isinstance(outcome, SkippedResult)}
 
     async def _ask_available_leaders(self, queries: list[PartitionQuery], send: SendQueries[Any]) -> list[Any]:
         """Returns the result of each query, or the reason why there is none after `DESCRIBE_TIMEOUT_S`."""

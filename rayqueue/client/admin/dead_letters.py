@@ -113,7 +113,7 @@ class DeadLetterClient:
         on_progress: Callable[[int], object] | None,
     ) -> ResendResult:
         """Resends the letters that were waiting at the start, so that a record which fails again is not repeated."""
-        ends = {offset.partition: offset.end or 0 for offset in backlog.offsets}
+        ends = {offset.partition: offset.last_stable_offset or 0 for offset in backlog.offsets}
         unfinished = {offset.partition for offset in backlog.offsets if offset.waiting}
         remaining, resent, skipped = backlog.waiting, 0, Counter[str]()
         kept: list[Message] = []  # These stay locked until the end, so that they are not delivered again.
@@ -292,7 +292,7 @@ def read_dead_letters(
         check_open: Raises an error to end the call. It is called before every read.
     """
     for offset in backlog.offsets:
-        position, end = max(offset.committed or 0, offset.start or 0), offset.end or 0
+        position, end = max(offset.committed or 0, offset.start or 0), offset.last_stable_offset or 0
         partition = TopicPartition(offset.topic, offset.partition, position)
         if position < end:
             consumer.assign([partition])

@@ -35,6 +35,10 @@ RecordKey = tuple[bytes, int, int]
 NO_RECORD = 2**63 - 1  # This time is in the future, so its age counts as zero.
 # Maps an offset to the timestamp of the first record from there on, or to `NO_RECORD` if there is none.
 Timestamps = Mapping[RecordKey, int]
+# A topic id, a partition, the first offset of a range and the offset after its last one.
+RangeKey = tuple[bytes, int, int, int]
+# Maps a range to the number of its offsets that markers and aborted records take.
+Skipped = Mapping[RangeKey, int]
 
 
 @dataclass(frozen=True)
@@ -71,6 +75,8 @@ class PartitionDescription:
         elr: The eligible leader replicas, which are out of sync but have every acknowledged record (KIP-966).
         unclean_epoch: The last leader epoch that began with an unclean election, or -1.
         suspect: The replicas that found corrupt or missing data and have not recovered yet.
+        last_stable_offset: The first offset of the oldest open transaction, or `end_offset` if there is none.
+        skipped_offsets: The number of offsets below `last_stable_offset` that markers and aborted records take.
     """
 
     partition: int
@@ -90,13 +96,15 @@ class PartitionDescription:
     elr: list[int] = field(default_factory=list)
     unclean_epoch: int = -1
     suspect: list[int] = field(default_factory=list)
+    last_stable_offset: int | None = None
+    skipped_offsets: int | None = None
 
     @property
     def records(self) -> int | None:
-        """The end offset minus the start offset, or `None`. A compacted partition may have fewer records."""
-        if self.start_offset is None or self.end_offset is None:
+        """The number of records that `read_committed` returns, or `None`. A compacted partition may have fewer."""
+        if self.start_offset is None or self.last_stable_offset is None or self.skipped_offsets is None:
             return None
-        return self.end_offset - self.start_offset
+        return self.last_stable_offset - self.start_offset - self.skipped_offsets
 
 
 @dataclass(frozen=True)
@@ -356,6 +364,10 @@ class GroupOffset:
             `None` in other groups, and if the leader did not respond.
         in_flight: In a share group, the number of records that are locked. It is `None` in other groups.
         dead: In a share group, the number of records that the group has ever given up. It is `None` in other groups.
+        blocked_offsets: The number of offsets from the last stable offset to `end`. Readers cannot reach them until an
+            open transaction ends, so they do not count as lag.
+        skipped_offsets: The number of offsets ahead of the group that markers and aborted records take. They do not
+            count as lag either. It is `None` if the leader did not respond.
     """
 
     topic: str
@@ -371,19 +383,27 @@ class GroupOffset:
     waiting: int | None = None
     in_flight: int | None = None
     dead: int | None = None
+    blocked_offsets: int = 0
+    skipped_offsets: int | None = 0
+
+    @property
+    def last_stable_offset(self) -> int | None:
+        """The offset up to which `read_committed` can read, or `None` if the leader did not respond."""
+        return None if self.end is None else self.end - self.blocked_offsets
 
     @property
     def lag(self) -> int | None:
-        """The number of records from the committed offset to the end, or `None` if the leader is unavailable.
+        """The number of records that the group can read and has not committed, or `None` if the leader is unavailable.
 
+        These are the records that `read_committed` returns from the committed offset on.
         Without a committed offset, all records in the partition count. Records that retention deleted never count.
         In a share group, the lag is the number of records that are waiting or in flight.
         """
-        if self.start is None or self.end is None:
+        if self.start is None or self.last_stable_offset is None or self.skipped_offsets is None:
             return None
         if self.waiting is not None and self.in_flight is not None:
             return self.waiting + self.in_flight
-        return max(0, self.end - max(self.committed or 0, self.start))
+        return max(0, self.last_stable_offset - max(self.committed or 0, self.start)) - self.skipped_offsets
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
@@ -527,12 +547,59 @@ def _offset_line(offset: GroupOffset) -> str:
 # Construction from responses
 
 
-def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:
+def range_with_markers(log: LogDescription | str, offset: int = 0) -> RangeKey | None:
+    """Returns the readable range from an offset on if it can contain markers, which only its leader can count."""
+    if isinstance(log, str):
+        return None
+    start = max(offset, log.log_start)
+    has_markers = start <= log.last_marker_offset and start < log.last_stable_offset
+    return (log.topic_id, log.partition, start, log.last_stable_offset) if has_markers else None
+
+
+def skipped_offsets(log: LogDescription, offset: int, skipped: Skipped) -> int | None:
+    """Returns the number of readable offsets from an offset on that have no record, or None if it is unknown."""
+    key = range_with_markers(log, offset)
+    return 0 if key is None else skipped.get(key)
+
+
+def count_records(log: LogDescription, skipped: Skipped) -> int | None:
+    """Returns `PartitionDescription.records` without the rest of the description."""
+    count = skipped_offsets(log, 0, skipped)
+    return None if count is None else log.last_stable_offset - log.log_start - count
+
+
+def topic_ranges(logs: Logs) -> set[RangeKey]:
+    """Returns the ranges of `Skipped` that `describe_topic` needs."""
+    return set(filter(None, map(range_with_markers, logs.values())))
+
+
+def group_ranges(
+    commits: Sequence[CommittedOffset], shares: Sequence[SharePartitionSummary], topics: list[TopicInfo], logs: Logs
+) -> set[RangeKey]:
+    """Returns the ranges of `Skipped` that `describe_group` and `describe_share_offsets` need."""
+    positions = _positions(commits, shares)
+    return {
+        key
+        for topic in topics
+        for info in topic.partitions
+        if (key := range_with_markers(logs[topic.name, info.partition], positions.get((topic.topic_id, info.partition), 0)))
+    }
+
+
+def _positions(
+    commits: Sequence[CommittedOffset], shares: Sequence[SharePartitionSummary]
+) -> dict[tuple[bytes, int], int]:
+    """Returns the offset in each partition from which on all records count as lag."""
+    positions = {(one.topic_id, one.partition): one.offset for one in commits}
+    return positions | {(one.partition.topic_id, one.partition.partition): one.next_offset for one in shares}
+
+
+def describe_topic(topic: TopicInfo, logs: Logs, skipped: Skipped) -> TopicDescription:
     """Combines a topic's metadata with the state of its logs."""
     return TopicDescription(
         name=topic.name,
         topic_id=topic.topic_id.hex(),
-        partitions=[describe_partition(info, logs[topic.name, info.partition]) for info in topic.partitions],
+        partitions=[describe_partition(info, logs[topic.name, info.partition], skipped) for info in topic.partitions],
         schema=resolved_columns(topic.schema) if topic.typed else None,
         key_column=topic.key_column or None,
         configs=dict(sorted(topic.configs.items())),
@@ -541,7 +608,7 @@ def describe_topic(topic: TopicInfo, logs: Logs) -> TopicDescription:
     )
 
 
-def describe_partition(info: PartitionInfo, log: LogDescription | str) -> PartitionDescription:
+def describe_partition(info: PartitionInfo, log: LogDescription | str, skipped: Skipped) -> PartitionDescription:
     """Combines a partition's metadata with its leader's log, or with the reason why the leader did not respond."""
     description = PartitionDescription(
         partition=info.partition,
@@ -565,6 +632,8 @@ def describe_partition(info: PartitionInfo, log: LogDescription | str) -> Partit
         size=log.size,
         segments=log.segments,
         path=log.path,
+        last_stable_offset=log.last_stable_offset,
+        skipped_offsets=skipped_offsets(log, 0, skipped),
     )
 
 
@@ -634,7 +703,7 @@ def first_unconsumed(
         for info in topic.partitions:
             if not isinstance(log := logs[topic.name, info.partition], str):
                 offset = max(committed.get((topic.topic_id, info.partition), NO_OFFSET), log.log_start)
-                if offset < log.high_watermark:
+                if offset < log.last_stable_offset:
                     found[topic.name, info.partition] = topic.topic_id, info.partition, offset
     return found
 
@@ -644,6 +713,7 @@ def describe_group(
     topics: list[TopicInfo],
     logs: Logs,
     timestamps: Timestamps,
+    skipped: Skipped,
     now_ms: int,
     shares: Sequence[SharePartitionSummary] = (),
 ) -> GroupDescription:
@@ -654,16 +724,15 @@ def describe_group(
         topics: The result of `group_topics`.
         logs: The logs of these topics.
         timestamps: The timestamps for the result of `first_unconsumed`, as far as they are known.
+        skipped: The counts for the result of `group_ranges`, as far as they are known.
         now_ms: The current time, in milliseconds since the epoch.
         shares: The stored progress of a share group.
     """
     if group.group_type == SHARE_GROUP:
-        offsets = with_share_progress(
-            describe_offsets(group.offsets, {}, topics, logs, timestamps, now_ms), topics, shares
-        )
+        offsets = describe_share_offsets(shares, topics, logs, timestamps, skipped, now_ms)
     else:
         owners = {key: m.member_id for m in group.members for key in assigned_partitions(m.revoking + m.assigned)}
-        offsets = describe_offsets(group.offsets, owners, topics, logs, timestamps, now_ms)
+        offsets = _describe_offsets(group.offsets, (), owners, topics, logs, timestamps, skipped, now_ms)
     members = [_describe_member(member) for member in group.members]
     return GroupDescription(
         group.group_id,
@@ -678,17 +747,19 @@ def describe_group(
     )
 
 
-def describe_offsets(
+def _describe_offsets(
     commits: Sequence[CommittedOffset],
+    shares: Sequence[SharePartitionSummary],
     owners: Mapping[tuple[str, int], str],
     topics: list[TopicInfo],
     logs: Logs,
     timestamps: Timestamps,
+    skipped: Skipped,
     now_ms: int,
 ) -> list[GroupOffset]:
     """Describes a group's position in all partitions of `topics`. `owners` has the member id of each partition."""
     committed = {(c.topic_id, c.partition): c for c in commits if c.offset >= 0}
-    unconsumed = first_unconsumed(commits, topics, logs)
+    unconsumed, positions = first_unconsumed(commits, topics, logs), _positions(commits, shares)
     offsets = []
     for topic in topics:
         for info in topic.partitions:
@@ -696,19 +767,22 @@ def describe_offsets(
             commit, log, owner = committed.get((topic.topic_id, info.partition)), logs[key], owners.get(key, "")
             offset, metadata, at_ms = (commit.offset, commit.metadata, commit.commit_ms) if commit else (None, "", 0)
             if isinstance(log, str):
-                offsets.append(GroupOffset(*key, offset, None, None, owner, metadata, at_ms, log))
+                offsets.append(GroupOffset(*key, offset, None, None, owner, metadata, at_ms, log, skipped_offsets=None))
                 continue
             timestamp = timestamps.get(unconsumed[key]) if key in unconsumed else NO_RECORD
             lag_s = None if timestamp is None else max(0, now_ms - timestamp) / 1000
             start, end = log.log_start, log.high_watermark
-            offsets.append(GroupOffset(*key, offset, start, end, owner, metadata, at_ms, "", lag_s))
+            blocked = max(0, end - log.last_stable_offset)
+            ahead = skipped_offsets(log, positions.get((topic.topic_id, info.partition), 0), skipped)
+            offsets.append(GroupOffset(*key, offset, start, end, owner, metadata, at_ms, "", lag_s, blocked_offsets=blocked, skipped_offsets=ahead))
     return offsets
 
 
-def with_share_progress(
-    offsets: list[GroupOffset], topics: list[TopicInfo], shares: Sequence[SharePartitionSummary]
+def describe_share_offsets(
+    shares: Sequence[SharePartitionSummary], topics: list[TopicInfo], logs: Logs, timestamps: Timestamps, skipped: Skipped, now_ms: int
 ) -> list[GroupOffset]:
-    """Adds the counts of a share group. In a partition that it has not read yet, all records are waiting."""
+    """Describes the progress of a share group. In a partition that it has not read yet, all records are waiting."""
+    offsets = _describe_offsets(start_offsets(shares), shares, {}, topics, logs, timestamps, skipped, now_ms)
     names = {topic.topic_id: topic.name for topic in topics}
     stored = {(names.get(one.partition.topic_id), one.partition.partition): one for one in shares}
     result = []
@@ -716,7 +790,8 @@ def with_share_progress(
         if (summary := stored.get((offset.topic, offset.partition))) is None:
             result.append(replace(offset, waiting=offset.lag, in_flight=0, dead=0))
             continue
-        waiting = None if offset.start is None or offset.end is None else summary.waiting(offset.start, offset.end)
+        start, end, ahead = offset.start, offset.last_stable_offset, offset.skipped_offsets
+        waiting = None if start is None or end is None or ahead is None else summary.waiting(start, end) - ahead
         result.append(replace(offset, waiting=waiting, in_flight=summary.in_flight, dead=summary.dead_count))
     return result
 

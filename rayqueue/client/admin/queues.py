@@ -12,10 +12,9 @@ from rayqueue.client.admin.descriptions import (
     Logs,
     RecordKey,
     Timestamps,
-    describe_offsets,
+    describe_share_offsets,
     first_unconsumed,
     start_offsets,
-    with_share_progress,
 )
 from rayqueue.config.group import GroupConfig
 from rayqueue.config.names import check_topic_name, dead_letter_queue_name
@@ -199,8 +198,8 @@ def describe_queue(
     def describe(topic: TopicInfo | None) -> GroupOffset | None:
         if topic is None or (shares := progress.get(topic.name)) is None:
             return None
-        offsets = describe_offsets(start_offsets(shares), {}, [topic], logs, timestamps, now_ms)
-        return with_share_progress(offsets, [topic], shares)[0]
+        # A queue rejects transactional writes, so it has no skipped offsets.
+        return describe_share_offsets(shares, [topic], logs, timestamps, {}, now_ms)[0]
 
     max_size = int(queue.configs["queue.max.size"])
     own, letters = describe(queue), describe(dead_letter_queue(queue, topics))

@@ -784,10 +784,19 @@ class ConsumerCore:
         ]
 
     async def lag(self) -> dict[TopicPartition, int]:
-        """Returns the number of offsets between the position and the readable end of each partition."""
-        ends = await self._readable_ends(sorted(self.subscriptions.assignment))
-        partitions = {TopicPartition(*key): end for key, end in ends.items()}
-        return {partition: max(0, end - await self.position(partition)) for partition, end in partitions.items()}
+        """Returns the number of records between the position and the readable end of each partition."""
+        keys, read_committed = sorted(self.subscriptions.assignment), self.config.read_committed
+        ends = await self.metadata.list_offsets([PartitionQuery(*key, LATEST_TIMESTAMP) for key in keys], read_committed)
+        lags, queries = {}, []
+        for key, end in zip(keys, ends, strict=True):
+            position = await self.position(TopicPartition(*key))
+            lags[TopicPartition(*key)] = max(0, end.offset - position)
+            if position < end.offset and position <= end.last_marker_offset:
+                queries.append(PartitionQuery(*key, (position, end.offset, read_committed)))
+        results = await self.metadata.query_leaders(queries, self.metadata.count_skipped)
+        for query, skipped in zip(queries, results, strict=True):
+            lags[TopicPartition(query.topic, query.partition)] -= skipped.count
+        return lags
 
     async def _readable_ends(self, keys: list[PartitionKey]) -> dict[PartitionKey, int]:
         queries = [PartitionQuery(*key, LATEST_TIMESTAMP) for key in keys]

@@ -35,6 +35,7 @@ from rayqueue.protocol.controller import (
     PartitionInfo,
     TopicInfo,
 )
+from rayqueue.protocol.replica import COUNT_SKIPPED, CountSkippedRequest, SkippedQuery, SkippedResult
 from rayqueue.protocol.replica import LIST_OFFSETS, ListOffsetsRequest, OffsetQuery, OffsetResult
 
 log = logging.getLogger("rayqueue.client")
@@ -479,6 +480,11 @@ class ClusterMetadata:
             return (await self.network.call(leader, LIST_OFFSETS, request)).results
 
         return await self.query_leaders(queries, send)
+
+    async def count_skipped(self, leader: Endpoint, queries: list[PartitionQuery]) -> list[SkippedResult]:
+        """Sends queries to a leader. Each argument is the start, the end and `read_committed` of a `SkippedQuery`."""
+        request = CountSkippedRequest([SkippedQuery(q.topic_id, q.partition, *q.argument) for q in queries])
+        return (await self.network.call(leader, COUNT_SKIPPED, request)).results
 
 
 def unknown_partition(topic: TopicInfo, partition: int) -> UnknownTopicOrPartition:

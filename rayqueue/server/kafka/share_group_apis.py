@@ -123,46 +123,63 @@ class ShareGroupApis:
         keys = list(summaries)
         if topics is not None:
             keys = list({(topic["topic_name"], number): None for topic in topics for number in topic["partitions"]})
-        bounds = await self._log_bounds([summaries[key].partition for key in keys if with_lag and key in summaries])
+        lags = await self._lags([summaries[key] for key in keys if with_lag and key in summaries])
         entries: dict[str, list[Message]] = {}
         async for name, number in in_steps(keys):
             summary = summaries.get((name, number))
-            progress = _NO_PROGRESS if summary is None else _describe_progress(summary, bounds.get(summary.partition))
+            progress = _NO_PROGRESS if summary is None else _describe_progress(summary, lags.get(summary.partition))
             entries.setdefault(name, []).append({"partition_index": number, **progress})
         return [{**self._identify(name), "partitions": partitions} for name, partitions in entries.items()]
 
-    async def _log_bounds(self, keys: list[GroupPartition]) -> dict[GroupPartition, tuple[int, int]]:
-        """Returns the log start offset and the high watermark of each partition whose leader responds."""
-        state, led = self._loader.state, dict[str, tuple[ReplicaActorRecord, list[GroupPartition]]]()
-        async for key in in_steps(keys):
+    async def _lags(self, summaries: list[rpc.SharePartitionSummary]) -> dict[GroupPartition, int]:
+        """Returns the number of unfinished records in each partition whose leader responds."""
+        state, led = self._loader.state, dict[str, tuple[ReplicaActorRecord, list[rpc.SharePartitionSummary]]]()
+        async for summary in in_steps(summaries):
+            key = summary.partition
             topic = state.topics_by_id.get(key.topic_id)
             exists = topic is not None and key.partition < len(topic.partitions)
             if exists and (leader := state.leader_actor(state.partition(key.topic_id, key.partition))) is not None:
-                led.setdefault(leader.incarnation, (leader, []))[1].append(key)
-        bounds = {}
+                led.setdefault(leader.incarnation, (leader, []))[1].append(summary)
+        lags = {}
 
-        async def ask(work: tuple[ReplicaActorRecord, list[GroupPartition]]) -> None:
+        async def ask(work: tuple[ReplicaActorRecord, list[rpc.SharePartitionSummary]]) -> None:
             leader, partitions = work
             for start in range(0, len(partitions), PARTITIONS_PER_LIST_OFFSETS):
-                chunk = partitions[start : start + PARTITIONS_PER_LIST_OFFSETS]
-                request = replica.ListOffsetsRequest(
-                    [
-                        replica.OffsetQuery(key.topic_id, key.partition, timestamp)
-                        for key in chunk
-                        for timestamp in (replica.EARLIEST_TIMESTAMP, replica.LATEST_TIMESTAMP)
-                    ]
-                )
                 try:
-                    response = await self._peers.call(leader, replica.LIST_OFFSETS, request, LIST_OFFSETS_TIMEOUT_S)
+                    lags.update(await self._lags_at(leader, partitions[start : start + PARTITIONS_PER_LIST_OFFSETS]))
                 except RayQueueError as error:  # The lag of these partitions is reported as unknown.
                     log.debug("Failed to list offsets at broker %d: %s", leader.broker_id, error)
                     return
-                for key, first, end in zip(chunk, response.results[::2], response.results[1::2], strict=True):
-                    if not first.error and not end.error:
-                        bounds[key] = first.offset, end.offset
 
         await map_in_steps(ask, led.values())
-        return bounds
+        return lags
+
+    async def _lags_at(
+        self, leader: ReplicaActorRecord, summaries: list[rpc.SharePartitionSummary]
+    ) -> dict[GroupPartition, int]:
+        request = replica.ListOffsetsRequest(
+            [
+                replica.OffsetQuery(one.partition.topic_id, one.partition.partition, timestamp, read_committed=True)
+                for one in summaries
+                for timestamp in (replica.EARLIEST_TIMESTAMP, replica.LATEST_TIMESTAMP)
+            ]
+        )
+        results = (await self._peers.call(leader, replica.LIST_OFFSETS, request, LIST_OFFSETS_TIMEOUT_S)).results
+        lags, queries = {}, {}
+        for summary, first, end in zip(summaries, results[::2], results[1::2], strict=True):
+            if not first.error and not end.error:
+                key = summary.partition
+                lags[key] = summary.waiting(first.offset, end.offset) + summary.in_flight
+                if (start := max(summary.next_offset, first.offset)) <= end.last_marker_offset:
+                    queries[key] = replica.SkippedQuery(key.topic_id, key.partition, start, end.offset)
+        if queries:
+            count = replica.CountSkippedRequest(list(queries.values()))
+            response = await self._peers.call(leader, replica.COUNT_SKIPPED, count, LIST_OFFSETS_TIMEOUT_S)
+            for key, skipped in zip(queries, response.results, strict=True):
+                lags[key] -= skipped.count
+                if skipped.error:
+                    del lags[key]
+        return lags
 
     async def _alter_offsets(self, request: KafkaRequest) -> Message:
         offsets, responses = {}, []
@@ -208,7 +225,6 @@ def _check_heartbeat(request: rpc.ShareHeartbeatRequest) -> None:
         raise ProtocolError("A member must send its subscription when it joins.")
 
 
-def _describe_progress(summary: rpc.SharePartitionSummary, bounds: tuple[int, int] | None) -> Message:
-    """Describes a partition. Its lag is the number of unfinished records, and is unknown without the log's bounds."""
+def _describe_progress(summary: rpc.SharePartitionSummary, lag: int | None) -> Message:
     progress = {"start_offset": summary.start_offset, "leader_epoch": summary.leader_epoch}
-    return progress if bounds is None else {**progress, "lag": summary.waiting(*bounds) + summary.in_flight}
+    return progress if lag is None else {**progress, "lag": lag}

@@ -42,7 +42,6 @@ from rayqueue.server.storage.log import Log
 
 Query = TypeVar("Query")
 Result = TypeVar("Result")
-TimestampLookup = Callable[[], tuple[int, int] | None]
 
 DELETE_RECORDS_TIMEOUT_S = 10.0
 # A smaller produce request is not charged to the memory account. `max.in.flight.requests` bounds the sum of them.
@@ -153,6 +152,7 @@ class ReplicaApis:
         server.register(rpc.VERIFY_BATCH, self._verify_batch)
         server.register(rpc.LIST_OFFSETS, self._list_offsets)
         server.register(rpc.FIND_TIMESTAMPS, self._find_timestamps)
+        server.register(rpc.COUNT_SKIPPED, self._count_skipped)
         server.register(rpc.DELETE_RECORDS, self._delete_records)
         server.register(rpc.DESCRIBE_LOGS, self._describe_logs)
         server.register(rpc.DESCRIBE_PRODUCERS, self._describe_producers)
@@ -220,36 +220,61 @@ class ReplicaApis:
         if query.timestamp == rpc.EARLIEST_TIMESTAMP:
             return rpc.OffsetResult(log.start_offset)
         if query.timestamp == rpc.LATEST_TIMESTAMP:
-            return rpc.OffsetResult(limit)
+            return rpc.OffsetResult(limit, last_marker_offset=partition.last_marker_offset)
         found = await partition.read_log(lambda log: log.offset_for_timestamp(query.timestamp, limit))
         return rpc.OffsetResult(*found) if found else rpc.OffsetResult()
 
     async def _find_timestamps(self, request: rpc.FindTimestampsRequest) -> rpc.ListOffsetsResponse:
-        """Looks up the records in a few steps on the read pool, because monitoring asks about every partition.
+        def prepare(query: rpc.TimestampQuery) -> Callable[[], rpc.OffsetResult]:
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+            if partition.leader is None or (log := partition.log) is None:
+                raise partition.not_leader_error()
+            bounds = partition.read_bounds(FetchIsolation.TXN_COMMITTED)
+            find = partial(log.timestamp_for_offset, query.offset, bounds.limit, bounds.aborted)
+            return lambda: rpc.OffsetResult(*(find() or (-1, -1)))
+
+        return rpc.ListOffsetsResponse(await self._run_lookups(request.queries, prepare, rpc.OffsetResult))
+
+    async def _count_skipped(self, request: rpc.CountSkippedRequest) -> rpc.CountSkippedResponse:
+        def prepare(query: rpc.SkippedQuery) -> Callable[[], rpc.SkippedResult]:
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+            log, bounds = partition.leader_log(), partition.read_bounds(FetchIsolation.of_consumer(query.read_committed))
+            end = min(query.end, bounds.limit)
+            return lambda: rpc.SkippedResult(log.count_skipped(query.start, end, bounds.aborted))
+
+        return rpc.CountSkippedResponse(await self._run_lookups(request.queries, prepare, rpc.SkippedResult))
+
+    async def _run_lookups(
+        self, queries: Sequence[Query], prepare: Callable[[Query], Callable[[], Result]], result_type: Callable[..., Result]
+    ) -> list[Result]:
+        """Reads logs in a few steps on the read pool, because monitoring asks about every partition.
 
         An error is only reported. Unlike a consumer's read, it never makes the replica suspect.
+
+        Args:
+            queries: The queries of a request.
+            prepare: Checks a query on the event loop, and returns the function that reads the log.
+            result_type: Creates the result for an error.
         """
+
+        def lookup_of(query: Query) -> Callable[[], Result] | RayQueueError:
+            try:
+                return prepare(query)
+            except RayQueueError as error:
+                return error
+
         context = self._manager.context
         timeout_s = context.config.log_io_timeout_ms / 1000
-        results: list[rpc.OffsetResult] = []
-        for start in range(0, len(request.queries), CONCURRENT_CALLS):
-            lookups = [self._timestamp_lookup(query) for query in request.queries[start : start + CONCURRENT_CALLS]]
-            read = partial(context.loop.run_in_executor, context.read_pool, _find_timestamps, lookups)
+        results: list[Result] = []
+        for start in range(0, len(queries), CONCURRENT_CALLS):
+            lookups = list(map(lookup_of, queries[start : start + CONCURRENT_CALLS]))
+            read = partial(context.loop.run_in_executor, context.read_pool, partial(_look_up, lookups, result_type))
             running = context.client_reads.submit(read, timeout_s)
             if not (await asyncio.wait([running], timeout=timeout_s))[0]:
                 running.cancel()
-                raise RequestTimeout("Failed to read the timestamps of the records within log.io.timeout.ms.")
+                raise RequestTimeout("Failed to read the logs within log.io.timeout.ms.")
             results += running.result()
-        return rpc.ListOffsetsResponse(results)
-
-    def _timestamp_lookup(self, query: rpc.TimestampQuery) -> TimestampLookup | RayQueueError:
-        try:
-            partition = self._manager.get_partition(query.topic_id, query.partition)
-        except RayQueueError as error:
-            return error
-        if partition.leader is None or partition.log is None:
-            return partition.not_leader_error()
-        return partial(partition.log.timestamp_for_offset, query.offset, partition.high_watermark)
+        return results
 
     async def _delete_records(self, request: rpc.DeleteRecordsRequest) -> rpc.ListOffsetsResponse:
         deadline_s = self._manager.context.loop.time() + DELETE_RECORDS_TIMEOUT_S
@@ -332,15 +357,15 @@ async def _run_queries(
     return await map_in_steps(run_one, queries)
 
 
-def _find_timestamps(lookups: list[TimestampLookup | RayQueueError]) -> list[rpc.OffsetResult]:
+def _look_up(lookups: list[Callable[[], Result] | RayQueueError], result_type: Callable[..., Result]) -> list[Result]:
     results = []
     for lookup in lookups:
         try:
             if isinstance(lookup, RayQueueError):
                 raise lookup.with_traceback(None)
-            results.append(rpc.OffsetResult(*(lookup() or (-1, -1))))
+            results.append(lookup())
         except RayQueueError as error:
-            results.append(rpc.OffsetResult(error=error.code, message=str(error)))
+            results.append(result_type(error=error.code, message=str(error)))
     return results
 
 
@@ -350,7 +375,7 @@ def _measure_range(
     end = min(query.end, bounds.limit)
     if start >= end:
         return rpc.MeasureResult([start], [0], [0])
-    has_markers = partition.unified_log.producers.transactions.last_marker_offset >= start
+    has_markers = partition.last_marker_offset >= start
     points = log.measure(start, end, splits, bounds.aborted if has_markers else None)
     return rpc.MeasureResult(points.offsets, points.records, points.sizes, _column_widths(log, start, bounds.limit))
 

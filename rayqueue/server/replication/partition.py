@@ -204,6 +204,11 @@ class Partition:
         follower = self.follower  # Other threads read this property.
         return self.health.problem or ("" if follower is None else follower.problem)
 
+    @property
+    def last_marker_offset(self) -> int:
+        """An offset above which the log has no marker, or -1 if it has never had one."""
+        return self.unified_log.producers.transactions.last_marker_offset
+
     def describe_log(self, log: Log, path: str, size: int) -> LogDescription:
         """Describes the open log, with the given path and size in bytes."""
         return LogDescription(
@@ -216,6 +221,7 @@ class Partition:
             high_watermark=self.high_watermark,
             leader_epoch=self.leader_epoch,
             last_stable_offset=max(log.start_offset, self.unified_log.last_stable_offset),
+            last_marker_offset=self.last_marker_offset,
         )
 
     def not_leader_error(self) -> RayQueueError:

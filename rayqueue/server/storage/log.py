@@ -96,7 +96,7 @@ from rayqueue.format.segment import (
     SegmentWriter,
     SplitPoints,
 )
-from rayqueue.format.transactions import AbortedTransactions
+from rayqueue.format.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
 from rayqueue.server.storage.disk_space import FULL_DISK_ADVICE
 from rayqueue.server.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recover
 
@@ -124,6 +124,7 @@ _SEGMENTS_PER_RETENTION_LIMIT = 4
 _MAX_COPIED_PER_FREED_BYTE = 16
 _MAX_BUFFERED_INDEX_BYTES = 64 * 1024
 _MEASURE_MAX_ENTRIES = 16_384
+_COUNTED_BLOCK_ENTRIES = 1_024
 
 logger = logging.getLogger(__name__)
 
@@ -791,17 +792,19 @@ class Log:
                 best, start = self.with_segment(start, search)
         return None if best is None else (-best[1], best[0])
 
-    def timestamp_for_offset(self, offset: int, limit: int) -> tuple[int, int] | None:
+    def timestamp_for_offset(self, offset: int, limit: int, aborted: AbortedTransactions = NO_ABORTED_TRANSACTIONS) -> tuple[int, int] | None:
         """Returns the offset and the timestamp of the first record from `offset` up to `limit`, or None.
+
+        The records of the `aborted` transactions are skipped.
 
         Raises:
             CorruptRecord: A batch that had to be read is corrupt.
         """
 
         def search(segment: Segment) -> tuple[tuple[int, int] | None, int]:
-            (entry,) = segment.entries(segment.find_row(start))
+            (entry,) = entries = segment.entries(segment.find_row(start))
             next_offset, timestamp = int(entry["last_offset"]) + 1, int(entry["max_timestamp"])
-            if not entry["record_count"]:
+            if not entry["record_count"] or aborted.mask(entries)[0]:
                 return None, next_offset
             if not segment.sparse and entry["min_timestamp"] == timestamp:
                 return (start, timestamp), next_offset
@@ -825,6 +828,42 @@ class Log:
         (batch,) = read_batches(found.data, unpack_entries(found.entries), self.schemas, schema, columns)
         offsets = int64_values(batch.column(1)) if segment.sparse else found.base_offset + np.arange(batch.num_rows)
         return offsets, int64_values(batch.column(0))
+
+    def count_skipped(self, start: int, end: int, aborted: AbortedTransactions) -> int:
+        """Returns how many offsets from `start` up to `end` belong to batches that are aborted or have no records.
+
+        Monitoring repeats this call for long ranges. Each segment therefore remembers the result for whole blocks of
+        its index, so that a later call reads only the blocks at the two ends of its range.
+
+        Args:
+            start: The first offset.
+            end: The offset after the last one. It must not exceed the limit of the reader's isolation level.
+            aborted: The transactions that this reader skips.
+
+        Raises:
+            CorruptRecord: An index that had to be read is corrupt.
+        """
+
+        def count_block(segment: Segment) -> tuple[int, int]:
+            key, remembered = (start, aborted is NO_ABORTED_TRANSACTIONS), segment.skipped_counts
+            if key in remembered and remembered[key][1] <= end:
+                return remembered[key]
+            row = segment.find_row(start)
+            entries = segment.entries(row, _COUNTED_BLOCK_ENTRIES - row % _COUNTED_BLOCK_ENTRIES)
+            skipped = entries[(entries["record_count"] == 0) | aborted.mask(entries)]
+            lengths = (skipped["last_offset"] + 1).clip(start, end) - skipped["base_offset"].clip(start, end)
+            count, block_end = int(lengths.sum()), int(entries["last_offset"][-1]) + 1
+            if len(entries) == _COUNTED_BLOCK_ENTRIES and entries["base_offset"][0] == start and block_end <= end:
+                remembered[key] = count, block_end
+            return count, block_end
+
+        self.check_open()
+        total = 0
+        while (start := max(start, self.start_offset)) < min(end, self.end_offset):
+            with contextlib.suppress(OffsetOutOfRange):  # The records were deleted in the meantime.
+                count, start = self.with_segment(start, count_block)
+                total += count
+        return total
 
     def measure(self, start: int, end: int, splits: int, aborted: AbortedTransactions | None = None) -> SplitPoints:
         """Counts the records and bytes from `start` up to `end`, and splits them into about `splits` equal parts.

@@ -113,7 +113,7 @@ def test_summary_counts_the_unfinished_records():
     coordinator.write("a", 1, ShareState(20, 1, 3, batches))
     (summary,) = coordinator.call(ShareStateRequest("g")).partitions
     assert (summary.start_offset, summary.available, summary.in_flight, summary.dead_count) == (2, 2, 4, 3)
-    assert summary.waiting(log_start=0, high_watermark=25) == 7
+    assert summary.waiting(log_start=0, end=25) == 7
 
 
 # Resets and deletions

@@ -242,7 +242,7 @@ function browse(topic, selection, signal) {
       start: (layout) => results.setLayout(layout),
       records: (records) => results.append(records),
       progress: ({ scanned, total }) =>
-        (status.textContent = `Searched ${format.number(scanned)} of ${format.count(total, "record")}…`),
+        (status.textContent = `Searched ${format.number(scanned)} of ${format.count(total, "offset")}…`),
       done({ cursor: next }) {
         finish(next ? `The first ${shown()}` : shown(), next);
         if (results.length) return;
