@@ -22,17 +22,20 @@ from rayqueue.client.admin.descriptions import (
     PartitionDescription,
     PartitionReassignment,
     TopicDescription,
+    format_partitions,
 )
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendResult, open_queue_request
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
+from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import PartitionLike, PartitionMap
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
-from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
-from rayqueue.health.status import ClusterStatus, GroupStatus
+from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
 from rayqueue.types import TopicPartition
 
 __all__ = [
@@ -48,7 +51,9 @@ __all__ = [
     "QueueDescription",
     "ResendResult",
     "SchemaVersion",
+    "StageDescription",
     "TopicDescription",
+    "TransactionDescription",
 ]
 
 T = TypeVar("T")
@@ -60,7 +65,7 @@ STATUS_MAX_GROUPS = 100
 
 
 class AdminClient:
-    """Manages topics, partitions, groups, queues and leaders.
+    """Manages topics, partitions, groups, queues, transactions and leaders.
 
     All methods block until the change has taken effect. If the cluster is unreachable, they raise a retriable error
     after `request.timeout.ms`. Use the client in a `with` block or call `close`.
@@ -503,6 +508,55 @@ class AdminClient:
         """
         self._run(AdminCore.delete_group_offsets, group, _evaluated(partitions))
 
+    # Transactions and stages
+
+    def list_transactions(self, include_idle: bool = False) -> list[TransactionDescription]:
+        """Returns the open transactions, oldest first, with the partitions that they block (KIP-664).
+
+        Args:
+            include_idle: Whether to also return the transactional ids that have no open transaction.
+
+        Raises:
+            GroupCoordinatorNotAvailable: A transaction coordinator is unavailable, so the list would be incomplete.
+        """
+        return self._run(AdminCore.list_transactions, include_idle)
+
+    def describe_transaction(self, transactional_id: str) -> TransactionDescription:
+        """Returns the state of a transactional id, and the age and the partitions of its open transaction (KIP-664).
+
+        Raises:
+            TransactionalIdNotFound: No producer has used the id, or it has expired.
+        """
+        return self._run(AdminCore.describe_transaction, transactional_id)
+
+    def abort_transaction(self, transactional_id: str) -> None:
+        """Aborts the open transaction of an id, and waits until it no longer blocks its partitions.
+
+        The effect is that of a timeout. A native producer receives `TransactionAbortable`, and can continue with
+        another transaction.
+
+        Raises:
+            TransactionalIdNotFound: No producer has used the id, or it has expired.
+            InvalidTransactionState: The id has no open transaction, or its outcome has already been decided.
+        """
+        self._run(AdminCore.abort_transaction, transactional_id)
+
+    def list_stages(self) -> list[StageDescription]:
+        """Returns the stages of `map_topic`, sorted by group. The call does not need Ray.
+
+        A stage appears after its first commit, and stays until its group is deleted. The errors are those of
+        `list_groups`.
+        """
+        return self._run(AdminCore.list_stages)
+
+    def describe_stage(self, name: str) -> StageDescription:
+        """Returns the entry of `list_stages` that has this name, or else this group id.
+
+        Raises:
+            StageNotFound: There is no such entry.
+        """
+        return self._run(AdminCore.describe_stage, name)
+
     # Queues and dead letters
 
     def create_queue(
@@ -617,3 +671,20 @@ def with_groups(status: ClusterStatus, settings: Mapping[str, Any]) -> ClusterSt
     except RayQueueError as error:
         return dataclasses.replace(status, groups=groups, groups_error=str(error))
     return dataclasses.replace(status, groups=groups, more_groups=max(0, len(summaries) - STATUS_MAX_GROUPS))
+
+
+def with_transactions(status: ClusterStatus, settings: Mapping[str, Any]) -> ClusterStatus:
+    """Adds the long transactions to a status, or the reason why they cannot be listed. See `with_groups`."""
+    if all(topic.name != TRANSACTION_STATE_TOPIC for topic in status.topics):
+        return status
+    try:
+        with AdminClient(settings, request_timeout_ms=STATUS_TIMEOUT_MS) as admin:
+            transactions = admin.list_transactions()
+    except RayQueueError as error:
+        return dataclasses.replace(status, transactions_error=str(error))
+    long_transactions = [
+        TransactionStatus(one.transactional_id, one.state, one.age_s, format_partitions(one.partitions))
+        for one in transactions
+        if one.age_s is not None and one.age_s >= LONG_TRANSACTION_S
+    ]
+    return dataclasses.replace(status, long_transactions=long_transactions)

@@ -38,6 +38,8 @@ from rayqueue.client.admin.descriptions import (
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendResult, open_queue_request
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
+from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
@@ -303,6 +305,28 @@ class AdminClient:
     async def delete_group_offsets(self, group: str, partitions: Iterable[PartitionLike]) -> None:
         """Deletes some of a group's committed offsets. See `rayqueue.AdminClient.delete_group_offsets`."""
         await self._run(AdminCore.delete_group_offsets, group, partitions)
+
+    # Transactions and stages
+
+    async def list_transactions(self, include_idle: bool = False) -> list[TransactionDescription]:
+        """Returns the open transactions, oldest first. See `rayqueue.AdminClient.list_transactions`."""
+        return await self._run(AdminCore.list_transactions, include_idle)
+
+    async def describe_transaction(self, transactional_id: str) -> TransactionDescription:
+        """Returns the state of a transactional id. See `rayqueue.AdminClient.describe_transaction`."""
+        return await self._run(AdminCore.describe_transaction, transactional_id)
+
+    async def abort_transaction(self, transactional_id: str) -> None:
+        """Aborts the open transaction of an id. See `rayqueue.AdminClient.abort_transaction`."""
+        await self._run(AdminCore.abort_transaction, transactional_id)
+
+    async def list_stages(self) -> list[StageDescription]:
+        """Returns the stages of `map_topic`. See `rayqueue.AdminClient.list_stages`."""
+        return await self._run(AdminCore.list_stages)
+
+    async def describe_stage(self, name: str) -> StageDescription:
+        """Returns the stage with this name or group id. See `rayqueue.AdminClient.describe_stage`."""
+        return await self._run(AdminCore.describe_stage, name)
 
     # Queues and dead letters
 
@@ -653,7 +677,7 @@ class Consumer:
         return await self._run_within(timeout, self._core.offsets_for_times, parse_times(times), as_dict)
 
     async def lag(self) -> dict[TopicPartition, int]:
-        """Returns the number of records between the position and the high watermark of each assigned partition."""
+        """Returns the number of records that the consumer can still read in each assigned partition."""
         return await self._run_within(None, self._core.lag)
 
     def metrics(self) -> dict[str, float | None]:

@@ -566,7 +566,7 @@ class Consumer:
         return self._run(timeout, self._core.offsets_for_times, parse_times(times), isinstance(times, Mapping))
 
     def lag(self) -> dict[TopicPartition, int]:
-        """Returns the number of records between the position and the high watermark of each assigned partition."""
+        """Returns the number of records that the consumer can still read in each assigned partition."""
         return self._run(None, self._core.lag)
 
     def metrics(self) -> dict[str, float | None]:

@@ -438,7 +438,7 @@ class StageFailed(RayQueueError):
 
 
 class StageNotFound(RayQueueError):
-    """The Ray cluster has no stage with this name."""
+    """No stage has this name."""
 
     code = 1064
 

@@ -168,3 +168,26 @@ groups:
           severity: warning
         annotations:
           summary: "Group {{ $labels.sharegroup }} has given up records of {{ $labels.topic }}."
+
+      - alert: RayqueueTransactionOpenTooLong
+        expr: rayqueue_oldest_transaction_age_seconds > 300
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A transaction has been open for {{ $value | humanizeDuration }}, and delays the readers of its partitions."
+
+      - alert: RayqueueStageFailed
+        expr: rayqueue_stage_failed == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The stage of group {{ $labels.consumergroup }} has stopped at a record of {{ $labels.source }}."
+
+      - alert: RayqueueStageGivesUpRecords
+        expr: increase(rayqueue_stage_dead_letters_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The stage of group {{ $labels.consumergroup }} has given up records of {{ $labels.source }}."

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import sys
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -18,7 +19,7 @@ from rayqueue.cli import output
 from rayqueue.cli.offsets import Position, parse_position
 from rayqueue.cli.options import ConnectionOptions, connection_options, parsed_by
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.types import TopicPartition
+from rayqueue.types import TopicPartition, Watermarks
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from rayqueue.cli.formatting import Formatter
     from rayqueue.consumer import Consumer
     from rayqueue.data.connection import MetadataClient
+    from rayqueue.data.record_consumer import RecordConsumer
 
 MAX_BATCH_RECORDS = 10_000
 
@@ -77,6 +79,14 @@ def parse_format(template: str) -> Formatter:
     "Default: no group.",
 )
 @click.option(
+    "--isolation-level",
+    type=click.Choice(["read_committed", "read_uncommitted"]),
+    default="read_committed",
+    show_default=True,
+    help="With read_committed, the command skips aborted records, and a partition ends at its first open transaction. "
+    "With read_uncommitted, it also prints the records of open and aborted transactions.",
+)
+@click.option(
     "-f",
     "--format",
     "formatter",
@@ -110,6 +120,7 @@ def consume(
     exit_at_end: bool,
     partitions: tuple[int, ...],
     group: str | None,
+    isolation_level: str,
     formatter: Formatter | None,
     as_json: bool,
     output_file: Path | None,
@@ -157,6 +168,7 @@ def consume(
     consumer_settings = {
         **settings,
         "client.id": "rayqueue-cli",
+        "isolation.level": isolation_level,
         "auto.offset.reset": {"start": "earliest", "end": "latest"}.get(position.kind, "none"),
     }
     # Lines are committed as they are written. A Parquet file is unreadable until it is closed, so it is committed then.
@@ -165,7 +177,8 @@ def consume(
         consumer_settings |= {"group.id": group, "enable.auto.commit": not commit_on_close}
 
     with ExitStack() as stack:
-        consumer = stack.enter_context(RecordConsumer(consumer_settings))
+        consumer = RecordConsumer(consumer_settings)
+        stack.enter_context(consumer)
         consumer.subscribe(list(dict.fromkeys(topics)))
         available = None if group is not None else _seek(consumer, partitions, position)
 
@@ -245,7 +258,7 @@ def _table_schema(client: MetadataClient, topic: str) -> pa.Schema:
     return DEFAULT_TABLE_SCHEMA if topic.startswith("^") else RecordLayout(client.topic(topic)).table_schema
 
 
-def _seek(consumer: Consumer, partitions: tuple[int, ...], position: Position) -> int:
+def _seek(consumer: RecordConsumer, partitions: tuple[int, ...], position: Position) -> int:
     """Move a subscribed consumer to the position, and return the number of records from there to the current end.
 
     A consumer that reads whole topics from the start or the end stays subscribed, so it also finds new partitions.
@@ -268,9 +281,25 @@ def _seek(consumer: Consumer, partitions: tuple[int, ...], position: Position) -
     if position.kind == "time":
         matches = consumer.offsets_for_times(dict.fromkeys(selected, position.value))
         offsets |= {tp: match.offset for tp, match in matches.items() if match is not None}
+    elif position.kind == "last":
+        offsets = {tp: _last_records(consumer, tp, marks, position.value) for tp, marks in watermarks.items()}
     if partitions or position.kind not in ("start", "end"):
         consumer.assign([TopicPartition(tp.topic, tp.partition, offset) for tp, offset in offsets.items()])
-    return sum(max(0, watermarks[tp].high - offsets[tp]) for tp in selected)
+    return sum(consumer.lag().values())
+
+
+def _last_records(consumer: RecordConsumer, partition: TopicPartition, marks: Watermarks, count: int) -> int:
+    """Return the offset from which a partition has `count` records. Markers and aborted records also take offsets."""
+
+    def has_enough(distance: int) -> bool:
+        start = marks.high - distance
+        return start <= marks.low or consumer.count_records(partition, start, marks.high) >= count
+
+    shortest = longest = count
+    while not has_enough(longest):
+        shortest, longest = longest + 1, 2 * longest
+    distance = shortest + bisect_left(range(shortest, longest), True, key=has_enough)
+    return max(marks.low, marks.high - distance)
 
 
 def _read(consumer: Consumer, count: int | None, exit_at_end: bool) -> Iterator[pa.Table]:

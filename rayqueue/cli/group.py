@@ -115,6 +115,11 @@ def _print_group(group: GroupDescription) -> None:
     for offset in group.offsets:
         if offset.error:
             output.info(f"Warning: {offset.topic}-{offset.partition}: {offset.error}")
+        elif offset.blocked_offsets:
+            output.write(
+                f"An open transaction blocks {offset.topic}-{offset.partition} at offset {offset.last_stable_offset}. "
+                "The records from there on do not count as lag yet. See 'rayqueue transaction list'."
+            )
 
 
 def _member_row(member: GroupMember) -> tuple[Any, ...]:

@@ -72,6 +72,9 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
     The records of a typed topic have the columns of the schema version with which they are stored, which --json and
     --batches show. If the topic has a key column, a key is printed only if the value does not contain it.
 
+    The output includes the records of open and aborted transactions. --batches shows which batches are transactional,
+    and the commit and abort markers of their producers.
+
     Corrupt data is skipped and reported on standard error. The exit status is then 1.
 
     Examples:
@@ -107,7 +110,7 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
                 )
             if batches:
                 yield _format_batch(batch, as_json)
-            elif batch.rows is not None and batch.rows.num_rows:  # Compaction and salvage leave batches without rows.
+            elif batch.rows is not None and batch.rows.num_rows:  # Markers and placeholders have no rows.
                 yield from map(format_record, _batch_records(batch))
 
     output.binary_stdout().writelines(itertools.islice(lines(), count))
@@ -118,9 +121,12 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
 
 
 def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
+    from rayqueue.format.batch_header import ABORT_MARKER, CONTROL_BATCH, TRANSACTIONAL
     from rayqueue.format.log_schema import UNTYPED_SCHEMA
 
-    header = batch.header
+    header, marker = batch.header, None
+    if header.attributes & TRANSACTIONAL and header.attributes & CONTROL_BATCH:
+        marker = "abort" if header.attributes & ABORT_MARKER else "commit"
     optional = [field.name for bit, field in UNTYPED_SCHEMA.names.optional_fields() if header.attributes & bit]
     fields = {
         "position": batch.position,
@@ -135,6 +141,8 @@ def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
         "min_timestamp": _utc(header.min_timestamp),
         "max_timestamp": _utc(header.max_timestamp),
         "attributes": header.attributes,
+        "transactional": bool(header.attributes & TRANSACTIONAL),
+        "marker": marker if as_json else marker or "none",
         "schema_version": header.schema_version,
         "optional_columns": optional if as_json else ",".join(optional) or "none",
         "crc": f"{header.crc:08x}",

@@ -25,7 +25,9 @@ from rayqueue.cli.group import group_commands
 from rayqueue.cli.log import log_commands
 from rayqueue.cli.perf.command import perf
 from rayqueue.cli.queue import queue_commands
+from rayqueue.cli.stage import stage_commands
 from rayqueue.cli.topic import topic_commands
+from rayqueue.cli.transaction import transaction_commands
 from rayqueue.config.settings import CONFIG_CLASSES
 from rayqueue.errors import RayQueueError
 
@@ -36,6 +38,8 @@ _COMMAND_EQUIVALENTS = {
     "groups": "group list",
     "queues": "queue list",
     "brokers": "broker list",
+    "transactions": "transaction list",
+    "stages": "stage list",
 }
 _OPTION_HINTS = {
     "--from-beginning": "Use '-o start'.",
@@ -175,6 +179,8 @@ for _command in (
     topic_commands,
     group_commands,
     queue_commands,
+    transaction_commands,
+    stage_commands,
     log_commands,
     quorum_commands,
 ):

@@ -73,7 +73,7 @@ class ConnectionOptions:
         return AdminClient({**settings, "client.id": "rayqueue-cli"})
 
     def status(self) -> ClusterStatus:
-        """Return the status of the cluster, with its groups."""
+        """Return the status of the cluster, with its groups and its long transactions."""
         if self.through_ray:
             output.reserve_stdout()
             from rayqueue import cluster
@@ -81,9 +81,10 @@ class ConnectionOptions:
             return cluster.status(self.cluster)
         with self.admin() as admin:
             status = replace(admin.describe_health(), needs_token=bool(self.token))
-        from rayqueue.admin import with_groups
+        from rayqueue.admin import with_groups, with_transactions
 
-        return with_groups(status, self.settings())
+        settings = self.settings()
+        return with_transactions(with_groups(status, settings), settings)
 
 
 def _fail_if_refused(addresses: Sequence[tuple[str, int]]) -> None:

@@ -244,6 +244,11 @@ def _print_topic(topic: TopicDescription) -> None:
     for partition in topic.partitions:
         if partition.error:
             output.info(f"Warning: partition {partition.partition}: {partition.error}")
+        elif partition.last_stable_offset != partition.end_offset:
+            output.write(
+                f"An open transaction blocks partition {partition.partition} at its last stable offset "
+                f"{partition.last_stable_offset}. See 'rayqueue transaction list'."
+            )
     if topic.schema is not None:
         output.write("")
         print_columns(topic.schema, topic.key_column)

@@ -19,6 +19,7 @@ from prometheus_client import Metric, generate_latest
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
+from rayqueue.client.admin.stages import StageDescription
 from rayqueue.console.sample import BrokerSample, Sample, add_known
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.health.status import PartitionStatus
@@ -26,6 +27,7 @@ from rayqueue.net.addresses import format_address
 from rayqueue.net.rejections import MAX_TOPICS_PER_ERROR
 from rayqueue.protocol.groups import SHARE_GROUP
 from rayqueue.protocol.metrics import BUCKETS_S, Histogram, ProcessMetrics, ReplicaMetrics
+from rayqueue.protocol.replica import LogDescription
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -105,9 +107,9 @@ def _partition_count(name: str, help: str, matches: Callable[[PartitionStatus], 
     return _cluster(name, help, count)
 
 
-def _log(name: str, help: str, attribute: str) -> Family:
+def _log(name: str, help: str, value: Callable[[LogDescription], float]) -> Family:
     def rows(sample: Sample) -> Rows:
-        return ((key, getattr(log, attribute)) for key, log in sample.logs.items() if not isinstance(log, str))
+        return ((key, value(log)) for key, log in sample.logs.items() if not isinstance(log, str))
 
     return Family(name, "gauge", ("topic", "partition"), help, rows)
 
@@ -146,6 +148,13 @@ def _queue(name: str, help: str, attribute: str, kind: str = "gauge") -> Family:
         return (((queue.name,), getattr(queue, attribute)) for queue in sample.queues.values())
 
     return Family(name, kind, ("queue",), help, rows)
+
+
+def _stage(name: str, help: str, value: Callable[[StageDescription], float | None], kind: str = "gauge") -> Family:
+    def rows(sample: Sample) -> Rows:
+        return (((stage.group_id, stage.source, stage.target), value(stage)) for stage in sample.stages)
+
+    return Family(name, kind, ("consumergroup", "source", "target"), help, rows)
 
 
 def _process(name: str, kind: str, labels: tuple[str, ...], help: str, own: Callable[[ProcessMetrics], Rows]) -> Family:
@@ -199,6 +208,13 @@ def _oldest_age_s(group: GroupDescription, offsets: list[GroupOffset]) -> float 
     return max(ages) if len(ages) == len(offsets) else None
 
 
+def _oldest_transaction_age_s(sample: Sample) -> float | None:
+    """Returns the age of the oldest known transaction, so that the loss of one coordinator does not end an alert."""
+    if sample.transactions:
+        return sample.transactions[0].age_s
+    return 0 if sample.transactions_complete else None
+
+
 def _has_position(offset: GroupOffset) -> bool:
     return offset.committed is not None and offset.start is not None and offset.committed >= offset.start
 
@@ -236,8 +252,12 @@ KAFKA_FAMILIES = (
         "Number of partitions of the topic.",
         lambda sample: (((topic.name,), len(topic.partitions)) for topic in sample.status.topics),
     ),
-    _log("kafka_topic_partition_current_offset", "Offset after the last committed record.", "high_watermark"),
-    _log("kafka_topic_partition_oldest_offset", "First offset that is still available.", "log_start"),
+    _log(
+        "kafka_topic_partition_current_offset",
+        "Offset after the last committed record.",
+        lambda log: log.high_watermark,
+    ),
+    _log("kafka_topic_partition_oldest_offset", "First offset that is still available.", lambda log: log.log_start),
     _partition("kafka_topic_partition_leader", "Broker id of the leader, or -1 if there is none.", lambda p: p.leader),
     _partition("kafka_topic_partition_replicas", "Number of replicas.", lambda p: len(p.replicas)),
     _partition("kafka_topic_partition_in_sync_replica", "Number of in-sync replicas.", lambda p: len(p.isr)),
@@ -260,7 +280,7 @@ KAFKA_FAMILIES = (
     ),
     _offset(
         "kafka_consumergroup_lag",
-        "Number of records after the committed offset. Without a committed offset, all records count.",
+        "Number of readable records after the committed offset. Without a committed offset, all records count.",
         lambda offset: offset.lag,
     ),
 )
@@ -437,6 +457,46 @@ RAYQUEUE_FAMILIES = (
     ),
     _queue(
         "rayqueue_queue_max_items", "Number of waiting items at which the queue is full, or 0 for no limit.", "max_size"
+    ),
+    _cluster(
+        "rayqueue_open_transactions",
+        "Number of transactions that are ongoing or whose markers are being written.",
+        lambda sample: len(sample.transactions) if sample.transactions_complete else None,
+    ),
+    _cluster(
+        "rayqueue_oldest_transaction_age_seconds",
+        "Age of the oldest open transaction, or 0 if there is none.",
+        _oldest_transaction_age_s,
+    ),
+    _log(
+        "rayqueue_partition_last_stable_offset_lag",
+        "Number of offsets from the last stable offset to the high watermark. Readers with read_committed cannot reach "
+        "them until an open transaction ends.",
+        lambda log: max(0, log.high_watermark - log.last_stable_offset),
+    ),
+    _stage("rayqueue_stage_workers", "Number of workers in the group of the stage.", lambda stage: stage.workers),
+    _stage(
+        "rayqueue_stage_failed",
+        "1 if the stage has stopped at a record that it could not process, otherwise 0.",
+        lambda stage: stage.state == "failed",
+    ),
+    _stage(
+        "rayqueue_stage_records_in_total",
+        "Records that the stage has processed, including the dead letters.",
+        lambda stage: stage.records_in,
+        kind="counter",
+    ),
+    _stage(
+        "rayqueue_stage_records_out_total",
+        "Records that the stage has written to its target.",
+        lambda stage: stage.records_out,
+        kind="counter",
+    ),
+    _stage(
+        "rayqueue_stage_dead_letters_total",
+        "Records that the stage has sent to its dead-letter topic.",
+        lambda stage: stage.dead_letters,
+        kind="counter",
     ),
     _process(
         "rayqueue_request_duration_seconds",

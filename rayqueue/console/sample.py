@@ -9,6 +9,8 @@ from typing import NamedTuple
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription
 from rayqueue.client.admin.queues import QueueDescription
+from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.health import Process
@@ -125,6 +127,9 @@ class Sample:
         topics: All topics by name, in sorted order.
         groups: The consumer groups and share groups by id, in sorted order.
         queues: The queues by name, in sorted order, without their dead-letter queues.
+        stages: The stages of `map_topic`, in the order of their groups.
+        transactions: The open transactions, oldest first.
+        transactions_complete: False if transactions may be missing, because their coordinator did not respond.
         groups_complete: False if groups may be missing, because their coordinator did not respond.
         rates: The traffic of the replica actors that responded, without internal topics.
         logs: The leader's description of each partition, or the reason why there is none.
@@ -139,6 +144,9 @@ class Sample:
     topics: dict[str, TopicSample]
     groups: dict[str, GroupSample]
     queues: dict[str, QueueDescription]
+    stages: list[StageDescription]
+    transactions: list[TransactionDescription]
+    transactions_complete: bool
     groups_complete: bool
     rates: Rates | None
     logs: descriptions.Logs

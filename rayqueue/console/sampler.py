@@ -17,9 +17,10 @@ from typing import Any, TypeVar
 from aiohttp import web
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.admin import descriptions, queues
+from rayqueue.client.admin import descriptions, queues, stages, transactions
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, RangeKey, RecordKey
-from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC
+from rayqueue.client.admin.transactions import TransactionDescription
+from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.history import History
 from rayqueue.console.sample import (
@@ -40,7 +41,15 @@ from rayqueue.protocol.controller import MetadataRequest, TopicInfo
 from rayqueue.protocol.groups import SHARE_GROUP, DescribeGroupResponse, shard_of
 from rayqueue.protocol.health import REPORT_TIMEOUT_S, Process
 from rayqueue.protocol.metrics import METRICS, ProcessMetrics, Traffic
-from rayqueue.protocol.replica import COUNT_SKIPPED, CountSkippedRequest, SkippedQuery, FIND_TIMESTAMPS, FindTimestampsRequest, LogDescription, TimestampQuery
+from rayqueue.protocol.replica import (
+    COUNT_SKIPPED,
+    FIND_TIMESTAMPS,
+    CountSkippedRequest,
+    FindTimestampsRequest,
+    LogDescription,
+    SkippedQuery,
+    TimestampQuery,
+)
 from rayqueue.protocol.share import SharePartitionSummary
 from rayqueue.server.coordination.metadata import (
     ClusterState,
@@ -166,6 +175,7 @@ class Sampler:
         ]
         groups = self._progress.measure(described, time.monotonic())
 
+        open_transactions, transactions_complete = view.open_transactions(responses, time_ms)
         status = view.status(responses)
         rates = self._traffic.rates(responses)
         internal = {topic.topic_id for topic in view.topics.values() if topic.name.startswith(INTERNAL_PREFIX)}
@@ -184,6 +194,9 @@ class Sampler:
                 q.name: queues.describe_queue(q, view.topics, progress, logs, self._timestamps, time_ms)
                 for q in view.queues
             },
+            stages=list(filter(None, map(stages.describe_stage, described))),
+            transactions=open_transactions,
+            transactions_complete=transactions_complete,
             groups_complete=is_complete,
             rates=add_rates(totals.values()) if totals else None,
             logs=logs,
@@ -310,6 +323,14 @@ class MetadataView:
             if group.group_type != SHARE_GROUP or group.group_id in progress
         ]
         return groups, progress, None not in shards and len(groups) == len(found)
+
+    def open_transactions(self, responses: Responses, now_ms: int) -> tuple[list[TransactionDescription], bool]:
+        """Returns the open transactions, oldest first, and whether none is missing."""
+        shards = self._shards(TRANSACTION_STATE_TOPIC, responses, lambda metrics: metrics.transaction_shards)
+        found = [
+            transactions.describe_transaction(one, self.topics_by_id, now_ms) for shard in shards for one in shard or ()
+        ]
+        return sorted(found, key=transactions.oldest_first), None not in shards
 
     def _share_progress(self, group_ids: list[str], responses: Responses) -> dict[str, list[SharePartitionSummary]]:
         shards = self._shards(SHARE_STATE_TOPIC, responses, lambda metrics: metrics.share_shards)

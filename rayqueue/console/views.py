@@ -1,4 +1,4 @@
-"""The API behind the Overview, Topics, Groups and Queues pages.
+"""The API behind the Overview, Topics, Groups, Queues, Stages and Transactions pages.
 
 The figures come from the sampler, so that a page responds immediately even while a broker hangs. Changes go through
 the admin client. A group id can contain any character, so it is a query parameter and not a part of the path.
@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import asdict, replace
-from itertools import islice
+from dataclasses import asdict, fields, replace
+from itertools import groupby, islice
 from operator import attrgetter
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -22,9 +22,12 @@ from rayqueue.client.admin.descriptions import (
     GroupOffset,
     OffsetReset,
     describe_partition,
+    number_spans,
 )
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, is_queue
 from rayqueue.client.admin.settings import describe_group_config, describe_topic_config
+from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_query, send_events
 from rayqueue.console.reader import TopicReader
@@ -37,7 +40,7 @@ from rayqueue.console.security import not_a_write
 from rayqueue.errors import ConfigError, GroupCoordinatorNotAvailable, GroupNotFound, UnknownTopicOrPartition
 from rayqueue.format.log_schema import field_tree
 from rayqueue.format.type_text import parse_schema
-from rayqueue.health.status import PartitionStatus
+from rayqueue.health.status import LONG_TRANSACTION_S, PartitionStatus
 from rayqueue.protocol.groups import SHARE_GROUP
 from rayqueue.types import TopicPartition
 
@@ -488,3 +491,52 @@ async def resend_dead_letters(request: web.Request) -> web.Response:
     result = await context.admin.resend_dead_letters(group_id, limit)
     await request.app[SAMPLER].sample(max_age_s=0)
     return json_response(result)
+
+
+# Stages and transactions
+
+_STAGE_COLUMNS = {field.name: attrgetter(field.name) for field in fields(StageDescription)}
+_TRANSACTION_COLUMNS = {name: attrgetter(name) for name in ("transactional_id", "state", "age_s", "timeout_s")}
+
+
+@routes.get("/api/stages")
+async def list_stages(request: web.Request) -> web.Response:
+    """Returns one page of stages. `complete` is false while a group coordinator does not respond."""
+    listing, sample = read_query(request, _Listing), await request.app[SAMPLER].sample()
+    search = listing.search.lower()
+    stages = [stage for stage in sample.stages if search in stage.group_id.lower() or search in stage.name.lower()]
+    page = _page(_sorted(stages, listing, _STAGE_COLUMNS), listing, StageDescription.to_dict)
+    return json_response({**page, "complete": sample.groups_complete})
+
+
+def _summarize_transaction(transaction: TransactionDescription) -> Json:
+    return {
+        **{name: value(transaction) for name, value in _TRANSACTION_COLUMNS.items()},
+        "is_long": (transaction.age_s or 0) >= LONG_TRANSACTION_S,
+        "is_abortable": transaction.is_abortable,
+        "groups": transaction.groups,
+        "topics": [
+            {"name": name, "partitions": number_spans([one.partition for one in partitions])}
+            for name, partitions in groupby(transaction.partitions, attrgetter("topic"))
+        ],
+    }
+
+
+@routes.get("/api/transactions")
+async def list_transactions(request: web.Request) -> web.Response:
+    """Returns one page of open transactions. `complete` is false while a transaction coordinator does not respond."""
+    listing, sample = read_query(request, _Listing), await request.app[SAMPLER].sample()
+    found = [one for one in sample.transactions if listing.search.lower() in one.transactional_id.lower()]
+    page = _page(_sorted(found, listing, _TRANSACTION_COLUMNS), listing, _summarize_transaction)
+    return json_response({**page, "complete": sample.transactions_complete})
+
+
+class _TransactionalId(msgspec.Struct):
+    id: str
+
+
+@routes.post("/api/transactions/abort")
+async def abort_transaction(request: web.Request) -> web.Response:
+    """Aborts the open transaction of a transactional id."""
+    await request.app[CONTEXT].admin.abort_transaction(read_query(request, _TransactionalId).id)
+    return await _changed(request)

@@ -12,6 +12,8 @@ from typing import Any
 WIDTH = 100
 # A summary names this many partitions or rejections.
 MAX_LISTED = 5
+# The status and the console point out a transaction that has been open for this long.
+LONG_TRANSACTION_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -197,6 +199,29 @@ class GroupStatus:
 
 
 @dataclass(frozen=True)
+class TransactionStatus:
+    """A summary of a transaction that has been open for a minute or longer.
+
+    Attributes:
+        transactional_id: The `transactional.id` of its producer.
+        state: The same as `TransactionDescription.state`.
+        age_s: The time since it started, in seconds.
+        partitions: The partitions that it blocks, as in `"clicks 0-3,7; flights 1"`.
+    """
+
+    transactional_id: str
+    state: str
+    age_s: float
+    partitions: str
+
+    @property
+    def summary(self) -> str:
+        """All attributes in one line."""
+        blocked = self.partitions or "no partition"
+        return f"{self.transactional_id}: {self.state}, {self.age_s:,.0f} s old, blocks {blocked}"
+
+
+@dataclass(frozen=True)
 class RejectionStatus:
     """The requests that the cluster has rejected with one error for one topic.
 
@@ -250,6 +275,9 @@ class ClusterStatus:
         pending_settings: The changed settings that are not in effect yet, by name. The value is `"restart"` if a
             rolling restart applies the setting, and `"node"` if the cluster must be shut down and started.
         feature_level: The level that decides what the processes write, or 0 if no coordinator is active.
+        long_transactions: The transactions that have been open for a minute or longer, oldest first. They do not affect
+            `healthy`, because a large write can take that long.
+        transactions_error: The reason why the transactions could not be listed, or `""`.
     """
 
     name: str
@@ -270,6 +298,8 @@ class ClusterStatus:
     console_url: str | None = None
     pending_settings: dict[str, str] = field(default_factory=dict)
     feature_level: int = 0
+    long_transactions: list[TransactionStatus] = field(default_factory=list)
+    transactions_error: str = ""
 
     @property
     def problems(self) -> list[str]:
@@ -423,6 +453,12 @@ class ClusterStatus:
             lines.append(f"{self.more_groups} more groups are not shown. Run 'rayqueue group list' to see them.")
         if self.groups_error:
             lines += ["", *_wrap(f"Failed to list the consumer groups: {self.groups_error}", "", "  ")]
+        if self.long_transactions:
+            lines += ["", "Long transactions (see 'rayqueue transaction list'):"]
+        for transaction in self.long_transactions if verbose else self.long_transactions[:MAX_LISTED]:
+            lines += _wrap(transaction.summary, "  - ", "    ", break_long_words=True)
+        if self.transactions_error:
+            lines += ["", *_wrap(f"Failed to list the transactions: {self.transactions_error}", "", "  ")]
         waits = [
             f"{t.name}-{p.partition}: {p.reassignment_wait}" for t in self.topics for p in t.partitions if p.reassigning
         ]

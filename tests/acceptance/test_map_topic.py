@@ -22,6 +22,7 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import wait_until
+from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import Env, unique_name
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.usefixtures("ray_connection")]
@@ -109,6 +110,9 @@ def test_detached_stage_outlives_its_driver(env: Env, ray_address: str) -> None:
         with pytest.raises(errors.ConfigError):
             start(env, len, source, target, name=name)
         assert stage.wait(TIMEOUT, until_caught_up=True).records_out == 20
+        cli = Cli(env.servers)
+        assert [cli.json("stage", "describe", name)[key] for key in ("state", "records_out")] == ["running", 20]
+        assert cli.json("stage", "stop", name)["state"] == env.admin.describe_stage(name).state == "stopped"
     assert Counter(results(env, target)) == dict.fromkeys(range(10), 2)
 
 

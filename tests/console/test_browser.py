@@ -16,6 +16,7 @@ import rayqueue
 from rayqueue.testing import InProcessCluster
 from tests.acceptance.queue_support import reject
 from tests.acceptance.support import TIMEOUT, Env, take, unique_name
+from tests.acceptance.transaction_support import commit_stage_progress, open_transaction
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Install Chromium to run these tests.")]
@@ -384,3 +385,28 @@ def test_dead_letters_of_a_queue_are_shown_and_resent(env, page):
     page.get_by_label("Type the name").fill(queue.name)
     click(page, "Delete queue")
     expect(page.get_by_text("No queues yet")).to_be_visible()
+
+
+def test_open_transaction_is_found_from_its_topic_and_aborted(env, page):
+    topic = env.topic()
+    open_transaction(env, topic, HOSTILE)
+    page.goto(f"/topics/{topic}")
+    page.get_by_role("link", name="open transaction at 0").click()
+    row = page.get_by_role("row").filter(has_text=HOSTILE)
+    expect(row).to_contain_text(f"{topic} [0]")
+    assert page.evaluate("window.attacked") is None
+
+    click(page, "Abort")
+    click(page, "Abort transaction")
+    expect(page.get_by_text("No open transactions")).to_be_visible()
+    assert env.admin.describe_transaction(HOSTILE).state == "CompleteAbort"
+
+
+def test_failed_stage_shows_its_error(env, page):
+    source, group = env.topic(), unique_name("stage")
+    env.fill(source, 5)
+    commit_stage_progress({"bootstrap_servers": env.servers}, group, source, 2, target="vectors", error=HOSTILE)
+    page.goto("/stages")
+    cells = [group, "failed", source, "vectors", "0", "3", "2", "0", "0"]
+    expect(page.get_by_role("row").filter(has_text=group).get_by_role("cell")).to_have_text(cells)
+    expect(page.get_by_text(HOSTILE)).to_be_visible()

@@ -19,6 +19,7 @@ import yaml
 import rayqueue
 from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.transaction_support import commit_stage_progress
 from tests.console.support import Api
 
 ROOT = Path(__file__).parents[2]
@@ -123,6 +124,7 @@ def test_prometheus_scrapes_and_alerts(tmp_path: Path) -> None:
             admin.create_queue("jobs")
             admin.create_topic("prompts")
             rayqueue.ShareConsumer("prompts", group_id="models", **settings).close()
+            commit_stage_progress(settings, "embed", "prompts", 0, target="clicks")
             without_data = dashboard_queries()
 
             def all_queries_have_data() -> bool:

@@ -124,6 +124,7 @@ def test_read_only_console_with_tls(tmp_path: Path) -> None:
         assert api.get("/api/session").json()["read_only"] is True
         assert api.post(WRITE, {"value": "x"}).error == (403, "Forbidden")
         assert api.post("/api/dead-letters/resend?id=t", {}).error == (403, "Forbidden")
+        assert api.post("/api/transactions/abort?id=t", {}).error == (403, "Forbidden")
         assert api.get("/api/topics/t/export", format="jsonl").body == b""
 
 

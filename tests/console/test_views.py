@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import closing
 
 import pyarrow as pa
@@ -13,6 +14,7 @@ from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.queue_support import malicious_pickle, reject, share_group
 from tests.acceptance.support import TIMEOUT, Env, take, unique_name
+from tests.acceptance.transaction_support import commit_stage_progress, open_transaction, write_mixed_transactions
 from tests.console.support import Api, Scrape
 
 
@@ -163,3 +165,47 @@ def test_share_group_has_its_own_figures(env, api):
     assert [scrape.value(f"rayqueue_sharegroup_{figure}", sharegroup=group) for figure in figures] == [1, 3, 1, 1]
     assert scrape.value("rayqueue_sharegroup_oldest_record_age_seconds", sharegroup=group) > 0
     assert scrape.values("kafka_consumergroup_lag", consumergroup=group) == []
+
+
+def test_readers_and_figures_end_at_an_open_transaction(env, api):
+    topic, name, group = env.topic(), unique_name("txn"), unique_name("stage")
+    write_mixed_transactions(env, topic)
+    open_transaction(env, topic, name)
+    env.default_producer.produce(topic, b"d").result()
+    progress = {"target": "out", "records_out": 5, "error": "broken"}
+    commit_stage_progress({"bootstrap_servers": env.servers}, group, topic, 1, **progress)
+    tail = api.events(f"/api/topics/{topic}/tail")
+    assert next(tail)[0] == "start"
+
+    def offsets(events):
+        return [record["offset"] for event, records in events if event == "records" for record in records]
+
+    assert offsets(api.events(f"/api/topics/{topic}/messages", order="oldest")) == [0, 1, 6]
+    assert offsets(api.events(f"/api/topics/{topic}/messages", limit=2)) == [6, 1]
+    assert [api.get(f"/api/topics/{topic}/messages/0/{offset}").status == 200 for offset in (1, 2, 3, 10)] == [
+        True,
+        False,
+        False,
+        False,
+    ]
+    exported = api.get(f"/api/topics/{topic}/export", format="jsonl").body
+    assert [json.loads(line)["value"] for line in exported.splitlines()] == ["a", "b", "c"]
+
+    take_sample(api, topic)
+    shown, metrics = api.get(f"/api/topics/{topic}").json(), Scrape(api)
+    assert (shown["records"], shown["lag"]) == (3, 2)
+    assert api.get("/api/stages", search=group).json()["rows"] == [env.admin.describe_stage(group).to_dict()]
+    assert api.get("/api/transactions").json()["rows"][0]["topics"] == [{"name": topic, "partitions": "0"}]
+    assert metrics.value("rayqueue_open_transactions") == 1
+    assert metrics.value("rayqueue_oldest_transaction_age_seconds") > 0
+    assert metrics.value("rayqueue_partition_last_stable_offset_lag", topic=topic) == 2
+    assert metrics.value("kafka_consumergroup_lag", consumergroup=group) == 2
+    assert metrics.value("rayqueue_stage_records_out_total", consumergroup=group, source=topic, target="out") == 5
+    assert metrics.value("rayqueue_stage_failed", consumergroup=group) == 1
+
+    assert api.request("POST", "/api/transactions/abort", {}, id=name).status == 200
+    with closing(tail):
+        assert offsets([next(event for event in tail if event[0] == "records")]) == [11]
+    metrics = Scrape(api)
+    assert metrics.value("rayqueue_open_transactions") == metrics.value("rayqueue_oldest_transaction_age_seconds") == 0
+    assert metrics.value("kafka_consumergroup_lag", consumergroup=group) == 3

@@ -15,14 +15,14 @@ import difflib
 import logging
 import uuid
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple, TypeVar
 
 import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.admin import descriptions, queues, settings
+from rayqueue.client.admin import descriptions, queues, settings, stages, transactions
 from rayqueue.client.admin.descriptions import (
     INTERNAL_PREFIX,
     ClusterDescription,
@@ -43,6 +43,8 @@ from rayqueue.client.admin.schema_changes import (
     plan_changes,
 )
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry, RetentionChange
+from rayqueue.client.admin.stages import StageDescription, StageProgress
+from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
@@ -55,13 +57,15 @@ from rayqueue.client.arguments import (
     topic_partitions,
 )
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery, SendQueries, unknown_partition
+from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.group import GroupConfig
-from rayqueue.config.names import GROUPS_TOPIC, check_topic_name
+from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC, check_topic_name
 from rayqueue.config.settings import merge
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
+    ConcurrentTransactions,
     ConfigError,
     GroupNotEmpty,
     GroupNotFound,
@@ -75,7 +79,9 @@ from rayqueue.errors import (
     OffsetOutOfRange,
     RayQueueError,
     SchemaMismatch,
+    StageNotFound,
     TopicAlreadyExists,
+    TransactionalIdNotFound,
     UnknownSchemaVersion,
     UnknownTopicOrPartition,
     from_code,
@@ -89,6 +95,7 @@ from rayqueue.format.schemas import (
 )
 from rayqueue.health.model import HealthModel
 from rayqueue.health.status import ClusterStatus
+from rayqueue.protocol import transactions as transaction_rpc
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import (
     ALTER_CLUSTER_CONFIG,
@@ -171,6 +178,7 @@ from rayqueue.types import OFFSET_END, TopicPartition
 log = logging.getLogger("rayqueue.client")
 
 T = TypeVar("T")
+Item = TypeVar("Item")
 ChangeT = TypeVar("ChangeT", bound=ChangeResponse)
 PartitionKey = tuple[str, int]
 
@@ -182,8 +190,8 @@ CHANGE_MARGIN_S = 5.0
 PROPAGATION_TIMEOUT_S = 2.0
 # The time after which a description reports a leader as unavailable.
 DESCRIBE_TIMEOUT_S = 3.0
-# The number of queues whose progress is requested at the same time.
-CONCURRENT_QUEUES = 32
+# The number of queues, groups or transactions that are looked up at the same time.
+CONCURRENT_LOOKUPS = 32
 
 _KEEP_THROTTLE = -1
 _NO_THROTTLE = 0
@@ -592,10 +600,8 @@ class AdminCore:
     async def describe_queues(self, names: Iterable[str] | None) -> list[QueueDescription]:
         wanted, topics = await self._queues(names)
         involved = [one for queue in wanted for one in (queue, queues.dead_letter_queue(queue, topics)) if one]
-        progress: dict[str, list[SharePartitionSummary]] = {}
-        for first in range(0, len(involved), CONCURRENT_QUEUES):
-            groups = [topic.name for topic in involved[first : first + CONCURRENT_QUEUES]]
-            progress.update(zip(groups, await self._scheduler.gather(map(self._share_progress, groups)), strict=True))
+        groups = [topic.name for topic in involved]
+        progress = dict(zip(groups, await self._look_up_each(self._share_progress, groups), strict=True))
         logs = await self._describe_logs(involved)
         timestamps = await self._find_timestamps(queues.oldest_items(wanted, progress, logs))
         return [queues.describe_queue(queue, topics, progress, logs, timestamps, wall_ms()) for queue in wanted]
@@ -636,7 +642,92 @@ class AdminCore:
                 raise InvalidTopic(f"{name!r} is an ordinary topic, not a queue. Use `rayqueue topic` to manage it.")
         return [topics[name] for name in names], topics
 
+    # Transactions
+
+    async def list_transactions(self, include_idle: bool) -> list[TransactionDescription]:
+        async def list_shard(shard: int) -> list[transaction_rpc.TransactionListing]:
+            find = FindGroupCoordinatorRequest("", shard=shard, is_transactional_id=True)
+            request = transaction_rpc.ListTransactionsRequest(shard)
+            call = self._call_group_coordinator(find, transaction_rpc.LIST_TRANSACTIONS, request)
+            return (await self._bounded(call)).transactions
+
+        async def describe(name: str) -> transaction_rpc.TransactionDescription | None:
+            try:
+                return await self._call_transaction(name, transaction_rpc.DESCRIBE_TRANSACTION)
+            except TransactionalIdNotFound:  # The id has expired after it was listed.
+                return None
+
+        # The state topic is created for the first transactional producer.
+        topic = (await self._all_topics()).get(TRANSACTION_STATE_TOPIC)
+        shards = await self._look_up_each(list_shard, range(len(topic.partitions) if topic else 0))
+        names = [one.transactional_id for shard in shards for one in shard if include_idle or one.started_ms >= 0]
+        responses = filter(None, await self._look_up_each(describe, names))
+        topics = await self._topics_by_id()
+        found = [transactions.describe_transaction(response, topics, wall_ms()) for response in responses]
+        return sorted((one for one in found if include_idle or one.age_s is not None), key=transactions.oldest_first)
+
+    async def describe_transaction(self, transactional_id: str) -> TransactionDescription:
+        await self._check_transactional_id(transactional_id)
+        response = await self._call_transaction(transactional_id, transaction_rpc.DESCRIBE_TRANSACTION)
+        return transactions.describe_transaction(response, await self._topics_by_id(), wall_ms())
+
+    async def abort_transaction(self, transactional_id: str) -> None:
+        async def check_markers() -> None:
+            response = await self._call_transaction(transactional_id, transaction_rpc.DESCRIBE_TRANSACTION)
+            if response.state is transaction_rpc.TransactionState.PREPARE_ABORT:
+                raise ConcurrentTransactions(
+                    f"The transaction of {transactional_id!r} is aborted, but it still blocks the partitions that have "
+                    "not stored its marker. Run `rayqueue status` to see whether they are available."
+                )
+
+        await self._check_transactional_id(transactional_id)
+        await self._call_transaction(transactional_id, transaction_rpc.ABORT_TRANSACTION)
+        await self._bounded(self._network.retry(check_markers))
+
+    async def _check_transactional_id(self, name: str) -> None:
+        """Rejects an id that cannot exist. A lookup of its coordinator would create the state topic."""
+        if not check_text(name, "The transactional id"):
+            raise ConfigError("The transactional id must be a non-empty string.")
+        if TRANSACTION_STATE_TOPIC not in await self._all_topics():
+            raise TransactionalIdNotFound(f"No producer has used the transactional id {name!r}.")
+
+    async def _call_transaction(self, name: str, api: Api[transaction_rpc.TransactionRequest, T]) -> T:
+        find = FindGroupCoordinatorRequest(name, is_transactional_id=True)
+        return await self._bounded(self._call_group_coordinator(find, api, transaction_rpc.TransactionRequest(name)))
+
+    # Stages
+
+    async def list_stages(self) -> list[StageDescription]:
+        groups = [summary.group for summary in await self.list_groups() if summary.type != SHARE_GROUP]
+        return list(filter(None, await self._look_up_each(self._stage_of, groups)))
+
+    async def describe_stage(self, name: str) -> StageDescription:
+        check_text(name, "The name of the stage")
+        found = await self.list_stages()
+        # A name can pass from one group to another, so a running stage has precedence.
+        named = sorted((one for one in found if name and one.name == name), key=lambda one: one.state != "running")
+        for stage in (*named, *(one for one in found if one.group_id == name)):
+            return stage
+        raise StageNotFound(
+            f"No stage has the name or the group {name!r}. A stage appears after its first commit. Run "
+            "`rayqueue stage list` to see all stages."
+        )
+
+    async def _stage_of(self, group: str) -> StageDescription | None:
+        with contextlib.suppress(GroupNotFound):  # The group was deleted after it was listed.
+            response = await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))
+            if any(StageProgress.decode(offset.metadata) for offset in response.offsets):
+                return stages.describe_stage(await self.describe_group(group))
+        return None
+
     # Lookups
+
+    async def _look_up_each(self, look_up: Callable[[Item], Operation[T]], items: Sequence[Item]) -> list[T]:
+        """Returns the result for each item, with a bounded number of lookups in progress."""
+        results: list[T] = []
+        for first in range(0, len(items), CONCURRENT_LOOKUPS):
+            results += await self._scheduler.gather(map(look_up, items[first : first + CONCURRENT_LOOKUPS]))
+        return results
 
     async def find_topic(self, name: str) -> TopicInfo | None:
         """Returns the current metadata of a topic, or None if it does not exist."""
@@ -648,6 +739,9 @@ class AdminCore:
     async def _all_topics(self) -> dict[str, TopicInfo]:
         """Returns all topics by name. A lookup of a name that does not exist would count as a rejected request."""
         return {topic.name: topic for topic in (await self._refresh()).topics}
+
+    async def _topics_by_id(self) -> dict[bytes, TopicInfo]:
+        return {topic.topic_id: topic for topic in (await self._refresh()).topics}
 
     async def _topics(self, names: Iterable[str]) -> dict[str, TopicInfo]:
         """Returns the current metadata of topics by name, or raises `UnknownTopicOrPartition`."""
@@ -710,7 +804,9 @@ class AdminCore:
     async def _count_skipped(self, ranges: set[descriptions.RangeKey], topics: list[TopicInfo]) -> descriptions.Skipped:
         """Returns the number of skipped offsets in each range, unless its leader is unavailable."""
         names, keys = {topic.topic_id: topic.name for topic in topics}, list(ranges)
-        queries = [PartitionQuery(names[topic_id], number, (start, end), topic_id) for topic_id, number, start, end in keys]
+        queries = [
+            PartitionQuery(names[topic_id], number, (start, end), topic_id) for topic_id, number, start, end in keys
+        ]
         outcomes = zip(keys, await self._ask_available_leaders(queries, self._metadata.count_skipped), strict=True)
         return {key: outcome.count for key, outcome in outcomes if isinstance(outcome, SkippedResult)}
 

@@ -486,7 +486,7 @@ class GroupDescription:
     def __repr__(self) -> str:
         head = f"GroupDescription({self.group!r}, {self.state}, epoch={self.epoch}, lag={self.lag})"
         members = [
-            f"  {m.member_id} on {m.host}: {_format_partitions(m.assignment) or 'no partitions'}" for m in self.members
+            f"  {m.member_id} on {m.host}: {format_partitions(m.assignment) or 'no partitions'}" for m in self.members
         ]
         return "\n".join([head, *members, *(f"  {_offset_line(offset)}" for offset in self.offsets)])
 
@@ -516,7 +516,7 @@ def _names(partitions: list[TopicPartition]) -> list[str]:
     return [f"{tp.topic}-{tp.partition}" for tp in partitions]
 
 
-def _format_partitions(partitions: list[TopicPartition]) -> str:
+def format_partitions(partitions: list[TopicPartition]) -> str:
     """Formats partitions as in "clicks 0-3,7; flights 1"."""
     topics: dict[str, list[int]] = {}
     for tp in sorted(partitions):
@@ -582,7 +582,11 @@ def group_ranges(
         key
         for topic in topics
         for info in topic.partitions
-        if (key := range_with_markers(logs[topic.name, info.partition], positions.get((topic.topic_id, info.partition), 0)))
+        if (
+            key := range_with_markers(
+                logs[topic.name, info.partition], positions.get((topic.topic_id, info.partition), 0)
+            )
+        )
     }
 
 
@@ -774,12 +778,31 @@ def _describe_offsets(
             start, end = log.log_start, log.high_watermark
             blocked = max(0, end - log.last_stable_offset)
             ahead = skipped_offsets(log, positions.get((topic.topic_id, info.partition), 0), skipped)
-            offsets.append(GroupOffset(*key, offset, start, end, owner, metadata, at_ms, "", lag_s, blocked_offsets=blocked, skipped_offsets=ahead))
+            offsets.append(
+                GroupOffset(
+                    *key,
+                    offset,
+                    start,
+                    end,
+                    owner,
+                    metadata,
+                    at_ms,
+                    "",
+                    lag_s,
+                    blocked_offsets=blocked,
+                    skipped_offsets=ahead,
+                )
+            )
     return offsets
 
 
 def describe_share_offsets(
-    shares: Sequence[SharePartitionSummary], topics: list[TopicInfo], logs: Logs, timestamps: Timestamps, skipped: Skipped, now_ms: int
+    shares: Sequence[SharePartitionSummary],
+    topics: list[TopicInfo],
+    logs: Logs,
+    timestamps: Timestamps,
+    skipped: Skipped,
+    now_ms: int,
 ) -> list[GroupOffset]:
     """Describes the progress of a share group. In a partition that it has not read yet, all records are waiting."""
     offsets = _describe_offsets(start_offsets(shares), shares, {}, topics, logs, timestamps, skipped, now_ms)

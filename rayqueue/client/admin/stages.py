@@ -6,7 +6,12 @@ and every client that can describe the group can read them.
 
 from __future__ import annotations
 
+from dataclasses import asdict, dataclass
+from typing import Any, Literal
+
 import msgspec
+
+from rayqueue.client.admin.descriptions import GroupDescription
 
 
 class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit_defaults=True):
@@ -41,3 +46,68 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
             return msgspec.json.decode(metadata, type=StageProgress)
         except msgspec.DecodeError:
             return None
+
+
+@dataclass(frozen=True)
+class StageDescription:
+    """A stage of `map_topic`, according to its consumer group. The numbers of records count what it has ever committed.
+
+    Attributes:
+        group_id: The consumer group that stores its progress.
+        name: The name of a detached stage, or `""`.
+        source: The topic that it reads.
+        target: The topic that it writes.
+        state: `"running"` while the group has members. Otherwise `"failed"` if the stage has stopped at a record that
+            it could not process, or `"stopped"`.
+        workers: The number of members of the group.
+        lag: The number of records that wait in the source, or `None` if a leader did not respond.
+        records_in: The number of records that it has processed, including the dead letters.
+        records_out: The number of records that it has written to the target.
+        dead_letters: The number of records that it has sent to the dead-letter topic.
+        error: The record at which a failed stage has stopped, and its error. Otherwise `""`.
+    """
+
+    group_id: str
+    name: str
+    source: str
+    target: str
+    state: Literal["running", "stopped", "failed"]
+    workers: int
+    lag: int | None
+    records_in: int
+    records_out: int
+    dead_letters: int
+    error: str
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+def describe_stage(group: GroupDescription) -> StageDescription | None:
+    """Returns the stage that has committed the offsets of a group, or None if there is none."""
+    commits = [(offset, progress) for offset in group.offsets if (progress := StageProgress.decode(offset.metadata))]
+    if not commits:
+        return None
+    # An earlier stage with the same group may have had another name or other topics.
+    last_offset, last_progress = max(commits, key=lambda commit: commit[0].committed_ms)
+    commits = [(offset, progress) for offset, progress in commits if offset.topic == last_offset.topic]
+    lags = [offset.lag for offset in group.offsets if offset.topic == last_offset.topic]
+    errors = [
+        f"The record at offset {offset.committed} of {offset.topic}-{offset.partition} has failed: {progress.error}"
+        for offset, progress in commits
+        if progress.error and not group.members
+    ]
+    return StageDescription(
+        group_id=group.group,
+        name=last_progress.name,
+        source=last_offset.topic,
+        target=last_progress.target,
+        state="running" if group.members else "failed" if errors else "stopped",
+        workers=len(group.members),
+        lag=None if None in lags else sum(filter(None, lags)),
+        records_in=sum(progress.records_in for _, progress in commits),
+        records_out=sum(progress.records_out for _, progress in commits),
+        dead_letters=sum(progress.dead_letters for _, progress in commits),
+        error="\n".join(errors),
+    )

@@ -786,7 +786,9 @@ class ConsumerCore:
     async def lag(self) -> dict[TopicPartition, int]:
         """Returns the number of records between the position and the readable end of each partition."""
         keys, read_committed = sorted(self.subscriptions.assignment), self.config.read_committed
-        ends = await self.metadata.list_offsets([PartitionQuery(*key, LATEST_TIMESTAMP) for key in keys], read_committed)
+        ends = await self.metadata.list_offsets(
+            [PartitionQuery(*key, LATEST_TIMESTAMP) for key in keys], read_committed
+        )
         lags, queries = {}, []
         for key, end in zip(keys, ends, strict=True):
             position = await self.position(TopicPartition(*key))

@@ -35,8 +35,16 @@ from rayqueue.protocol.controller import (
     PartitionInfo,
     TopicInfo,
 )
-from rayqueue.protocol.replica import COUNT_SKIPPED, CountSkippedRequest, SkippedQuery, SkippedResult
-from rayqueue.protocol.replica import LIST_OFFSETS, ListOffsetsRequest, OffsetQuery, OffsetResult
+from rayqueue.protocol.replica import (
+    COUNT_SKIPPED,
+    LIST_OFFSETS,
+    CountSkippedRequest,
+    ListOffsetsRequest,
+    OffsetQuery,
+    OffsetResult,
+    SkippedQuery,
+    SkippedResult,
+)
 
 log = logging.getLogger("rayqueue.client")
 

@@ -238,14 +238,20 @@ class ReplicaApis:
     async def _count_skipped(self, request: rpc.CountSkippedRequest) -> rpc.CountSkippedResponse:
         def prepare(query: rpc.SkippedQuery) -> Callable[[], rpc.SkippedResult]:
             partition = self._manager.get_partition(query.topic_id, query.partition)
-            log, bounds = partition.leader_log(), partition.read_bounds(FetchIsolation.of_consumer(query.read_committed))
+            log, bounds = (
+                partition.leader_log(),
+                partition.read_bounds(FetchIsolation.of_consumer(query.read_committed)),
+            )
             end = min(query.end, bounds.limit)
             return lambda: rpc.SkippedResult(log.count_skipped(query.start, end, bounds.aborted))
 
         return rpc.CountSkippedResponse(await self._run_lookups(request.queries, prepare, rpc.SkippedResult))
 
     async def _run_lookups(
-        self, queries: Sequence[Query], prepare: Callable[[Query], Callable[[], Result]], result_type: Callable[..., Result]
+        self,
+        queries: Sequence[Query],
+        prepare: Callable[[Query], Callable[[], Result]],
+        result_type: Callable[..., Result],
     ) -> list[Result]:
         """Reads logs in a few steps on the read pool, because monitoring asks about every partition.
 

@@ -792,7 +792,9 @@ class Log:
                 best, start = self.with_segment(start, search)
         return None if best is None else (-best[1], best[0])
 
-    def timestamp_for_offset(self, offset: int, limit: int, aborted: AbortedTransactions = NO_ABORTED_TRANSACTIONS) -> tuple[int, int] | None:
+    def timestamp_for_offset(
+        self, offset: int, limit: int, aborted: AbortedTransactions = NO_ABORTED_TRANSACTIONS
+    ) -> tuple[int, int] | None:
         """Returns the offset and the timestamp of the first record from `offset` up to `limit`, or None.
 
         The records of the `aborted` transactions are skipped.

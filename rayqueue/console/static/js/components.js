@@ -12,6 +12,10 @@ export const link = (href, ...content) => h("a", { href }, ...content);
 /** Returns a label. The tone is "neutral", "good", "warning" or "bad". */
 export const badge = (text, tone = "neutral") => h(`span.badge.${tone}`, text);
 
+/** Returns the label of a partition that readers cannot read beyond its last stable offset. */
+export const blockedBadge = (offset) =>
+  link("/transactions", badge(`open transaction at ${format.number(offset)}`, "warning"));
+
 export const button = (text, onclick, kind = "secondary") => h(`button.${kind}`, { type: "button", onclick }, text);
 
 /** Returns a button that changes the cluster, or nothing in read-only mode. */

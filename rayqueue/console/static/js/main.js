@@ -8,7 +8,9 @@ import { messagesPage } from "./pages/messages.js";
 import { overviewPage } from "./pages/overview.js";
 import { queryPage } from "./pages/query.js";
 import { queuePage, queuesPage } from "./pages/queues.js";
+import { stagesPage } from "./pages/stages.js";
 import { topicPage, topicsPage } from "./pages/topics.js";
+import { transactionsPage } from "./pages/transactions.js";
 import { parameters, refresh } from "./router.js";
 
 const RECONNECT_MS = 1000;
@@ -19,6 +21,8 @@ const SECTIONS = {
   query: "Query",
   groups: "Groups",
   queues: "Queues",
+  stages: "Stages",
+  transactions: "Transactions",
 };
 
 const brand = () => h("span.brand", h("img", { src: "/static/logo.svg", alt: "" }), "rayqueue");
@@ -32,6 +36,8 @@ function page(signal) {
   if (section === "query") return queryPage(signal);
   if (section === "groups") return parameters().id ? groupPage(parameters().id, signal) : groupsPage(signal);
   if (section === "queues") return name ? queuePage(name, signal) : queuesPage(signal);
+  if (section === "stages") return stagesPage(signal);
+  if (section === "transactions") return transactionsPage(signal);
   return [pageHeader("Page not found"), empty("This page does not exist.", link("/", "Go to the overview"))];
 }
 

@@ -4,6 +4,7 @@ import { request, session, url } from "../api.js";
 import { chartRow, historyChart } from "../chart.js";
 import {
   badge,
+  blockedBadge,
   card,
   empty,
   field,
@@ -169,7 +170,13 @@ function offsets({ type, offset_page }) {
       : [count("Lag", "lag"), age, member];
   return pagedTable(
     [
-      { title: "Topic", cell: ({ topic }) => link(topicUrl(topic), topic) },
+      {
+        title: "Topic",
+        cell: ({ topic, end, blocked_offsets }) => [
+          link(topicUrl(topic), topic),
+          blocked_offsets > 0 && [" ", blockedBadge(end - blocked_offsets)],
+        ],
+      },
       { title: "Partition", numeric: true, cell: ({ partition }) => partition },
       { title: type === "share" ? "Oldest unfinished" : "Committed", numeric: true, cell: next },
       count("End offset", "end"),

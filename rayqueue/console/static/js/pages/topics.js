@@ -4,6 +4,7 @@ import { request, session, topicPath, url } from "../api.js";
 import { trafficCharts } from "../chart.js";
 import {
   badge,
+  blockedBadge,
   button,
   card,
   empty,
@@ -185,6 +186,7 @@ function partitions(topic) {
     partition.offline && badge("offline", "bad"),
     partition.suspect.length > 0 && badge(`suspect on ${partition.suspect.join(", ")}`, "bad"),
     partition.adding.length + partition.removing.length > 0 && badge("reassigning"),
+    partition.last_stable_offset < partition.end_offset && [" ", blockedBadge(partition.last_stable_offset)],
   ];
   const count = (title, name) => ({ title, numeric: true, cell: (partition) => format.number(partition[name]) });
   const browse = (partition) => link(url("/messages", { topic: topic.name, partition }), partition);

@@ -1,0 +1,128 @@
+"""The `rayqueue transaction` commands that show and abort open transactions."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from rayqueue.cli import output
+from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option
+
+if TYPE_CHECKING:
+    from rayqueue.admin import TransactionDescription
+
+
+@click.group("transaction")
+def transaction_commands() -> None:
+    """Show and abort open transactions."""
+
+
+@transaction_commands.command("list")
+@click.option("-a", "--all", "include_idle", is_flag=True, help="Also list the ids without an open transaction.")
+@json_option
+@connection_options
+def list_transactions(include_idle: bool, as_json: bool, connection: ConnectionOptions) -> None:
+    """List the open transactions, oldest first, with the partitions that they block.
+
+    In a blocked partition, readers with read_committed wait at the first record of the transaction.
+
+    Examples:
+
+    \b
+        rayqueue transaction list
+        rayqueue transaction list --json | jq -r '.[] | select(.age_s > 60) | .transactional_id'
+    """
+    from rayqueue.client.admin.descriptions import format_partitions
+
+    with connection.admin() as admin:
+        transactions = admin.list_transactions(include_idle)
+    if as_json:
+        output.write_json([transaction.to_dict() for transaction in transactions])
+    elif not transactions:
+        output.info("There are no transactional ids." if include_idle else "There are no open transactions.")
+    else:
+        rows = [
+            (
+                one.transactional_id,
+                one.state,
+                output.seconds_text(one.age_s),
+                output.seconds_text(one.timeout_s),
+                format_partitions(one.partitions) or None,
+            )
+            for one in transactions
+        ]
+        output.table(("TRANSACTIONAL-ID", "STATE", "AGE", "TIMEOUT", "BLOCKS"), rows, right=("AGE", "TIMEOUT"))
+
+
+@transaction_commands.command()
+@click.argument("transactional_ids", nargs=-1, required=True, metavar="ID...")
+@json_option
+@connection_options
+def describe(transactional_ids: tuple[str, ...], as_json: bool, connection: ConnectionOptions) -> None:
+    """Show the producer and the open transaction of transactional ids.
+
+    With --json, the result is an object for one id and a list for several.
+
+    Examples:
+
+    \b
+        rayqueue transaction describe billing-1
+    """
+    with connection.admin() as admin:
+        transactions = list(map(admin.describe_transaction, transactional_ids))
+    if as_json:
+        results = [transaction.to_dict() for transaction in transactions]
+        output.write_json(results[0] if len(results) == 1 else results)
+    else:
+        output.write("\n\n".join(map(_format_transaction, transactions)))
+
+
+def _format_transaction(transaction: TransactionDescription) -> str:
+    from rayqueue.client.admin.descriptions import format_partitions
+
+    lines = [
+        f"Transactional id {transaction.transactional_id}: {transaction.state}",
+        f"Producer {transaction.producer_id}, epoch {transaction.producer_epoch}, "
+        f"timeout {output.seconds_text(transaction.timeout_s)}",
+    ]
+    if transaction.started_ms is not None:
+        age, start = output.seconds_text(transaction.age_s), output.time_text(transaction.started_ms)
+        lines.append(f"Open for {age}, since {start}")
+        lines.append(f"Blocked partitions: {format_partitions(transaction.partitions) or 'none'}")
+    if transaction.groups:
+        lines.append(f"Offsets of groups: {', '.join(transaction.groups)}")
+    if transaction.writers:
+        lines.append(f"Additional writers: {transaction.writers:,}")
+    return "\n".join(lines)
+
+
+@transaction_commands.command()
+@click.argument("transactional_id", metavar="ID")
+@click.option("-y", "--yes", is_flag=True, help="Abort without asking for confirmation.")
+@json_option
+@connection_options
+def abort(transactional_id: str, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
+    """Abort the open transaction of a transactional id, so that its partitions can be read again.
+
+    The records and the offsets of the transaction are discarded. If its producer is still running, it receives the same
+    error as after a timeout.
+
+    Examples:
+
+    \b
+        rayqueue transaction abort billing-1
+    """
+    with connection.admin() as admin:
+        if not yes and (transaction := admin.describe_transaction(transactional_id)).is_abortable:
+            output.info(_format_transaction(transaction))
+        if not yes:
+            confirm(
+                f"Abort the transaction of {transactional_id} and discard its records?",
+                "Nothing was aborted. Pass --yes to abort without confirmation.",
+            )
+        admin.abort_transaction(transactional_id)
+    if as_json:
+        output.write_json({"aborted": transactional_id})
+    else:
+        output.write(f"Aborted the transaction of {transactional_id}.")

@@ -1,0 +1,76 @@
+// The open transactions, and the partitions that they block.
+
+import { request, url } from "../api.js";
+import {
+  badge,
+  card,
+  empty,
+  figure,
+  link,
+  live,
+  openForm,
+  pagedTable,
+  pageHeader,
+  searchField,
+  writeButton,
+} from "../components.js";
+import { h, patch } from "../dom.js";
+import * as format from "../format.js";
+import { groupUrl, parameters, topicUrl } from "../router.js";
+
+const lines = (items, none) => (items.length ? items.map((item) => h("div", item)) : none);
+
+const blocked = ({ topics }) =>
+  lines(
+    topics.map(({ name, partitions }) => [link(topicUrl(name), name), ` [${partitions}]`]),
+    "None",
+  );
+
+const COLUMNS = [
+  {
+    title: "Transactional id",
+    sort: "transactional_id",
+    cell: ({ transactional_id, is_long }) => [transactional_id, is_long && badge("long", "warning")],
+  },
+  { title: "State", sort: "state", cell: ({ state }) => badge(state) },
+  figure("Age", "age_s", format.duration),
+  figure("Timeout", "timeout_s", format.duration),
+  { title: "Blocked partitions", cell: blocked },
+  { title: "Groups", cell: ({ groups }) => lines(groups.map((id) => link(groupUrl(id), id)), "None") },
+  {
+    title: "Actions",
+    cell: (transaction) => transaction.is_abortable && writeButton("Abort", () => abort(transaction), "danger"),
+  },
+];
+
+export function transactionsPage(signal) {
+  const [warning, list] = [h("div.status"), h("div")];
+
+  function render(listing) {
+    const message = "A transaction coordinator does not respond, so some transactions may be missing.";
+    patch(warning, !listing.complete && h("div.notice.warning", message));
+    if (listing.total) patch(list, pagedTable(COLUMNS, listing));
+    else if (parameters().search) patch(list, empty("No transaction matches your search"));
+    else patch(list, empty("No open transactions", "Readers wait for a transaction until it commits or aborts."));
+  }
+
+  return [
+    pageHeader("Transactions"),
+    h("div.toolbar", searchField("Search transactions")),
+    live("/api/transactions", render, [warning, card(null, list)], signal),
+  ];
+}
+
+function abort({ transactional_id }) {
+  openForm({
+    title: `Abort the transaction of ${transactional_id}`,
+    action: "Abort transaction",
+    danger: true,
+    fields: h(
+      "p",
+      "This discards the records and the offsets of the transaction, so that its partitions can be read again. " +
+        "If its producer is still running, it receives the same error as after a timeout.",
+    ),
+    submit: () => request("POST", url("/api/transactions/abort", { id: transactional_id })),
+  });
+}
