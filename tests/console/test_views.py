@@ -9,7 +9,8 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import Queue, ShareConsumer
-from rayqueue.console import views
+from rayqueue.console import query_worker, views
+from rayqueue.console.reader import Selection
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.queue_support import malicious_pickle, reject, share_group
@@ -190,6 +191,11 @@ def test_readers_and_figures_end_at_an_open_transaction(env, api):
     ]
     exported = api.get(f"/api/topics/{topic}/export", format="jsonl").body
     assert [json.loads(line)["value"] for line in exported.splitlines()] == ["a", "b", "c"]
+
+    query = query_worker.QueryRequest(
+        {"bootstrap.servers": env.servers}, topic, Selection(), "SELECT count(*) FROM records", TIMEOUT
+    )
+    assert query_worker.run(query)["rows"] == [(3,)]
 
     take_sample(api, topic)
     shown, metrics = api.get(f"/api/topics/{topic}").json(), Scrape(api)

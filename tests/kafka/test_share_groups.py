@@ -15,6 +15,7 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT, unique_name
+from tests.acceptance.transaction_support import open_transaction, write_mixed_transactions
 from tests.kafka.support import build_batch, parse_records
 
 GAP, ACCEPT, RELEASE, REJECT, RENEW, RETURN = 0, 1, 2, 3, 4, 100
@@ -139,6 +140,17 @@ def test_members_get_exactly_the_records_that_they_ask_for(group, version):
     assert first.fetch([(0, 2, [ACCEPT])], max_records=0) == []
     assert second.fetch([(3, 4, [RELEASE, GAP])], max_records=2) == [(3, 2), (5, 1)]
     assert group.progress() == {(group.topic, 0): (3, 6)}
+
+
+def test_lag_leaves_out_markers_and_uncommitted_records(env):
+    topic = env.topic(partitions=1)
+    write_mixed_transactions(env, topic)
+    open_transaction(env, topic, unique_name("txn"))
+    group = Group(env, topic)
+    member = Member(group)
+    assert member.fetch(max_records=1) == [(0, 1)]
+    assert member.acknowledge((0, 0, [ACCEPT])) == 0
+    assert group.progress() == {(topic, 0): (1, 2)}
 
 
 def test_fetch_returns_one_record_that_exceeds_max_bytes(group):

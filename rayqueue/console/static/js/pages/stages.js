@@ -25,7 +25,7 @@ const COLUMNS = [
   figure("Dead letters", "dead_letters", format.number),
 ];
 
-const failure = ({ group_id, error }) => card(`Error of ${group_id}`, h("div.notice.bad", h("pre", error)));
+const failure = ({ group_id, error }) => h("div.notice.bad", h("strong", group_id), h("pre", error));
 
 export function stagesPage(signal) {
   const [warning, list, errors] = [h("div.status"), h("div"), h("div.stack")];
