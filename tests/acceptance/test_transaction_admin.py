@@ -9,7 +9,6 @@ import pytest
 
 import rayqueue.admin
 from rayqueue import ShareConsumer, TopicPartition, aio, errors
-from rayqueue.server.storage import log
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import FAILURE, USAGE_ERROR, Cli
 from tests.acceptance.queue_support import share_group
@@ -78,9 +77,25 @@ def test_commands_lead_from_a_blocked_topic_to_the_abort(env, monkeypatch):
     cli("transaction", "abort", name, "--yes", status=FAILURE)
 
 
-@pytest.mark.parametrize("block_entries", [2, 1024])
-def test_lag_counts_the_records_that_can_be_read(env, topic, monkeypatch, block_entries):
-    monkeypatch.setattr(log, "_COUNTED_BLOCK_ENTRIES", block_entries)
+def test_counts_stay_exact_when_the_leader_remembers_parts_of_them(env):
+    topic, group, plain = env.topic(), unique_name("group"), env.producer(linger_ms=0)
+    producer = env.producer(transactional_id=unique_name("txn"), linger_ms=0)
+    producer.init_transactions()
+    producer.begin_transaction()
+    for _ in range(550):  # The leader remembers the count for each 1,024 batches.
+        plain.produce(topic, b"kept").result()
+        producer.produce(topic, b"aborted").result()
+    producer.abort_transaction()
+    consumer = env.consumer(isolation_level="read_uncommitted")
+    consumer.assign([TopicPartition(topic, 0, 0)])
+    for _ in range(2):
+        assert sum(consumer.lag().values()) == 1100
+        for offset, lag in ((0, 550), (500, 300), (1024, 38)):
+            env.admin.reset_group_offsets(group, {(topic, 0): offset})
+            assert env.admin.describe_group(group).lag == lag
+
+
+def test_lag_counts_the_records_that_can_be_read(env, topic):
     group, consumer, uncommitted = (
         unique_name("group"),
         env.consumer(),

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
 from rayqueue import Consumer, Producer, TopicPartition
-from rayqueue.client.admin.stages import StageProgress
 from tests.acceptance.support import Env, unique_name
 
 
@@ -36,7 +36,7 @@ def open_transaction(env: Env, topic: str, transactional_id: str) -> Producer:
 
 def commit_stage_progress(settings: Mapping[str, Any], group: str, source: str, offset: int, **progress: Any) -> None:
     """Commits an offset of partition 0 as the worker of a stage does, without the need for Ray."""
-    metadata = StageProgress(records_in=offset, **progress).encode()
+    metadata = json.dumps({"type": "rayqueue.stage", "records_in": offset, **progress}, separators=(",", ":"))
     with Consumer(group_id=group, enable_auto_commit=False, **settings) as consumer:
         consumer.assign([TopicPartition(source, 0, offset)])
         consumer.commit(offsets=[TopicPartition(source, 0, offset, metadata=metadata)])
