@@ -7,7 +7,6 @@ import json
 
 import pytest
 
-import rayqueue.admin
 from rayqueue import ShareConsumer, TopicPartition, aio, errors
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import FAILURE, USAGE_ERROR, Cli
@@ -58,7 +57,7 @@ def test_lookups_do_not_create_the_state_topic(start_cluster):
     assert admin.list_topics(internal=True) == []
 
 
-def test_commands_lead_from_a_blocked_topic_to_the_abort(env, monkeypatch):
+def test_commands_lead_from_a_blocked_topic_to_the_abort(env):
     topic, name, group, cli = env.topic(), unique_name("txn"), unique_name("group"), Cli(env.servers)
     open_transaction(env, topic, name)
     env.admin.reset_group_offsets(group, topics=[topic])
@@ -67,8 +66,6 @@ def test_commands_lead_from_a_blocked_topic_to_the_abort(env, monkeypatch):
     assert any(name in line and topic in line for line in cli.lines("transaction", "list"))
     assert cli.json("transaction", "describe", name)["partitions"] == [{"topic": topic, "partition": 0}]
     assert name not in cli("status").stdout
-    monkeypatch.setattr(rayqueue.admin, "LONG_TRANSACTION_S", 0)
-    assert name in cli("status").stdout
 
     assert topic in cli("transaction", "abort", name, status=USAGE_ERROR).stderr
     assert env.admin.describe_transaction(name).state == "Ongoing"

@@ -8,7 +8,7 @@ from contextlib import closing
 import pyarrow as pa
 import pytest
 
-from rayqueue import Queue, ShareConsumer
+from rayqueue import Queue, ShareConsumer, admin
 from rayqueue.console import query_worker, views
 from rayqueue.console.reader import Selection
 from rayqueue.testing import InProcessCluster, wait_until
@@ -215,3 +215,13 @@ def test_readers_and_figures_end_at_an_open_transaction(env, api):
     metrics = Scrape(api)
     assert metrics.value("rayqueue_open_transactions") == metrics.value("rayqueue_oldest_transaction_age_seconds") == 0
     assert metrics.value("kafka_consumergroup_lag", consumergroup=group) == 3
+
+
+def test_status_and_console_point_out_a_long_transaction(env, api, monkeypatch):
+    for module in (admin, views):
+        monkeypatch.setattr(module, "LONG_TRANSACTION_S", 0)
+    topic, name = env.topic(), unique_name("txn")
+    with closing(open_transaction(env, topic, name)):
+        take_sample(api, topic)
+        assert [row["is_long"] for row in api.get("/api/transactions", search=name).json()["rows"]] == [True]
+        assert name in Cli(env.servers)("status").stdout
