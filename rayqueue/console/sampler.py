@@ -12,14 +12,15 @@ import dataclasses
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from aiohttp import web
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.admin import descriptions, queues
-from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, RecordKey
-from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC
+from rayqueue.client.admin import descriptions, queues, stages, transactions
+from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, RangeKey, RecordKey
+from rayqueue.client.admin.transactions import TransactionDescription
+from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.history import History
 from rayqueue.console.sample import (
@@ -35,12 +36,20 @@ from rayqueue.console.timeline import Timeline
 from rayqueue.health.model import HealthModel
 from rayqueue.health.poller import ProcessPoller, cluster_report, expected_processes
 from rayqueue.health.status import ClusterStatus, TopicStatus
-from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import MetadataRequest, TopicInfo
 from rayqueue.protocol.groups import SHARE_GROUP, DescribeGroupResponse, shard_of
 from rayqueue.protocol.health import REPORT_TIMEOUT_S, Process
 from rayqueue.protocol.metrics import METRICS, ProcessMetrics, Traffic
-from rayqueue.protocol.replica import FIND_TIMESTAMPS, FindTimestampsRequest, LogDescription, TimestampQuery
+from rayqueue.protocol.replica import (
+    COUNT_SKIPPED,
+    FIND_TIMESTAMPS,
+    CountSkippedRequest,
+    FindTimestampsRequest,
+    LogDescription,
+    SkippedQuery,
+    TimestampQuery,
+)
 from rayqueue.protocol.share import SharePartitionSummary
 from rayqueue.server.coordination.metadata import (
     ClusterState,
@@ -50,6 +59,7 @@ from rayqueue.server.coordination.metadata import (
 )
 
 T = TypeVar("T")
+Key = TypeVar("Key", RecordKey, RangeKey)
 Responses = dict[Process, ProcessMetrics | None]
 
 # The pause between samples is the CPU time of the last sample times `PAUSE_FACTOR`, within these bounds.
@@ -82,6 +92,7 @@ class Sampler:
         self._view: MetadataView | None = None
         self._poller = ProcessPoller(context.connector)
         self._timestamps: dict[RecordKey, int] = {}
+        self._skipped: dict[RangeKey, int] = {}
         self._traffic = TrafficMeter()
         self._progress = ProgressMeter()
 
@@ -149,15 +160,22 @@ class Sampler:
         found, progress, is_complete = view.groups(responses)
         consumed = [(group, descriptions.group_topics(group, view.topics, view.topics_by_id)) for group in found]
         unconsumed = [descriptions.first_unconsumed(group.offsets, topics, logs) for group, topics in consumed]
-        await self._update_timestamps(view, [*unconsumed, queues.oldest_items(view.queues, progress, logs)])
+        ranges = descriptions.topic_ranges(logs)
+        for group, topics in consumed:
+            ranges |= descriptions.group_ranges(group.offsets, progress.get(group.group_id, ()), topics, logs)
+        await asyncio.gather(
+            self._update_timestamps(view, [*unconsumed, queues.oldest_items(view.queues, progress, logs)]),
+            self._update_skipped(view, ranges),
+        )
         described = [
             descriptions.describe_group(
-                group, topics, logs, self._timestamps, time_ms, progress.get(group.group_id, ())
+                group, topics, logs, self._timestamps, self._skipped, time_ms, progress.get(group.group_id, ())
             )
             for group, topics in consumed
         ]
         groups = self._progress.measure(described, time.monotonic())
 
+        open_transactions, transactions_complete = view.open_transactions(responses, time_ms)
         status = view.status(responses)
         rates = self._traffic.rates(responses)
         internal = {topic.topic_id for topic in view.topics.values() if topic.name.startswith(INTERNAL_PREFIX)}
@@ -170,15 +188,19 @@ class Sampler:
             status=status,
             processes=responses,
             brokers=[_broker_sample(broker, responses, totals) for broker in view.brokers],
-            topics=_topic_samples(view, status, logs, rates.values(), described),
+            topics=_topic_samples(view, status, logs, self._skipped, rates.values(), described),
             groups=groups,
             queues={
                 q.name: queues.describe_queue(q, view.topics, progress, logs, self._timestamps, time_ms)
                 for q in view.queues
             },
+            stages=list(filter(None, map(stages.describe_stage, described))),
+            transactions=open_transactions,
+            transactions_complete=transactions_complete,
             groups_complete=is_complete,
             rates=add_rates(totals.values()) if totals else None,
             logs=logs,
+            skipped=self._skipped,
             offline_replicas=view.offline_replicas,
         )
 
@@ -196,22 +218,41 @@ class Sampler:
         self._timestamps = {
             key: at for key, at in self._timestamps.items() if key in keys and at != descriptions.NO_RECORD
         }
-        missing: defaultdict[Process, list[RecordKey]] = defaultdict(list)
-        for key in keys - self._timestamps.keys():
-            missing[view.leaders[key[0], key[1]]].append(key)
 
-        async def look_up(leader: Process, wanted: list[RecordKey]) -> None:
+        def request(batch: list[RecordKey]) -> FindTimestampsRequest:
+            return FindTimestampsRequest([TimestampQuery(*key) for key in batch])
+
+        results = await self._ask_leaders(view, keys - self._timestamps.keys(), FIND_TIMESTAMPS, request)
+        self._timestamps.update((key, descriptions.found_timestamp(result)) for key, result in results.items())
+
+    async def _update_skipped(self, view: MetadataView, ranges: set[RangeKey]) -> None:
+        """Counts the markers and the aborted records in ranges. The counts of the previous sample remain valid."""
+
+        def request(batch: list[RangeKey]) -> CountSkippedRequest:
+            return CountSkippedRequest([SkippedQuery(*key) for key in batch])
+
+        known = {key: count for key, count in self._skipped.items() if key in ranges}
+        results = await self._ask_leaders(view, ranges - known.keys(), COUNT_SKIPPED, request)
+        self._skipped = known | {key: result.count for key, result in results.items()}
+
+    async def _ask_leaders(
+        self, view: MetadataView, keys: set[Key], api: Api[T, Any], request: Callable[[list[Key]], T]
+    ) -> dict[Key, Any]:
+        """Returns the result for each key whose leader has responded without an error."""
+        by_leader: defaultdict[Process, list[Key]] = defaultdict(list)
+        for key in keys:
+            by_leader[view.leaders[key[0], key[1]]].append(key)
+        results: dict[Key, Any] = {}
+
+        async def ask(leader: Process, wanted: list[Key]) -> None:
             for start in range(0, len(wanted), MAX_SHORT_LIST):
                 batch = wanted[start : start + MAX_SHORT_LIST]
-                request = FindTimestampsRequest([TimestampQuery(*key) for key in batch])
-                if (response := await self._poller.call(leader, FIND_TIMESTAMPS, request)) is None:
+                if (response := await self._poller.call(leader, api, request(batch))) is None:
                     return
-                results = zip(batch, response.results, strict=True)
-                self._timestamps.update(
-                    (key, descriptions.found_timestamp(result)) for key, result in results if not result.error
-                )
+                results.update((key, one) for key, one in zip(batch, response.results, strict=True) if not one.error)
 
-        await asyncio.gather(*(look_up(leader, wanted) for leader, wanted in missing.items()))
+        await asyncio.gather(*(ask(leader, wanted) for leader, wanted in by_leader.items()))
+        return results
 
 
 class MetadataView:
@@ -283,6 +324,14 @@ class MetadataView:
         ]
         return groups, progress, None not in shards and len(groups) == len(found)
 
+    def open_transactions(self, responses: Responses, now_ms: int) -> tuple[list[TransactionDescription], bool]:
+        """Returns the open transactions, oldest first, and whether none is missing."""
+        shards = self._shards(TRANSACTION_STATE_TOPIC, responses, lambda metrics: metrics.transaction_shards)
+        found = [
+            transactions.describe_transaction(one, self.topics_by_id, now_ms) for shard in shards for one in shard or ()
+        ]
+        return sorted(found, key=transactions.oldest_first), None not in shards
+
     def _share_progress(self, group_ids: list[str], responses: Responses) -> dict[str, list[SharePartitionSummary]]:
         shards = self._shards(SHARE_STATE_TOPIC, responses, lambda metrics: metrics.share_shards)
         stored = {state.group_id: state.partitions for states in shards for state in states or ()}
@@ -336,6 +385,7 @@ def _topic_samples(
     view: MetadataView,
     status: ClusterStatus,
     logs: descriptions.Logs,
+    skipped: descriptions.Skipped,
     rates: Iterable[dict[bytes, Rates]],
     groups: list[GroupDescription],
 ) -> dict[str, TopicSample]:
@@ -356,7 +406,7 @@ def _topic_samples(
         return TopicSample(
             info=topic,
             status=status,
-            records=sum(one.high_watermark - one.log_start for one in found) if is_complete else None,
+            records=add_known(descriptions.count_records(one, skipped) for one in found) if is_complete else None,
             size=sum(one.size for one in found) if is_complete else None,
             rates=add_rates(topic_rates[topic.topic_id]) if topic.topic_id in topic_rates else None,
             groups={group: add_known(values) for group, values in lags.get(topic.name, {}).items()},
@@ -422,7 +472,7 @@ class ProgressMeter:
     def _measure(self, group: GroupDescription, now_s: float) -> GroupSample:
         window, lag = self._windows[group.group], group.lag
         if lag is not None:
-            end = sum(offset.end or 0 for offset in group.offsets)
+            end = sum(offset.last_stable_offset or 0 for offset in group.offsets)
             committed = [offset.committed for offset in group.offsets if offset.committed is not None]
             # A share group finishes records out of order, so its oldest unfinished offset understates its progress.
             position = end - lag if group.type == SHARE_GROUP else sum(committed)
