@@ -172,7 +172,8 @@ class Stage:
 
         Args:
             timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
-            until_caught_up: Whether to return as soon as the stage has committed all records of its source.
+            until_caught_up: Whether to return as soon as the stage has committed all records of its source, and no
+                transaction is open there.
 
         Raises:
             StageFailed: The stage has failed. The message has the reason and its traceback.
@@ -184,7 +185,7 @@ class Stage:
             status = self.status()
             if status.state == "failed":
                 raise StageFailed(status.error)
-            if status.state == "stopped" or (until_caught_up and status.lag == 0):
+            if status.state == "stopped" or (until_caught_up and status.lag == 0 and not status.is_blocked):
                 return status
             if time.monotonic() >= deadline_s:
                 raise RequestTimeout(f"The stage is still {status.state} after {seconds:g} s: {status}")

@@ -22,6 +22,7 @@ class StageStatus:
         pending_workers: The number of workers that wait for Ray's resources or are constructing the class.
         restarts: The number of workers that have died and were replaced.
         lag: The number of records that wait in the source, or `None` if the cluster did not respond.
+        is_blocked: Whether an open transaction in the source holds back further records, which `lag` does not count.
         records_in: The number of records that it has processed, including the dead letters.
         records_out: The number of records that it has written to the target.
         dead_letters: The number of records that it has sent to the dead-letter topic.
@@ -37,6 +38,7 @@ class StageStatus:
     pending_workers: int = 0
     restarts: int = 0
     lag: int | None = None
+    is_blocked: bool = False
     records_in: int = 0
     records_out: int = 0
     dead_letters: int = 0

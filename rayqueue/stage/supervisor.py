@@ -16,7 +16,7 @@ import ray
 
 from rayqueue import aio
 from rayqueue._internal.backoff import doubled
-from rayqueue.client.admin.stages import StageProgress
+from rayqueue.client.admin.stages import describe_stage
 from rayqueue.errors import GroupNotFound, ProducerFenced, RayQueueError, StageFailed
 from rayqueue.stage.policies import Autoscaler, CrashTracker
 from rayqueue.stage.spec import StageSpec
@@ -241,13 +241,17 @@ class StageSupervisor:
             self._status = replace(self._status, lag=None)
             return
         offsets = [offset for offset in group.offsets if offset.topic == self._spec.source]
-        lags = [offset.lag for offset in offsets if offset.lag is not None]
-        progress = list(filter(None, (StageProgress.decode(offset.metadata) for offset in offsets)))
+        lags = [offset.lag for offset in offsets]
         self._partitions = len(offsets)
         self._status = replace(
             self._status,
-            lag=sum(lags) if offsets and len(lags) == len(offsets) else None,
-            records_in=sum(one.records_in for one in progress),
-            records_out=sum(one.records_out for one in progress),
-            dead_letters=sum(one.dead_letters for one in progress),
+            lag=None if not lags or None in lags else sum(filter(None, lags)),
+            is_blocked=any(offset.blocked_offsets for offset in offsets),
         )
+        if (stage := describe_stage(group)) is not None and stage.source == self._spec.source:
+            self._status = replace(
+                self._status,
+                records_in=stage.records_in,
+                records_out=stage.records_out,
+                dead_letters=stage.dead_letters,
+            )
