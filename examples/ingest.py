@@ -1,4 +1,4 @@
-"""Runs a Ray Data pipeline over a topic, kills it, restarts it, and verifies that it lost nothing.
+"""Runs a Ray Data pipeline over a topic, kills it, restarts it, and verifies that it processed each record once.
 
     python examples/ingest.py
 
@@ -49,9 +49,10 @@ def pipeline(parquet: str) -> None:
     signal.signal(signal.SIGTERM, lambda *_: stream.stop())
     for flights in stream:
         delays = flights.map_batches(made_up, batch_format="pyarrow").materialize()
-        rayqueue.write_topic(delays, "delays", cluster=CLUSTER)
         # An interrupted dataset is repeated with the same range, so the second attempt replaces the first one's files.
         delays.write_parquet(f"{parquet}/{stream.range.digest}", mode="overwrite")
+        # This comes last, because it commits the dataset together with the rows.
+        stream.write(delays, "delays")
         print(f"  {delays.count():7,} flights done", flush=True)
 
 
@@ -59,7 +60,7 @@ def pipeline(parquet: str) -> None:
 
 
 def send(flights: pa.Table, seconds: float) -> None:
-    """Sends the flights at an even rate over the options number of seconds."""
+    """Sends the flights at an even rate over the given number of seconds."""
     with rayqueue.Producer(cluster=CLUSTER) as producer:
         for batch in flights.to_batches(max_chunksize=1 + int(len(flights) / seconds / 20)):
             producer.produce_batch("flights", batch)
@@ -82,18 +83,19 @@ def wait_until(condition: Callable[[], bool], process: subprocess.Popen[bytes]) 
 
 
 def run(parquet: str, flights: pa.Table, seconds: float) -> bool:
-    """Runs, kills and restarts the pipeline. Returns whether its output contains every flight."""
+    """Runs, kills and restarts the pipeline. Returns whether its output contains every flight once."""
     with rayqueue.AdminClient(cluster=CLUSTER) as admin:
         admin.create_topic("flights", partitions=4, schema=FLIGHTS_SCHEMA, key_column="tailnum")
         admin.create_topic("delays", partitions=4, schema=DELAYS_SCHEMA, key_column="carrier")
 
         def in_the_middle() -> bool:
             """Returns whether a third of the flights are done, and some output is written but not committed."""
-            written = rayqueue.topic_range("delays", cluster=CLUSTER).offsets
-            if written < len(flights) / 3:
+            written = rayqueue.topic_range("delays", isolation_level="read_uncommitted", cluster=CLUSTER)
+            if written.offsets < len(flights) / 3:
                 return False
-            committed = sum(one.committed or 0 for one in admin.describe_group(GROUP).offsets)
-            return written > committed or committed == len(flights)  # A short run can finish first.
+            if written - rayqueue.topic_range("delays", cluster=CLUSTER):
+                return True
+            return not source.is_alive() and admin.describe_group(GROUP).lag == 0  # A short run can finish first.
 
         source = threading.Thread(target=send, args=(flights, seconds), daemon=True)
         source.start()
@@ -115,7 +117,7 @@ def run(parquet: str, flights: pa.Table, seconds: float) -> bool:
     for name, rows in (("topic", in_topic), ("Parquet files", in_parquet)):
         once, twice = len(rows.drop_duplicates()), rows.duplicated().sum()
         print(f"Output {name}: {once:,} of {len(flights):,} flights, {twice:,} duplicates")
-    return len(in_topic.drop_duplicates()) == len(in_parquet) == len(flights) and not in_parquet.duplicated().any()
+    return all(len(rows) == len(rows.drop_duplicates()) == len(flights) for rows in (in_topic, in_parquet))
 
 
 def main() -> None:

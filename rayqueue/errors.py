@@ -420,7 +420,7 @@ class DeliveryTimeout(RayQueueError, TimeoutError):
 
 
 class WriteFailed(RayQueueError):
-    """`write_topic` failed. The records that it had already written remain in the topic.
+    """`write_topic` failed. The records that it had already written remain in the topic, unless it was atomic.
 
     Attributes:
         write_id: The id to pass to `rayqueue.written_by` to find those records.

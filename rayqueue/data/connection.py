@@ -7,17 +7,19 @@ from contextlib import closing, contextmanager
 from typing import Any, TypeVar
 
 from rayqueue.client.network.drivers import BlockingDriver
-from rayqueue.client.network.metadata import PartitionQuery
+from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
 from rayqueue.net.addresses import format_addresses
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.controller import Endpoint, TopicInfo
+from rayqueue.protocol.replica import IntervalsResponse
 
 T = TypeVar("T")
 
 # Settings that every kind of client accepts, by attribute name.
 ConnectionSettings = dict[str, Any]
+RequestBuilder = Callable[[list[PartitionQuery]], Any]
 
 
 class MetadataClient:
@@ -43,26 +45,53 @@ class MetadataClient:
         """Returns a topic's metadata. See `ClusterMetadata.topic`."""
         return self.run(self.metadata.topic(name, refresh=refresh, auto_create=auto_create))
 
-    def list_offsets(self, topic: str, timestamps: Mapping[int, int]) -> dict[int, int]:
+    def list_offsets(self, topic: str, timestamps: Mapping[int, int], read_committed: bool = False) -> dict[int, int]:
         """Returns the offset for a timestamp in each partition, or -1 if no record is that recent."""
-        results = self.run(self.metadata.list_offsets([PartitionQuery(topic, *item) for item in timestamps.items()]))
+        queries = [PartitionQuery(topic, *item) for item in timestamps.items()]
+        results = self.run(self.metadata.list_offsets(queries, read_committed))
         return {partition: result.offset for partition, result in zip(timestamps, results, strict=True)}
 
-    def query_leaders(
-        self, api: Api[Any, Any], queries: Sequence[PartitionQuery], build: Callable[[list[PartitionQuery]], Any]
-    ) -> list[Any]:
-        """Sends queries to the leaders of their partitions, and returns the results in the same order.
+    def query_leaders(self, api: Api[Any, Any], queries: Sequence[PartitionQuery], build: RequestBuilder) -> list[Any]:
+        """Runs the function `query_leaders` and returns its results."""
+        return self.run(query_leaders(self.metadata, api, queries, build))
+
+    def search_logs(
+        self, api: Api[Any, IntervalsResponse], info: TopicInfo, starts: Mapping[int, int], build: RequestBuilder
+    ) -> dict[int, list[tuple[int, int]]]:
+        """Repeats a search until the leaders have returned all of its intervals, and returns them by partition.
 
         Args:
-            api: An RPC whose response has one entry in `results` for each query.
-            queries: The queries.
+            api: The search.
+            info: The topic.
+            starts: The offset at which the search starts in each partition. It is the argument of the queries.
             build: Returns the request for the queries of one leader.
         """
+        intervals: dict[int, list[tuple[int, int]]] = {partition: [] for partition in starts}
+        while starts:
+            queries = [PartitionQuery(info.name, number, start, info.topic_id) for number, start in starts.items()]
+            results = dict(zip(starts, self.query_leaders(api, queries, build), strict=True))
+            for number, result in results.items():
+                intervals[number] += result.intervals
+            starts = {number: result.next_offset for number, result in results.items() if result.next_offset >= 0}
+        return intervals
 
-        async def send(leader: Endpoint, batch: list[PartitionQuery]) -> Sequence[Any]:
-            return (await self.metadata.network.call(leader, api, build(batch))).results
 
-        return self.run(self.metadata.query_leaders(queries, send))
+async def query_leaders(
+    metadata: ClusterMetadata, api: Api[Any, Any], queries: Sequence[PartitionQuery], build: RequestBuilder
+) -> list[Any]:
+    """Sends queries to the leaders of their partitions, and returns the results in the same order.
+
+    Args:
+        metadata: The client's metadata cache.
+        api: An RPC whose response has one entry in `results` for each query.
+        queries: The queries.
+        build: Returns the request for the queries of one leader.
+    """
+
+    async def send(leader: Endpoint, batch: list[PartitionQuery]) -> Sequence[Any]:
+        return (await metadata.network.call(leader, api, build(batch))).results
+
+    return await metadata.query_leaders(queries, send)
 
 
 @contextmanager

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from itertools import tee
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -20,8 +21,9 @@ from rayqueue.client.values.coercion import CONVERSION_ERRORS, exact_array
 from rayqueue.client.values.decoding import to_declared
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import connect
+from rayqueue.data.transaction import TransactionPlan, WriteTransaction
 from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
-from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch, WriteFailed
+from rayqueue.errors import CommitOutcomeUnknown, ConfigError, RayQueueError, SchemaMismatch, WriteFailed
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.column_types import PICKLED_OBJECT
 from rayqueue.format.log_schema import LogSchema
@@ -29,6 +31,7 @@ from rayqueue.format.schemas import declared_type
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
+from rayqueue.protocol.transactions import AddWriterRequest
 
 if TYPE_CHECKING:
     from ray.data._internal.execution.interfaces import TaskContext
@@ -45,6 +48,7 @@ def write_topic(
     topic: str,
     key_column: str | None = None,
     *,
+    atomic: bool = False,
     producer_config: Mapping[str, Any] | None = None,
     ray_remote_args: dict[str, Any] | None = None,
     concurrency: int | None = None,
@@ -52,9 +56,14 @@ def write_topic(
 ) -> TopicWrite:
     """Writes the rows of a Ray dataset to a topic.
 
-    Each row is written exactly once, even if Ray retries a task. This requires that a retried task produces the same
-    rows in the same order. Rows with a key go to the key's partition, in the order of their task. Rows without a key
-    are spread over all partitions.
+    Each row is written exactly once, even if Ray retries a task. Unless the write is atomic, this requires that a
+    retried task produces the same rows in the same order. Rows with a key go to the key's partition, in the order of
+    their task. Rows without a key are spread over all partitions.
+
+    An atomic write is one transaction. Readers with `read_committed` see all of its rows or none, and only the rows
+    from the successful run of each task. They can read the rows when the call returns, unless an older transaction is
+    still open in the same partition. Until then, the write also holds back the later records of other producers. An
+    exception or Ctrl-C aborts the write. If the driver dies, the cluster aborts it after `transaction.timeout.ms`.
 
     Through Ray Client (`ray://`), a task on the head node executes the dataset.
 
@@ -62,7 +71,9 @@ def write_topic(
         dataset: The dataset. Its columns must be those that `Producer.produce_batch` expects.
         topic: The name of the topic.
         key_column: For an untyped topic, the column to use as the key instead of `key`.
-        producer_config: Settings for the tasks' producers, such as `{"compression.type": "zstd"}`.
+        atomic: Whether all rows become visible or none.
+        producer_config: Settings for the tasks' producers, such as `{"compression.type": "zstd"}`. For an atomic write,
+            the default of `transaction.timeout.ms` is 30 seconds. It does not limit the duration of the write.
         ray_remote_args: Options for the write tasks, as in `ray.data.Dataset.write_datasink`.
         concurrency: The maximum number of concurrent write tasks.
         **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
@@ -74,9 +85,25 @@ def write_topic(
         UnknownTopicOrPartition: The topic does not exist.
         SchemaMismatch: The dataset's schema does not match the topic. If the schema is not known in advance, the tasks
             detect the mismatch and the call raises `WriteFailed`.
-        WriteFailed: The job failed. Pass the exception's `write_id` to `written_by` to find the records that were
-            written.
+        WriteFailed: The job failed. An atomic write has no visible rows. Otherwise, pass the exception's `write_id` to
+            `written_by` to find the records that were written.
+        CommitOutcomeUnknown: An atomic write may or may not have been committed.
     """
+    plan = TransactionPlan.for_thread() if atomic else None
+    options = {"ray_remote_args": ray_remote_args, "concurrency": concurrency}
+    return write_dataset(dataset, topic, key_column, plan, producer_config, options, settings)
+
+
+def write_dataset(
+    dataset: Dataset,
+    topic: str,
+    key_column: str | None,
+    plan: TransactionPlan | None,
+    producer_config: Mapping[str, Any] | None,
+    options: Mapping[str, Any],
+    settings: Mapping[str, Any],
+) -> TopicWrite:
+    """Implements `write_topic` and `TopicStream.write`. `options` has the arguments of `write_datasink`."""
     if not isinstance(dataset, Dataset):
         raise ConfigError(
             f"write_topic takes a ray.data.Dataset, not {type(dataset).__name__}. Use Producer.produce_batch for "
@@ -93,25 +120,38 @@ def write_topic(
         _check_schema(dataset, info, target)
         write_id = client.run(client.metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id
         starts = client.list_offsets(topic, dict.fromkeys(range(len(info.partitions)), LATEST_TIMESTAMP))
-        sink = TopicDatasink(target, _writable_fields(LogSchema(info.schema)), write_id)
+        create_sink = partial(TopicDatasink, target, _writable_fields(LogSchema(info.schema)), write_id)
+        lookup = f"rayqueue.written_by({topic!r}, {write_id})"
         log.info("Started write %d to topic %s", write_id, topic)
         try:
-            records = _execute(dataset, sink, {"ray_remote_args": ray_remote_args, "concurrency": concurrency})
-            return TopicWrite(write_id, records, find_written(client, info, write_id, starts))
+            if plan is None:
+                results = _execute(dataset, create_sink(None), options)
+            else:
+                with WriteTransaction(target, plan, write_id) as transaction:
+                    results = _execute(dataset, create_sink(transaction.begin()), options)
+                    transaction.commit([result.producer_id for result in results])
+        except CommitOutcomeUnknown:
+            raise
         except Exception as error:
-            failure = WriteFailed(
-                f"Write {write_id} to topic {topic!r} failed: {_describe_cause(error)}. To find the records that were "
-                f"written, call rayqueue.written_by({topic!r}, {write_id})."
-            )
+            advice = "None of its rows is committed" if plan else f"To find its records, call {lookup}"
+            failure = WriteFailed(f"Write {write_id} to topic {topic!r} failed: {_describe_cause(error)}. {advice}.")
             failure.write_id = write_id
             raise failure from error
+        try:
+            written = find_written(client, info, write_id, starts)
+        except RayQueueError as error:
+            raise RayQueueError(
+                f"Write {write_id} to topic {topic!r} is complete, but the lookup of its offsets failed: "
+                f"{_describe_cause(error)}. Do not write the rows again. To get their offsets, call {lookup}."
+            ) from error
+        return TopicWrite(write_id, sum(result.rows for result in results), written)
 
 
-def _execute(dataset: Dataset, sink: TopicDatasink, options: dict[str, Any]) -> int:
-    """Executes the write and returns the number of records. Through Ray Client, a task on the head node does that."""
+def _execute(dataset: Dataset, sink: TopicDatasink, options: Mapping[str, Any]) -> list[TaskResult]:
+    """Executes the write and returns the results of its tasks. Through Ray Client, a task on the head node does it."""
     if not uses_ray_client():
         dataset.write_datasink(sink, **options)
-        return sink.records
+        return sink.results
     # A second execution could divide the rows among the tasks differently, so Ray must not retry this task.
     remote: Any = ray.remote(num_cpus=0, max_retries=0, resources={HEAD_RESOURCE: 0.001})(_execute)
     task = remote.remote(dataset, sink, options)
@@ -147,29 +187,40 @@ def _describe_cause(error: BaseException) -> str:
     return description
 
 
-class TopicDatasink(Datasink[int]):
+class TaskResult(NamedTuple):
+    """The producer id under which a run of a task has written its rows, and the number of those rows."""
+
+    producer_id: int
+    rows: int
+
+
+class TopicDatasink(Datasink[TaskResult]):
     """The datasink for one call of `write_topic`.
 
     Args:
         target: The topic.
         schema: The result of `_writable_fields` for the topic.
         write_id: The id of the write.
+        transaction: The transaction that the tasks join, or None.
 
     Attributes:
-        records: The number of records, once the write is complete.
+        results: The result of the successful run of each task, once the write is complete.
     """
 
-    def __init__(self, target: WriteTarget, schema: pa.Schema, write_id: int) -> None:
+    def __init__(
+        self, target: WriteTarget, schema: pa.Schema, write_id: int, transaction: AddWriterRequest | None
+    ) -> None:
         self._target = target
         self._schema = schema
         self._write_id = write_id
-        self.records = 0
+        self._transaction = transaction
+        self.results: list[TaskResult] = []
 
     def get_name(self) -> str:
         return f"topic {self._target.topic}"
 
-    def write(self, blocks: Iterable[Block], ctx: TaskContext) -> int:
-        """Writes the rows of one task, and returns their number."""
+    def write(self, blocks: Iterable[Block], ctx: TaskContext) -> TaskResult:
+        """Writes the rows of one task."""
 
         def tables() -> Iterator[pa.Table]:
             # Each attempt of the writer starts at the first block. Keeping the blocks costs no memory, because Ray
@@ -185,10 +236,14 @@ class TopicDatasink(Datasink[int]):
                     yield _restore_types(table.slice(start, STRIPE_ROWS), self._schema)
 
         with RowWriter(self._target) as writer:
-            return writer.write(task_producer_id(self._write_id, ctx.task_idx), tables).rows
+            if self._transaction is None:
+                producer_id = task_producer_id(self._write_id, ctx.task_idx)
+            else:
+                producer_id = writer.join(self._transaction)
+            return TaskResult(producer_id, writer.write(producer_id, tables).rows)
 
-    def on_write_complete(self, write_result: WriteResult[int]) -> None:
-        self.records = sum(map(int, write_result.write_returns))  # Ray Data returns NumPy integers.
+    def on_write_complete(self, write_result: WriteResult[TaskResult]) -> None:
+        self.results = list(write_result.write_returns)
 
 
 def _writable_fields(schema: LogSchema) -> pa.Schema:

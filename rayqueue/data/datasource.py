@@ -7,7 +7,8 @@ are at batch boundaries, so that no batch is read twice.
 When Ray retries a task or reconstructs its output, it keeps the blocks that it already has and takes only the others
 from the new attempt. All attempts must therefore produce the same tables, or rows would be lost. Usually every offset
 has a record, and each attempt verifies that directly. On a compacted topic or with `on_missing="earliest"`, records can
-disappear at any time, and replicas can differ. The attempts then compare digests of their tables through an actor.
+disappear at any time, and replicas can differ. Transactions leave gaps too, which a task cannot distinguish from
+removed records. In these cases, the attempts compare digests of their tables through an actor.
 """
 
 from __future__ import annotations
@@ -35,7 +36,6 @@ from ray.data.datasource import Datasource, ReadTask
 from rayqueue.actors.deployment.jobs import uses_ray_client
 from rayqueue.actors.deployment.nodes import HEAD_RESOURCE
 from rayqueue.client.arguments import column_names
-from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.client.producer.partitioner import Int64Array
 from rayqueue.client.values.decoding import column_to_storage, to_declared
 from rayqueue.client.values.tables import TopicLayout, allowing_nulls, concat_tables
@@ -43,12 +43,14 @@ from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.data.reader import RangeReader, warn_about_pickles
 from rayqueue.data.topic_range import (
+    IsolationLevel,
     OnMissing,
     Positions,
     Slice,
     TopicRange,
     Watermarks,
     check_available,
+    measure,
     resolve_range,
 )
 from rayqueue.errors import ConfigError, RangeChanged
@@ -57,7 +59,6 @@ from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import MetadataColumns
 from rayqueue.format.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
-from rayqueue.protocol.replica import MEASURE, MeasureQuery, MeasureRequest
 
 log = logging.getLogger("rayqueue.data")
 
@@ -93,6 +94,7 @@ def read_topic(
     *,
     group_id: str | None = None,
     on_missing: OnMissing = "error",
+    isolation_level: IsolationLevel = "read_committed",
     override_num_blocks: int | None = None,
     concurrency: int | None = None,
     **options: Any,
@@ -122,6 +124,9 @@ def read_topic(
         group_id: The consumer group that the position `"committed"` refers to.
         on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
             `"earliest"` skips the deleted records and logs a warning.
+        isolation_level: With `"read_committed"`, a partition ends before its first open transaction, and aborted
+            records are skipped. `"read_uncommitted"` includes the records of open and aborted transactions.
+            With `"read_committed"`, the call waits for the open transactions that a `TopicRange` overlaps.
         override_num_blocks: The number of read tasks. By default each task reads at least 32 MB.
         concurrency: The maximum number of concurrent read tasks.
         **options: Options of `ray.data.read_datasource`, such as `num_cpus` and `label_selector`, and consumer
@@ -142,16 +147,16 @@ def read_topic(
     ray_options = {name: options.pop(name) for name in list(options) if name in _RAY_OPTIONS}
     settings = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}
     with connect(settings) as (client, connection):
-        connection.update(options)
-        allow_pickle = ConsumerConfig.parse(connection).allow_pickle
+        connection |= {"isolation_level": isolation_level} | ConsumerConfig.normalize(options)
+        config = ConsumerConfig.parse(connection)
         info, offsets = resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)
-        layout = TopicLayout(info, allow_pickle, offsets.schema_version)
+        layout = TopicLayout(info, config.allow_pickle, offsets.schema_version)
         selection = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names)
         schema = selection.schema
         warn_about_pickles(info.name, schema)
         # Ray cannot put string and binary views into its object store.
         schema = pa.schema([kind.storage_field if kind.has_views else kind.field for kind in map(ColumnType, schema)])
-        intervals, widths = measure_range(client, offsets, layout, on_missing)
+        intervals, widths = measure_range(client, offsets, layout, on_missing, config.read_committed)
         column_bytes = {name: widths[source] for name, source in zip(schema.names, selection.sources, strict=True)}
         brokers = client.metadata.brokers
     if ray_options.get("label_selector") or "scheduling_strategy" in (ray_options.get("ray_remote_args") or {}):
@@ -260,7 +265,7 @@ class Split(NamedTuple):
 
 
 def measure_range(
-    client: MetadataClient, offsets: TopicRange, layout: TopicLayout, on_missing: OnMissing
+    client: MetadataClient, offsets: TopicRange, layout: TopicLayout, on_missing: OnMissing, read_committed: bool
 ) -> tuple[list[MeasuredInterval], dict[str, float]]:
     """Asks the leaders for the split points of a range.
 
@@ -274,14 +279,10 @@ def measure_range(
     """
     slices = list(offsets)
     points = max(_MIN_SPLIT_POINTS_PER_INTERVAL, SPLIT_POINTS // max(1, len(slices)))
-
-    def build_request(queries: list[PartitionQuery]) -> MeasureRequest:
-        return MeasureRequest([MeasureQuery(q.topic_id, q.partition, *q.argument) for q in queries], points)
-
-    queries = [PartitionQuery(offsets.topic, partition, (start, end)) for partition, start, end in slices]
+    results = client.run(measure(client.metadata, offsets, points, read_committed))
     intervals = []
     total_bytes, total_records = dict.fromkeys(layout.stored_columns, 0.0), 0
-    for requested, result in zip(slices, client.query_leaders(MEASURE, queries, build_request), strict=True):
+    for requested, result in zip(slices, results, strict=True):
         check_available(offsets.topic, requested, Watermarks(result.offsets[0], result.offsets[-1]), on_missing)
         if records := result.records[-1]:
             columns = (np.array(column, np.int64) for column in (result.offsets, result.records, result.sizes))

@@ -52,7 +52,7 @@ from rayqueue.client.values.tables import LEADING_COLUMNS, TopicLayout
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import MetadataClient, connect
 from rayqueue.data.reader import RangeReader
-from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, fetch_watermarks, resolve_range
+from rayqueue.data.topic_range import IsolationLevel, OnMissing, Slice, TopicRange, fetch_watermarks, resolve_range
 from rayqueue.data.writer import RowsWritten, RowWriter, WriteTarget, named_producer_id
 from rayqueue.errors import ArchiveMismatch, ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.batch_header import HAS_KEYS, HAS_RESCUED, HAS_TOMBSTONES
@@ -113,6 +113,7 @@ def to_parquet(
     compression: str = "zstd",
     threads: int = 2,
     on_missing: OnMissing = "error",
+    isolation_level: IsolationLevel = "read_committed",
     filesystem: fs.FileSystem | None = None,
     **settings: Any,
 ) -> TopicArchive:
@@ -134,6 +135,8 @@ def to_parquet(
         on_missing: What to do if retention deletes records before they are read, during this call or since the previous
             one. `"error"` raises `OffsetOutOfRange`. `"earliest"` skips them and logs a warning, and later calls treat
             their offsets as archived.
+        isolation_level: With `"read_committed"`, a partition ends before its first open transaction, and aborted
+            records are skipped. `"read_uncommitted"` includes the records of open and aborted transactions.
         filesystem: The file system of `path`. By default it is inferred from the path.
         **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
@@ -150,6 +153,7 @@ def to_parquet(
         compression,
     )
     with connect(settings) as (client, connection):
+        connection["isolation_level"] = isolation_level
         info, offsets = resolve_range(client, connection, source, on_missing=on_missing)
         archive = _Archive(*_resolve_path(path, filesystem), info, offsets.schema_version)
         archived = archive.offsets()

@@ -4,10 +4,13 @@ The driver is a member of a consumer group. It follows the high watermarks of it
 offsets to `read_topic`. Each dataset causes two commits. The first keeps the start offsets, and stores the dataset's
 end offsets in their metadata. The second commits the end offsets after the dataset was processed. If the driver crashes
 between the two, the next owner of the partitions creates exactly the same dataset again.
+
+`TopicStream.write` makes the second commit a part of the transaction that writes the output.
 """
 
 from __future__ import annotations
 
+import enum
 import logging
 import re
 import time
@@ -16,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, TypeVar
 
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.consumer.subscription_state import TopicPartitionState
@@ -25,18 +28,33 @@ from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
 from rayqueue.consumer import Consumer
 from rayqueue.data.connection import connect
-from rayqueue.data.topic_range import Interval, OnMissing, TopicRange, check_on_missing, fetch_watermarks
+from rayqueue.data.topic_range import (
+    Interval,
+    IsolationLevel,
+    OnMissing,
+    TopicRange,
+    check_on_missing,
+    fetch_watermarks,
+    measure,
+)
+from rayqueue.data.transaction import TransactionPlan
+from rayqueue.data.writer import TopicWrite
 from rayqueue.errors import (
     ConfigError,
+    InvalidTransactionState,
     OffsetOutOfRange,
     PartitionNotOwned,
     RayQueueError,
     UnknownMember,
     UnknownTopicOrPartition,
     Wakeup,
+    WriteFailed,
 )
 from rayqueue.protocol.groups import JOIN_EPOCH
-from rayqueue.types import TopicPartition
+from rayqueue.types import ConsumerGroupMetadata, TopicPartition
+
+if TYPE_CHECKING:
+    from ray.data import Dataset  # Ray is slow to import.
 
 log = logging.getLogger("rayqueue.stream")
 
@@ -61,6 +79,7 @@ def stream_topic(
     max_records: int = 10_000_000,
     auto_offset_reset: Literal["earliest", "latest"] = "earliest",
     on_missing: OnMissing = "error",
+    isolation_level: IsolationLevel = "read_committed",
     override_num_blocks: int | None = None,
     concurrency: int | None = None,
     ray_remote_args: Mapping[str, Any] | None = None,
@@ -70,7 +89,8 @@ def stream_topic(
 
     The stream commits the offsets of a dataset when your loop requests the next one. Datasets are lazy, so you must
     execute each one inside the loop. After a `break`, an exception or a crash, the group receives the last dataset
-    again, with the same offsets. Call `TopicStream.stop` to commit the current dataset and end the loop.
+    again, with the same offsets. Call `TopicStream.stop` to commit the current dataset and end the loop. To write the
+    results to a topic exactly once, use `TopicStream.write`.
 
     Streams with the same `group_id` share the topic's partitions.
 
@@ -86,6 +106,8 @@ def stream_topic(
         auto_offset_reset: Where to start in partitions without a committed offset.
         on_missing: What to do if retention deletes unread records. `"error"` raises `OffsetOutOfRange`, and
             `"earliest"` skips them and logs a warning.
+        isolation_level: With `"read_committed"`, a partition ends before its first open transaction, and aborted
+            records are skipped. `"read_uncommitted"` includes the records of open and aborted transactions.
         override_num_blocks: The number of read tasks for each dataset.
         concurrency: The maximum number of concurrent read tasks.
         ray_remote_args: Options for the read tasks.
@@ -97,7 +119,7 @@ def stream_topic(
         SchemaMismatch: The topic does not have one of the requested columns.
         OffsetOutOfRange: Raised by the loop if unread records were deleted.
     """
-    from rayqueue.data.datasource import read_topic  # Only this function needs Ray, which is slow to import.
+    from rayqueue.data.datasource import read_topic  # Ray is slow to import.
 
     parsed_trigger = Trigger.parse(trigger)
     positive_int(max_records, "max_records")
@@ -108,23 +130,35 @@ def stream_topic(
         TopicLayout(client.topic(topic)).project(column_names(columns))
     # The stream keeps the caller's settings instead of the discovered addresses, because the brokers may move.
     member |= {**connection, "group_id": group_id, "auto_offset_reset": auto_offset_reset}
-    if ConsumerConfig.parse({**settings, **member}).group_id is None:
+    config = ConsumerConfig.parse({"isolation_level": isolation_level} | ConsumerConfig.normalize(settings | member))
+    if config.group_id is None:
         raise ConfigError("stream_topic requires a group_id to store its progress.")
+    member["isolation_level"] = config.isolation_level
     read = partial(
         read_topic,
         columns=columns,
         on_missing=on_missing,
+        isolation_level=isolation_level,
         override_num_blocks=override_num_blocks,
         concurrency=concurrency,
         ray_remote_args=ray_remote_args,
         **settings,
     )
-    return TopicStream(partial(RangeConsumer, topic, parsed_trigger, max_records, on_missing, member), read)
+    return TopicStream(partial(RangeConsumer, topic, parsed_trigger, max_records, on_missing, member), read, connection)
 
 
 def _is_member_setting(name: str) -> bool:
     declaration = ConsumerConfig.find(name)
     return declaration is not None and declaration.attribute in _MEMBER_SETTINGS
+
+
+class _Output(enum.Enum):
+    """The state of `TopicStream.write` for the current dataset."""
+
+    NOT_ALLOWED = enum.auto()  # No loop is running.
+    NOT_WRITTEN = enum.auto()
+    UNCONFIRMED = enum.auto()  # The call is running or has raised an error. Only the group knows the outcome.
+    COMMITTED = enum.auto()
 
 
 class TopicStream(Generic[T]):
@@ -135,11 +169,15 @@ class TopicStream(Generic[T]):
             same range, so you can use `range.digest` to name its output.
     """
 
-    def __init__(self, join: Callable[[], RangeConsumer], read: Callable[[TopicRange], T]) -> None:
+    def __init__(
+        self, join: Callable[[], RangeConsumer], read: Callable[[TopicRange], T], connection: Mapping[str, Any]
+    ) -> None:
         self._join = join
         self._read = read
         self._consumer: RangeConsumer | None = None
+        self._connection = connection
         self._stopped = False
+        self._output = _Output.NOT_ALLOWED
         self.range: TopicRange | None = None
 
     def __iter__(self) -> Iterator[T]:
@@ -154,14 +192,73 @@ class TopicStream(Generic[T]):
         try:
             with consumer:
                 while (offsets := consumer.next_range()) is not None:
-                    self.range = offsets
-                    yield self._read(offsets)
-                    consumer.commit_range(offsets)  # A `break` or an exception ends the generator at the `yield`.
+                    self.range, self._output = offsets, _Output.NOT_WRITTEN
+                    yield self._read(offsets)  # A `break` or an exception ends the generator here.
+                    self._finish(consumer, offsets)
         finally:
-            self._consumer = None
+            self._consumer, self._output = None, _Output.NOT_ALLOWED
+
+    def _finish(self, consumer: RangeConsumer, offsets: TopicRange) -> None:
+        output, self._output = self._output, _Output.NOT_ALLOWED
+        if output is _Output.NOT_WRITTEN:
+            consumer.commit_range(offsets)
+        elif output is _Output.UNCONFIRMED:
+            consumer.rewind()
+
+    def write(
+        self,
+        dataset: Dataset,
+        topic: str,
+        key_column: str | None = None,
+        *,
+        producer_config: Mapping[str, Any] | None = None,
+        ray_remote_args: dict[str, Any] | None = None,
+        concurrency: int | None = None,
+    ) -> TopicWrite:
+        """Writes the results of the current dataset to a topic, and commits the dataset in the same transaction.
+
+        The topic receives the results of each input record exactly once, even if the driver is killed. The write is
+        that of `write_topic(atomic=True)`. It first aborts the write of a previous driver that has started the same
+        dataset.
+
+        Call this method once for each dataset, as the last step in the loop. The stream does not repeat a dataset after
+        its write has been committed, even if a later step fails. If you catch an error of this method, the loop
+        continues with the same dataset, unless the write was committed after all.
+
+        Args:
+            dataset: The results. It may have any number of rows, including none.
+            topic: The name of a topic in the stream's cluster.
+            key_column: For an untyped topic, the column to use as the key instead of `key`.
+            producer_config: Settings for the tasks' producers, as in `write_topic`.
+            ray_remote_args: Options for the write tasks.
+            concurrency: The maximum number of concurrent write tasks.
+
+        Returns:
+            The id of the write, and the number and the offsets of the records.
+
+        Raises:
+            InvalidTransactionState: The call is outside the loop, or is the second one for the current dataset.
+            WriteFailed: Nothing was committed, for example because another stream has taken over the partitions.
+            RayQueueError: The other errors of `write_topic`.
+        """
+        from rayqueue.data.datasink import write_dataset  # Ray is slow to import.
+
+        if self._consumer is None or self.range is None or self._output is _Output.NOT_ALLOWED:
+            raise InvalidTransactionState("stream.write commits the current dataset, so call it inside the loop.")
+        if self._output is not _Output.NOT_WRITTEN:
+            raise InvalidTransactionState(
+                "stream.write can be called only once for each dataset, because it also commits the dataset. To write "
+                "to another topic, run another stream with its own group_id. To retry a write, continue the loop."
+            )
+        self._output = _Output.UNCONFIRMED
+        plan = TransactionPlan.for_stream(self._consumer.progress_after(self.range))
+        options = {"ray_remote_args": ray_remote_args, "concurrency": concurrency}
+        result = write_dataset(dataset, topic, key_column, plan, producer_config, options, self._connection)
+        self._output = _Output.COMMITTED
+        return result
 
     def stop(self) -> None:
-        """Ends the loop after the current dataset, and commits that dataset.
+        """Ends the loop after the current dataset, and commits that dataset unless its `write` has failed.
 
         You can call this method from any thread or from a signal handler. If the loop has not started, it yields
         nothing.
@@ -246,7 +343,8 @@ class StreamPlanner:
 
     Args:
         trigger: When a dataset is due.
-        max_records: The maximum number of offsets in a dataset. A dataset is always due if this many are pending.
+        max_records: The maximum number of offsets in a dataset. A dataset is always due if this many records are
+            pending.
         now_ms: The current time.
     """
 
@@ -257,6 +355,8 @@ class StreamPlanner:
         self._due_ms = None if self._interval_ms is None else now_ms
         self._unfinished: dict[int, StartedDataset] = {}
         self._reassignment_deadline_ms = now_ms
+        # The number of offsets without a record, by the partition and the start of the interval that has them.
+        self._gaps: dict[tuple[int, int], int] = {}
 
     def on_assigned(self, partition: int, metadata: str | None, now_ms: int) -> None:
         """Records that a partition was assigned. `metadata` is the metadata of its committed offset."""
@@ -264,6 +364,10 @@ class StreamPlanner:
         if (started := StartedDataset.parse(metadata)) is not None:
             self._unfinished[partition] = started
             self._reassignment_deadline_ms = now_ms + REASSIGNMENT_WAIT_MS
+
+    def on_measured(self, dataset: TopicRange, gaps: Sequence[int]) -> None:
+        """Records the number of offsets without a record in each interval of a result of `next_dataset`."""
+        self._gaps = {(partition, start): count for (partition, start, _), count in zip(dataset, gaps, strict=True)}
 
     def on_started(self, dataset: TopicRange, now_ms: int) -> None:
         """Records that a dataset was returned to the application."""
@@ -285,7 +389,8 @@ class StreamPlanner:
 
         new = {partition: interval for partition, interval in pending.items() if partition not in unfinished}
         interval_elapsed = self._due_ms is not None and now_ms >= self._due_ms
-        if interval_elapsed or sum(end - start for start, end in new.values()) >= self._due_records:
+        records = sum(end - start - self._gaps.get((partition, start), 0) for partition, (start, end) in new.items())
+        if interval_elapsed or records >= self._due_records:
             return _limit_evenly(new, self._max_records)
         return {}
 
@@ -347,6 +452,7 @@ class RangeConsumer(Consumer):
         self._stopped = False
         # The partitions that were assigned but have not started yet. They have no committed start offset.
         self._starting: set[TopicPartition] = set()
+        self._member: ConsumerGroupMetadata | None = None  # Its place in the group when the last range began.
         try:
             self.subscribe(topic, on_assign=RangeConsumer._on_assign)
             self._topic_id = self._run(None, self._core.metadata.topic, topic).topic_id
@@ -393,9 +499,29 @@ class RangeConsumer(Consumer):
                 timeout = None if wait_ms is None else wait_ms / 1000
         return None
 
-    def commit_range(self, processed: TopicRange) -> None:
-        """Commits the end of a range whose records have been processed."""
-        self._commit([TopicPartition(processed.topic, partition, end) for partition, _, end in processed])
+    def commit_range(self, processed: TopicRange) -> bool:
+        """Commits the end of a range whose records have been processed. Returns False if its partitions were lost."""
+        return self._commit(_ends_of(processed))
+
+    def progress_after(self, current: TopicRange) -> ConsumerGroupMetadata:
+        """Returns what a transaction needs to commit the most recent range, instead of `commit_range`.
+
+        The group rejects that commit if another member has owned one of the partitions since the range began.
+
+        Raises:
+            WriteFailed: That is already the case. The transaction would only fence the new owner.
+        """
+        assert self._member is not None
+        if not self._commit_start(current):
+            raise WriteFailed(
+                f"The stream has lost partitions of {current!r}, so it wrote nothing. Their next owner repeats them."
+            )
+        return self._member._replace(positions=_ends_of(current))
+
+    def rewind(self) -> None:
+        """Continues at the group's offsets, once the transactions that have stored offsets there have ended."""
+        self.seek_to_committed()
+        self._starting.update(self.assignment())
 
     def _wait_for_change(self, timeout: float | None) -> None:
         """Handles rebalances and watermarks. Returns after the timeout, or soon after something has changed."""
@@ -412,8 +538,9 @@ class RangeConsumer(Consumer):
         """Commits the start of partitions without an offset. After a crash, "latest" would otherwise skip records."""
         starting = sorted(self._starting.intersection(self.assignment()))
         try:
+            # A position is known only after the previous owner's transaction has ended, so the offsets are then final.
+            positions = {partition: self.position(partition) for partition in starting}
             committed = self.committed(starting)
-            positions = {partition: self.position(partition) for partition in committed}
         except RayQueueError as error:
             _log_or_raise(error, f"Failed to look up the start of {len(starting)} partitions of {self._topic}")
             return
@@ -439,37 +566,65 @@ class RangeConsumer(Consumer):
     # Ranges
 
     def _begin_range(self) -> TopicRange | None:
-        """Returns None if no range is due after all, or if partitions have just moved to other members."""
+        """Returns None if no range with records is due after all, or if partitions have just moved to other members."""
         self._refresh_watermarks()
-        intervals = self._planner.next_dataset(self._pending(), _now_ms())
+        pending, now_ms = self._pending(), _now_ms()
+        intervals = self._planner.next_dataset(pending, now_ms)
         if not intervals:
             return None
         dataset = TopicRange(
             self._topic, {partition: [pair] for partition, pair in intervals.items()}, self._topic_id.hex()
         )
-        starts = [
-            TopicPartition(self._topic, partition, start, str(StartedDataset(dataset.digest, len(intervals), end)))
-            for partition, start, end in dataset
-        ]
-        if not self._commit(starts):
+        try:
+            results = self._run(None, measure, self._core.metadata, dataset, 1, self._config.read_committed)
+        except RayQueueError as error:
+            _log_or_raise(error, f"Failed to count the records of {self._topic}")
+            return None
+        # Deleted offsets are not measured, so they count as records and the read reports them.
+        gaps = [result.offsets[-1] - result.offsets[0] - result.records[-1] for result in results]
+        if sum(gaps) == dataset.offsets:
+            if self.commit_range(dataset):
+                self._seek_past(dataset)
+            return None
+        self._planner.on_measured(dataset, gaps)
+        if not self._planner.next_dataset(pending, now_ms):
+            return None
+        self._member = self.consumer_group_metadata()
+        if not self._commit_start(dataset):
             return None
         self._planner.on_started(dataset, _now_ms())
+        self._seek_past(dataset)
+        return dataset
+
+    def _commit_start(self, dataset: TopicRange) -> bool:
+        describe = partial(StartedDataset, dataset.digest, len(dataset.intervals))
+        return self._commit(
+            [TopicPartition(self._topic, partition, start, str(describe(end))) for partition, start, end in dataset]
+        )
+
+    def _seek_past(self, dataset: TopicRange) -> None:
         for partition, _, end in dataset:
             self.seek((self._topic, partition), end)
-        return dataset
 
     def _refresh_watermarks(self) -> None:
         """Fetches the current offsets from the leaders, and handles positions that are outside their logs."""
         positions = self._positions()
         try:
             numbers = [state.partition for state in positions]
-            watermarks = self._run(None, fetch_watermarks, self._core.metadata, self._topic, numbers)
+            watermarks = self._run(
+                None, fetch_watermarks, self._core.metadata, self._topic, numbers, self._config.read_committed
+            )
+            # A position within an open transaction is valid, so only the high watermark can prove that it is not.
+            ahead = [
+                state.partition for state, offset in positions.items() if offset > watermarks[state.partition].high
+            ]
+            limits = watermarks | self._run(None, fetch_watermarks, self._core.metadata, self._topic, ahead)
         except RayQueueError as error:
             _log_or_raise(error, f"Failed to look up the end offsets of {self._topic}")
             return
         for state, position in positions.items():
-            low, high = watermarks[state.partition]
-            state.readable_end = max(state.readable_end, high)
+            state.readable_end = max(state.readable_end, watermarks[state.partition].high)
+            low, high = limits[state.partition]
             if not low <= position <= high:
                 problem = (
                     f"Group {self._config.group_id!r} cannot resume at offset {position} of {state}, whose log starts "
@@ -500,6 +655,10 @@ class RangeConsumer(Consumer):
             )
             time.sleep(_REJECTED_COMMIT_WAIT_S)
             return False
+
+
+def _ends_of(offsets: TopicRange) -> list[TopicPartition]:
+    return [TopicPartition(offsets.topic, partition, end) for partition, _, end in offsets]
 
 
 def _log_or_raise(error: RayQueueError, failure: str) -> None:

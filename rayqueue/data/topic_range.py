@@ -6,18 +6,31 @@ import hashlib
 import json
 import logging
 import os
-from collections.abc import Iterable, Iterator, Mapping
+import time
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from numbers import Integral
+from operator import itemgetter
 from typing import Any, Literal, NamedTuple
 
 from rayqueue.client.arguments import as_int64, positive_int, timestamp_ms
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
+from rayqueue.config.clients import ConsumerConfig
 from rayqueue.consumer import Consumer
-from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
+from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect, query_leaders
 from rayqueue.errors import ConfigError, OffsetOutOfRange, UnknownTopicOrPartition
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.protocol.replica import (
+    EARLIEST_TIMESTAMP,
+    FIND_GAPS,
+    LATEST_TIMESTAMP,
+    MEASURE,
+    FindGapsRequest,
+    MeasureQuery,
+    MeasureRequest,
+    MeasureResult,
+)
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.data")
@@ -27,8 +40,12 @@ Interval = tuple[int, int]
 Position = int | datetime | Literal["earliest", "latest", "committed"]
 Positions = Position | Mapping[Any, Any]
 OnMissing = Literal["error", "earliest"]
+IsolationLevel = Literal["read_committed", "read_uncommitted"]
 
 _FORMAT = 1
+# A reader that waits for an open transaction checks it at the first interval, and logs a warning at the second.
+_STABLE_CHECK_INTERVAL_S = 0.1
+_STABLE_WARNING_INTERVAL_S = 10.0
 
 
 class Slice(NamedTuple):
@@ -45,6 +62,8 @@ class TopicRange:
     The record at an offset never changes, so a range identifies a version of a dataset. Reading it returns the same
     records until retention deletes them. On a compacted topic, it returns the records that remain. The
     records keep the columns that the topic had when the range was created, even after its schema has changed.
+
+    Not every offset has a record. The end of a transaction takes an offset, and readers skip aborted records.
 
     Two ranges are equal if they have the same offsets of the same topic.
 
@@ -88,7 +107,7 @@ class TopicRange:
 
     @property
     def offsets(self) -> int:
-        """The number of offsets. This is the number of records unless the topic is compacted."""
+        """The number of offsets. This is the number of records unless the topic is compacted or has transactions."""
         return sum(end - start for _, start, end in self)
 
     @property
@@ -216,12 +235,16 @@ def _merge(partition: int, intervals: Iterable[Interval]) -> tuple[Interval, ...
     return tuple(merged)
 
 
-def _subtract(intervals: Iterable[Interval], removed: Iterable[Interval]) -> list[Interval]:
-    remaining = list(intervals)
-    for low, high in removed:
-        parts = [part for start, end in remaining for part in ((start, min(end, low)), (max(start, high), end))]
-        remaining = [(start, end) for start, end in parts if start < end]
-    return remaining
+def _subtract(intervals: Iterable[Interval], removed: Sequence[Interval]) -> list[Interval]:
+    """Both arguments must be sorted and disjoint."""
+    remaining = []
+    for start, end in intervals:
+        index = bisect_right(removed, start, key=itemgetter(1))
+        while index < len(removed) and removed[index][0] < end:
+            remaining.append((start, removed[index][0]))
+            start, index = removed[index][1], index + 1
+        remaining.append((start, end))
+    return [(start, end) for start, end in remaining if start < end]
 
 
 # Positions
@@ -234,6 +257,7 @@ def topic_range(
     *,
     group_id: str | None = None,
     on_missing: OnMissing = "error",
+    isolation_level: IsolationLevel = "read_committed",
     **settings: Any,
 ) -> TopicRange:
     """Resolves two positions in a topic to offsets, and returns them as a `TopicRange` that you can save and read.
@@ -257,6 +281,8 @@ def topic_range(
         group_id: The consumer group that `"committed"` refers to.
         on_missing: What to do if retention has deleted the start. `"error"` raises `OffsetOutOfRange`, and `"earliest"`
             logs a warning and starts at the first available record.
+        isolation_level: With `"read_committed"`, a partition ends before its first open transaction. With
+            `"read_uncommitted"`, the range also covers open transactions.
         **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
@@ -265,6 +291,7 @@ def topic_range(
         ConfigError: A position is invalid, or is `"committed"` without a `group_id`.
     """
     with connect(settings) as (client, connection):
+        connection["isolation_level"] = isolation_level
         return resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)[1]
 
 
@@ -284,8 +311,13 @@ def resolve_range(
     group_id: str | None = None,
     on_missing: OnMissing = "error",
 ) -> tuple[TopicInfo, TopicRange]:
-    """Returns the current metadata and the range for a topic name or a `TopicRange`. See `topic_range`."""
+    """Returns the current metadata and the range for a topic name or a `TopicRange`. See `topic_range`.
+
+    `connection` has the settings of the consumers that will read the range. If they read only committed records, the
+    result overlaps no open transaction. For a `TopicRange`, the call waits until that is true.
+    """
     check_on_missing(on_missing)
+    read_committed = ConsumerConfig.parse(connection).read_committed
     info = client.topic(source.topic if isinstance(source, TopicRange) else source, refresh=True)
     if isinstance(source, TopicRange):
         if (start_offset, end_offset, group_id) != ("earliest", "latest", None):
@@ -296,6 +328,8 @@ def resolve_range(
             raise ConfigError(
                 f"{source!r} has schema version {source.schema_version}, which topic {info.name!r} does not have."
             )
+        if read_committed:
+            _wait_until_stable(client, source)
         return info, range_of(info, source.intervals, source.schema_version)
 
     starts, ends = _positions_by_partition(info, start_offset), _positions_by_partition(info, end_offset)
@@ -303,7 +337,7 @@ def resolve_range(
         raise ConfigError(
             f"end_offset lists partitions {sorted(without_start)}, which start_offset omits. Add them to start_offset."
         )
-    watermarks = client.run(fetch_watermarks(client.metadata, info.name, sorted(starts)))
+    watermarks = client.run(fetch_watermarks(client.metadata, info.name, sorted(starts), read_committed))
     start_offsets, end_offsets = (
         _look_up_offsets(client, connection, info.name, positions, watermarks, group_id)
         for positions in (starts, {partition: ends.get(partition, "latest") for partition in starts})
@@ -311,12 +345,30 @@ def resolve_range(
     intervals: dict[int, list[Interval]] = {}
     for partition, (low, high) in watermarks.items():
         start, end = start_offsets[partition], min(end_offsets[partition], high)
-        if start > high:
-            raise OffsetOutOfRange(f"Offset {start} is beyond the end of {info.name}-{partition}, which is {high}.")
+        # A start within an open transaction is valid, although no record can be read from there yet.
+        if start > high and start > (last := client.list_offsets(info.name, {partition: LATEST_TIMESTAMP})[partition]):
+            raise OffsetOutOfRange(f"Offset {start} is beyond the end of {info.name}-{partition}, which is {last}.")
         if start < end:
             check_available(info.name, Slice(partition, start, end), Watermarks(low, high), on_missing)
             intervals[partition] = [(max(start, low), max(end, low))]
     return info, range_of(info, intervals)
+
+
+def _wait_until_stable(client: MetadataClient, offsets: TopicRange) -> None:
+    """Waits until no open transaction starts before the end of a range. The readers report other missing offsets."""
+    ends = {partition: end for partition, _, end in offsets}
+    warning_time = time.monotonic() + _STABLE_WARNING_INTERVAL_S
+    while True:
+        # In this order, a record that arrives between the two lookups does not look like an open transaction.
+        high = client.list_offsets(offsets.topic, dict.fromkeys(ends, LATEST_TIMESTAMP))
+        stable = client.list_offsets(offsets.topic, dict.fromkeys(ends, LATEST_TIMESTAMP), read_committed=True)
+        ends = {partition: end for partition, end in ends.items() if stable[partition] < min(end, high[partition])}
+        if not ends:
+            return
+        if time.monotonic() >= warning_time:
+            log.warning("Still waiting for open transactions in partitions %s to read %r.", sorted(ends), offsets)
+            warning_time += _STABLE_WARNING_INTERVAL_S
+        time.sleep(_STABLE_CHECK_INTERVAL_S)
 
 
 def _positions_by_partition(info: TopicInfo, positions: Positions) -> dict[int, Position]:
@@ -366,7 +418,7 @@ def _look_up_offsets(
             committed.append(TopicPartition(topic, partition))
         else:
             offsets[partition] = watermarks[partition].high if position == "latest" else watermarks[partition].low
-    for partition, offset in client.list_offsets(topic, times).items():
+    for partition, offset in client.list_offsets(topic, times, ConsumerConfig.parse(connection).read_committed).items():
         # The offset is negative if no record is that recent.
         offsets[partition] = offset if offset >= 0 else watermarks[partition].high
     if committed:
@@ -378,20 +430,58 @@ def _look_up_offsets(
     return offsets
 
 
+# Counting records
+
+
+async def measure(
+    metadata: ClusterMetadata, offsets: TopicRange, splits: int, read_committed: bool
+) -> list[MeasureResult]:
+    """Asks the leaders for the records and bytes in each interval of a range, at about `splits` points of each."""
+
+    def build_request(queries: list[PartitionQuery]) -> MeasureRequest:
+        return MeasureRequest(
+            [MeasureQuery(q.topic_id, q.partition, q.argument.start, q.argument.end, read_committed) for q in queries],
+            splits,
+        )
+
+    queries = [PartitionQuery(offsets.topic, interval.partition, interval) for interval in offsets]
+    return await query_leaders(metadata, MEASURE, queries, build_request)
+
+
+def find_gaps(client: MetadataClient, info: TopicInfo, offsets: TopicRange, read_committed: bool) -> TopicRange:
+    """Returns the markers, and for `read_committed` the aborted records, between the first and last offsets of a range.
+
+    The result omits the offsets that retention has deleted.
+    """
+    starts = {partition: intervals[0][0] for partition, intervals in offsets.intervals.items()}
+    ends = {partition: end for partition, _, end in offsets}
+
+    def build_request(queries: list[PartitionQuery]) -> FindGapsRequest:
+        return FindGapsRequest(
+            [MeasureQuery(q.topic_id, q.partition, q.argument, ends[q.partition], read_committed) for q in queries]
+        )
+
+    return range_of(info, client.search_logs(FIND_GAPS, info, starts, build_request))
+
+
 # Missing records
 
 
 class Watermarks(NamedTuple):
-    """The first offset of a partition, and the offset after its last committed record."""
+    """The first offset of a partition, and the offset after its last readable record."""
 
     low: int
     high: int
 
 
-async def fetch_watermarks(metadata: ClusterMetadata, topic: str, partitions: list[int]) -> dict[int, Watermarks]:
-    """Fetches the current watermarks of partitions from their leaders."""
+async def fetch_watermarks(
+    metadata: ClusterMetadata, topic: str, partitions: list[int], read_committed: bool = False
+) -> dict[int, Watermarks]:
+    """Fetches the current watermarks of partitions. With `read_committed`, they end at the last stable offsets."""
     lows = await metadata.list_offsets([PartitionQuery(topic, number, EARLIEST_TIMESTAMP) for number in partitions])
-    highs = await metadata.list_offsets([PartitionQuery(topic, number, LATEST_TIMESTAMP) for number in partitions])
+    highs = await metadata.list_offsets(
+        [PartitionQuery(topic, number, LATEST_TIMESTAMP) for number in partitions], read_committed
+    )
     # An unclean election between the two requests can move the end below the start.
     return {
         partition: Watermarks(min(low.offset, high.offset), high.offset)

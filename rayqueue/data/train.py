@@ -13,6 +13,10 @@ ranks the shards are the same, so a resumed run receives the same batches as an 
 To shuffle, the plan divides the range into blocks and sorts them by a hash. The order of the remaining blocks does not
 depend on those that were consumed, so the properties above still hold. Consecutive records tend to be similar, so each
 rank then reads several shards and takes a part of each batch from each of them.
+
+Transactions leave *gaps*, which are the offsets of markers and aborted records. Every rank asks the leaders for the
+gaps, and plans only the other offsets. The reads and the saved state span the gaps, so a range of many small
+transactions needs no further seeks and no larger state.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ import threading
 import weakref
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from hashlib import blake2b
 from itertools import accumulate
 from queue import SimpleQueue
@@ -40,7 +44,7 @@ from rayqueue.client.values.tables import TopicLayout, concat_tables, to_datafra
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.reader import RangeReader, warn_about_pickles
-from rayqueue.data.topic_range import Interval, OnMissing, Slice, TopicRange, resolve_range
+from rayqueue.data.topic_range import Interval, IsolationLevel, OnMissing, Slice, TopicRange, find_gaps, resolve_range
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import MetadataColumns
@@ -75,6 +79,7 @@ def train_iterator(
     drop_last: bool = False,
     prefetch: int = 2,
     on_missing: OnMissing = "error",
+    isolation_level: IsolationLevel = "read_committed",
     allow_pickle: bool = False,
     **settings: Any,
 ) -> TrainIterator:
@@ -86,8 +91,8 @@ def train_iterator(
 
     Args:
         source: A `TopicRange`, which must be the same on all ranks. A single worker may pass a topic name.
-        batch_size: The number of records in each batch of one rank. On a compacted topic it counts offsets, so batches
-            may be smaller or empty.
+        batch_size: The number of records in each batch of one rank. On a compacted topic or with
+            `on_missing="earliest"`, it counts offsets, so batches may be smaller or empty.
         rank: The rank of this worker. The default comes from Ray Train, or from the `RANK` environment variable, or is
             0.
         world_size: The number of workers. The default comes from Ray Train, or from the `WORLD_SIZE` environment
@@ -106,6 +111,8 @@ def train_iterator(
         prefetch: The number of batches to prepare in advance.
         on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
             `"earliest"` skips the deleted records and logs a warning.
+        isolation_level: With `"read_committed"`, a partition ends before its first open transaction, and aborted
+            records are skipped. `"read_uncommitted"` includes the records of open and aborted transactions.
         allow_pickle: Whether to unpickle columns of Python objects, which can run any code. By default they contain the
             pickled bytes.
         **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
@@ -124,9 +131,10 @@ def train_iterator(
     batch_size, prefetch = positive_int(batch_size, "batch_size"), positive_int(prefetch, "prefetch")
     convert = batch_converter(format)
     with connect(settings) as (client, connection):
+        connection |= {"allow_pickle": allow_pickle, "isolation_level": isolation_level}
         info, offsets = resolve_range(client, connection, source, on_missing=on_missing)
-    connection["allow_pickle"] = allow_pickle
-    allow_pickle, names = ConsumerConfig.parse(connection).allow_pickle, column_names(columns)
+    config = ConsumerConfig.parse(connection)
+    allow_pickle, names = config.allow_pickle, column_names(columns)
     layout = TopicLayout(info, allow_pickle, offsets.schema_version)
     # A checkpoint that the caller loads later may have a version in which a dropped column still exists.
     former_names = layout.schema.former_names.current if layout.schema.former_names else {}
@@ -134,9 +142,17 @@ def train_iterator(
     warn_about_pickles(info.name, layout.project(existing).schema)
     shards = shards_per_rank(batch_size) if shuffle else 1
 
+    @lru_cache(maxsize=1)
+    def gaps_in(whole: TopicRange) -> TopicRange:
+        if on_missing == "earliest" or "compact" in info.configs.get("cleanup.policy", ""):
+            return whole.part([])  # The log can change between the lookups of two ranks, whose plans would then differ.
+        with connect(settings) as (client, _):
+            return find_gaps(client, info, whole, config.read_committed)
+
     def create_plan(remaining: TopicRange, whole: TopicRange, epoch: int) -> TrainingPlan:
-        slices = shuffle_blocks(remaining, whole, seed, epoch) if shuffle else remaining
-        return TrainingPlan(slices, world_size, shards, batch_size // shards, drop_last)
+        gaps = gaps_in(whole)
+        slices = shuffle_blocks(remaining - gaps, whole, seed, epoch) if shuffle else remaining - gaps
+        return TrainingPlan(slices, world_size, shards, batch_size // shards, drop_last, gaps)
 
     def start_prefetcher(plan: TrainingPlan, whole: TopicRange) -> Prefetcher:
         layout = TopicLayout(info, allow_pickle, whole.schema_version)
@@ -311,6 +327,7 @@ class TrainingPlan:
         shards_per_rank: The number of shards that each rank reads.
         batch_size: The number of offsets that each shard contributes to a batch.
         drop_last: Whether to omit incomplete batches.
+        gaps: Offsets without records, which `slices` omits. The results include a gap where it joins two slices.
 
     Attributes:
         steps: The number of batches of every rank. None of them is empty. The offsets that remain afterwards are fewer
@@ -318,9 +335,16 @@ class TrainingPlan:
     """
 
     def __init__(
-        self, slices: Iterable[Slice], ranks: int, shards_per_rank: int, batch_size: int, drop_last: bool = False
+        self,
+        slices: Iterable[Slice],
+        ranks: int,
+        shards_per_rank: int,
+        batch_size: int,
+        drop_last: bool = False,
+        gaps: Iterable[Slice] = (),
     ) -> None:
         self._slices = list(slices)
+        self._gaps = set(gaps)
         self._slice_ends = list(accumulate(end - start for _, start, end in self._slices))
         self._ranks = ranks
         self._shards = ranks * shards_per_rank
@@ -359,13 +383,16 @@ class TrainingPlan:
 
     def _select(self, start: int, end: int) -> list[Slice]:
         """Returns the offsets between two indexes into the concatenation of the slices."""
-        selected = []
+        selected: list[Slice] = []
         number = bisect_right(self._slice_ends, start)
         while start < end:
             partition, _, end_offset = self._slices[number]
             index_to_offset = end_offset - self._slice_ends[number]
             stop = min(end, self._slice_ends[number])
-            selected.append(Slice(partition, start + index_to_offset, stop + index_to_offset))
+            first = start + index_to_offset
+            if selected and selected[-1].partition == partition and (partition, selected[-1].end, first) in self._gaps:
+                first = selected.pop().start
+            selected.append(Slice(partition, first, stop + index_to_offset))
             start, number = stop, number + 1
         return selected
 

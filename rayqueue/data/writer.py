@@ -14,6 +14,9 @@ Producer ids have one of two forms::
          0   1   1  hash of a name (60 bits)                 a file of `from_parquet`
 
 A write id is a producer id that a broker has allocated, so it is unique in the cluster.
+
+In an atomic write, each run of a task is a separate writer of one transaction. The transaction coordinator then chooses
+the last 21 bits, and the runs of a task do not share any rows.
 """
 
 from __future__ import annotations
@@ -34,15 +37,17 @@ from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.client.producer.futures import BatchFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, partitions_of_keys
-from rayqueue.config.clients import ProducerConfig
+from rayqueue.client.producer.transactions import add_writer
+from rayqueue.config.clients import ConsumerConfig, ProducerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
-from rayqueue.data.topic_range import Interval, TopicRange, range_of
+from rayqueue.data.topic_range import IsolationLevel, TopicRange, range_of
 from rayqueue.errors import (
     ConfigError,
     DeliveryTimeout,
     OutOfOrderSequence,
     RayQueueError,
     RecordTooLarge,
+    TooManyProducers,
     UnknownTopicOrPartition,
 )
 from rayqueue.format.batch_header import SEQUENCE_MODULUS
@@ -59,6 +64,7 @@ from rayqueue.protocol.replica import (
     ProducerResult,
     WrittenQuery,
 )
+from rayqueue.protocol.transactions import AddWriterRequest
 
 log = logging.getLogger("rayqueue.data")
 
@@ -238,6 +244,10 @@ class WriteTarget(NamedTuple):
                 "producer_config cannot contain a partitioner or serializer function. Use key_column or partition.by "
                 "to choose partitions, and serialize the values in the dataset."
             )
+        if config.transactional_id is not None:
+            raise ConfigError(
+                "producer_config cannot contain transactional.id. For a transaction, use write_topic(atomic=True)."
+            )
         return cls(settings, info.name, info.topic_id.hex(), len(info.partitions), key_column)
 
     def check(self, info: TopicInfo) -> None:
@@ -268,12 +278,19 @@ class RowWriter:
         self._config = ProducerConfig.parse(target.connection)
         self._driver = BlockingDriver(self._config, "rayqueue-writer")
         self._attempt: _Attempt | None = None
+        self._writer: FixedIdentity | None = None
+
+    def join(self, transaction: AddWriterRequest) -> int:
+        """Becomes a writer of a transaction, and returns the producer id to pass to `write`. See `add_writer`."""
+        operation = add_writer(self._driver.metadata, transaction)
+        self._writer = self._driver.run(operation, self._config.delivery_timeout_ms / 1000)
+        return self._writer.producer_id
 
     def write(self, producer_id: int, rows: Rows, partition: int | None = None) -> RowsWritten:
         """Writes each row exactly once, even if the same work was started before or is running elsewhere.
 
         Args:
-            producer_id: The id from `task_producer_id` or `named_producer_id`. No other work may use it.
+            producer_id: The id from `task_producer_id`, `named_producer_id` or `join`. No other work may use it.
             rows: Returns all rows as tables for `Producer.produce_batch`. Each call must return the rows in the same
                 order, but the boundaries between the tables may differ.
             partition: The partition for all rows, or None to use keys and stripes.
@@ -285,6 +302,7 @@ class RowWriter:
             RayQueueError: The write failed. Another call with the same id continues it.
         """
         driver = self._driver
+        identity = self._writer or FixedIdentity(producer_id, {})
         most_written, attempts_without_progress = -1, 0
         while True:
             progress = driver.run(self._describe_producer(producer_id), self._config.delivery_timeout_ms / 1000)
@@ -292,7 +310,7 @@ class RowWriter:
             written = sum(next_sequences.values())
             attempts_without_progress = 0 if written > most_written else attempts_without_progress + 1
             most_written = max(most_written, written)
-            self._attempt = attempt = _Attempt(self._target, FixedIdentity(producer_id, next_sequences))
+            self._attempt = attempt = _Attempt(self._target, identity._replace(next_sequences=next_sequences))
             try:
                 driver.check_usable()  # `stop` may have missed the new attempt.
                 outcome = attempt.write(rows, partition)
@@ -300,6 +318,12 @@ class RowWriter:
                 attempt.close(0)
             if isinstance(outcome, int):
                 return RowsWritten(outcome, sum(result.next_sequence for result in progress if result.deleted))
+            if identity.transactional_id and attempt.exceeded_producer_limit():
+                raise TooManyProducers(
+                    f"A partition of topic {self._target.topic!r} has reached max.producers.per.partition. Each task "
+                    "of an atomic write keeps its place until the write ends. Call repartition() on the dataset to use "
+                    "fewer tasks, or raise the setting."
+                ) from outcome
             can_resume = outcome.retriable or isinstance(outcome, (OutOfOrderSequence, DeliveryTimeout))
             if not can_resume or attempts_without_progress >= MAX_ATTEMPTS_WITHOUT_PROGRESS:
                 raise outcome
@@ -341,6 +365,7 @@ class _Attempt(Producer):
         self._target = target
         self._identity = identity
         self._futures: deque[BatchFuture] = deque()
+        self._topic: ProducerTopic | None = None
         super().__init__(target.connection)
 
     def write(self, rows: Rows, partition: int | None) -> int | RayQueueError:
@@ -354,6 +379,7 @@ class _Attempt(Producer):
             target.check(topic.info)
         except RayQueueError as error:
             return error
+        self._topic = topic
         router = RowRouter(topic, target.partitions, self._identity, partition)
         for table in rows():
             try:
@@ -361,6 +387,11 @@ class _Attempt(Producer):
             except RayQueueError as error:
                 return error
         return next(filter(None, (future.exception() for future in self._futures)), count)
+
+    def exceeded_producer_limit(self) -> bool:
+        """Returns whether the last response of a leader was that it has no place for this producer."""
+        queues = () if self._topic is None else self._topic.queues
+        return any(isinstance(queue.last_error, TooManyProducers) for queue in queues)
 
     def _send(self, topic: ProducerTopic, router: RowRouter, table: Any) -> int:
         batch = topic.convert_table(table, self._target.key_column)
@@ -388,7 +419,9 @@ class TopicWrite(NamedTuple):
     written: TopicRange
 
 
-def written_by(topic: str, write_id: int, **settings: Any) -> TopicRange:
+def written_by(
+    topic: str, write_id: int, *, isolation_level: IsolationLevel = "read_committed", **settings: Any
+) -> TopicRange:
     """Finds the records that one call of `write_topic` wrote, even if that call failed or is still running.
 
     To read a topic without those records, use the range `topic_range(topic) - written_by(topic, write_id)`.
@@ -396,6 +429,8 @@ def written_by(topic: str, write_id: int, **settings: Any) -> TopicRange:
     Args:
         topic: The name of the topic.
         write_id: The id from `TopicWrite` or `WriteFailed`. `write_topic` also logs it when it starts.
+        isolation_level: With `"read_committed"`, the result for an atomic write is empty until it has been committed.
+            `"read_uncommitted"` also finds its open and aborted records.
         **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Returns:
@@ -405,11 +440,14 @@ def written_by(topic: str, write_id: int, **settings: Any) -> TopicRange:
         UnknownTopicOrPartition: The topic does not exist.
         ConfigError: The write id is invalid.
     """
+    read_committed = ConsumerConfig.parse({"isolation_level": isolation_level}).read_committed
     with connect(settings) as (client, _):
-        return find_written(client, client.topic(topic, refresh=True), write_id, {})
+        return find_written(client, client.topic(topic, refresh=True), write_id, {}, read_committed)
 
 
-def find_written(client: MetadataClient, info: TopicInfo, write_id: int, starts: Mapping[int, int]) -> TopicRange:
+def find_written(
+    client: MetadataClient, info: TopicInfo, write_id: int, starts: Mapping[int, int], read_committed: bool = True
+) -> TopicRange:
     """Returns the offsets of the committed records of a write.
 
     Args:
@@ -417,18 +455,14 @@ def find_written(client: MetadataClient, info: TopicInfo, write_id: int, starts:
         info: The topic.
         write_id: The id of the write.
         starts: The offset at which the search starts in each partition. The default is the start of the log.
+        read_committed: Whether to omit the records of open and aborted transactions.
     """
     first, last = producer_id_range(write_id)
 
     def build_request(queries: list[PartitionQuery]) -> FindWrittenRequest:
-        return FindWrittenRequest([WrittenQuery(q.topic_id, q.partition, first, last, q.argument) for q in queries])
+        return FindWrittenRequest(
+            [WrittenQuery(q.topic_id, q.partition, first, last, q.argument, read_committed) for q in queries]
+        )
 
-    pending = {partition: starts.get(partition, 0) for partition in range(len(info.partitions))}
-    intervals: dict[int, list[Interval]] = {partition: [] for partition in pending}
-    while pending:
-        queries = [PartitionQuery(info.name, partition, start, info.topic_id) for partition, start in pending.items()]
-        results = dict(zip(pending, client.query_leaders(FIND_WRITTEN, queries, build_request), strict=True))
-        for partition, result in results.items():
-            intervals[partition] += result.intervals
-        pending = {partition: result.next_offset for partition, result in results.items() if result.next_offset >= 0}
-    return range_of(info, intervals)
+    starts = {partition: starts.get(partition, 0) for partition in range(len(info.partitions))}
+    return range_of(info, client.search_logs(FIND_WRITTEN, info, starts, build_request))

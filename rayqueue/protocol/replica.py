@@ -508,21 +508,33 @@ class DescribeProducersResponse(ApiMessage):
 
 
 class WrittenQuery(ApiMessage):
-    """Finds the records from `offset` on that the producers with the ids `first` to `last`, inclusive, have written."""
+    """Finds the records from `offset` on that the producers with the ids `first` to `last`, inclusive, have written.
+
+    Attributes:
+        read_committed: Whether to omit the records of open and aborted transactions. The search still extends to the
+            high watermark, so the transactions of other producers do not affect it.
+    """
 
     topic_id: TopicId
     partition: int
     first: int
     last: int
     offset: int
+    read_committed: bool = False
 
 
 class FindWrittenRequest(ApiMessage):
     queries: ShortList[WrittenQuery]
 
 
-class WrittenResult(ApiMessage):
-    """The offsets that the requested producers have written.
+class FindGapsRequest(ApiMessage):
+    """Finds the offsets in ranges at which transactions have left no record. These are markers and aborted records."""
+
+    queries: ShortList[MeasureQuery]
+
+
+class IntervalsResult(ApiMessage):
+    """The offsets that a search of the log has found.
 
     Attributes:
         intervals: Ascending ranges of committed offsets. The end of each range is exclusive.
@@ -535,8 +547,8 @@ class WrittenResult(ApiMessage):
     message: str = ""
 
 
-class FindWrittenResponse(ApiMessage):
-    results: list[WrittenResult]
+class IntervalsResponse(ApiMessage):
+    results: list[IntervalsResult]
 
 
 class LogDescription(ApiMessage):
@@ -571,9 +583,10 @@ DELETE_RECORDS = Api(10_104, "DeleteRecords", DeleteRecordsRequest, ListOffsetsR
 DESCRIBE_LOGS = Api(10_105, "DescribeLogs", Empty, DescribeLogsResponse)
 DESCRIBE_PRODUCERS = Api(10_106, "DescribeProducers", DescribeProducersRequest, DescribeProducersResponse)
 MEASURE = Api(10_107, "Measure", MeasureRequest, MeasureResponse)
-FIND_WRITTEN = Api(10_108, "FindWritten", FindWrittenRequest, FindWrittenResponse)
+FIND_WRITTEN = Api(10_108, "FindWritten", FindWrittenRequest, IntervalsResponse)
 VERIFY_BATCH = Api(10_109, "VerifyBatch", VerifyBatchRequest, Empty)
 SHARE_MEMORY = Api(10_110, "ShareMemory", Empty, SharedMemory)
 LOCATE_DATA = Api(10_111, "LocateData", Empty, DataDirectory)
 FIND_TIMESTAMPS = Api(10_112, "FindTimestamps", FindTimestampsRequest, ListOffsetsResponse)
 COUNT_SKIPPED = Api(10_113, "CountSkipped", CountSkippedRequest, CountSkippedResponse)
+FIND_GAPS = Api(10_114, "FindGaps", FindGapsRequest, IntervalsResponse)

@@ -96,10 +96,15 @@ class AddWriterRequest(ApiMessage):
     """Adds a writer to the transaction of `producer`, and starts that transaction if necessary.
 
     The response has the writer's id and epoch. The writer sends its batches with these and with the transactional id.
+
+    Attributes:
+        first_writer_id: The start of `MAX_WRITERS` producer ids that the caller has reserved for the writers of this
+            transaction, or None for any new id. The ids must be among those from `WRITER_PRODUCER_BASE` on.
     """
 
     transactional_id: Name
     producer: ProducerIdAndEpoch
+    first_writer_id: Int64 | None = None
 
 
 class RenewTransactionRequest(ApiMessage):

@@ -15,6 +15,7 @@ from rayqueue.protocol.replica import (
     LATEST_TIMESTAMP,
     LIST_OFFSETS,
     MEASURE,
+    WRITER_PRODUCER_BASE,
     ListOffsetsRequest,
     MeasureQuery,
     MeasureRequest,
@@ -178,6 +179,16 @@ def test_commit_includes_only_the_named_writers(wire: WireClient, topic: TopicIn
         assert session.write(b"late", 1, writer) is errors.ProducerFenced
         assert session.write(b"late", 0, writer, partition=1) is errors.InvalidProducerIdMapping
     assert committed_values(wire, topic) == [b"succeeded"]
+
+
+def test_writers_get_the_reserved_ids(wire: WireClient, topic: TopicInfo) -> None:
+    session, first = Session(wire, topic), WRITER_PRODUCER_BASE + (1 << 59)
+    request = rpc.AddWriterRequest(session.name, session.producer, first)
+    assert [session.call(rpc.ADD_WRITER, request).producer_id for _ in "ab"] == [first, first + 1]
+    for unavailable in (5, first - 1):
+        with pytest.raises(errors.ProtocolError):
+            session.call(rpc.ADD_WRITER, rpc.AddWriterRequest(session.name, session.producer, unavailable))
+    session.end(is_commit=False)
 
 
 @pytest.mark.parametrize("is_commit", [True, False])

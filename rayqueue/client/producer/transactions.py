@@ -249,12 +249,12 @@ class TransactionManager:
 
     # Writers in other processes
 
-    async def admit_writers(self) -> ProducerIdAndEpoch:
+    async def admit_writers(self, first_writer_id: int | None = None) -> AddWriterRequest:
         """Returns what `add_writer` needs to join the open transaction, and keeps that transaction alive."""
         self._require(State.OPEN)
         self._has_writers = True
         await self.keep_alive()
-        return self._producer
+        return AddWriterRequest(self.transactional_id, self._producer, first_writer_id)
 
     async def keep_alive(self) -> None:
         """Renews the timeout of the open transaction for as long as this process runs."""
@@ -381,19 +381,20 @@ class TransactionManager:
             log.warning("Failed to end the transaction of %r before closing: %s", self.transactional_id, error)
 
 
-async def add_writer(metadata: ClusterMetadata, transactional_id: str, owner: ProducerIdAndEpoch) -> FixedIdentity:
+async def add_writer(metadata: ClusterMetadata, request: AddWriterRequest) -> FixedIdentity:
     """Joins the transaction of another producer, and returns the identity under which a producer writes to it.
 
     Args:
         metadata: The client's metadata cache.
-        transactional_id: The id of the other producer.
-        owner: The result of its `TransactionManager.admit_writers`.
+        request: The result of the other producer's `TransactionManager.admit_writers`.
 
     Raises:
         ProducerFenced: The transaction has ended.
+        InvalidTransactionState: The transaction has too many writers.
     """
+    transactional_id = request.transactional_id
     coordinator = CoordinatorClient(metadata, transactional_id, is_transactional_id=True)
-    writer = await coordinator.call(ADD_WRITER, AddWriterRequest(transactional_id, owner))
+    writer = await coordinator.call(ADD_WRITER, request)
     return FixedIdentity(writer.producer_id, {}, writer.producer_epoch, transactional_id)
 
 

@@ -11,6 +11,7 @@ from time import perf_counter
 from typing import TypeVar
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.errors import (
@@ -23,9 +24,10 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
-from rayqueue.format.batch_header import OPTIONAL_COLUMNS
+from rayqueue.format.batch_header import CONTROL_BATCH, OPTIONAL_COLUMNS
 from rayqueue.format.batches import Entries, decode, first_layout, unpack_entries
 from rayqueue.format.projection import projection
+from rayqueue.format.transactions import AbortedTransactions
 from rayqueue.net.framing import Buffer
 from rayqueue.net.scheduler import CONCURRENT_CALLS, Principal, in_steps, map_in_steps
 from rayqueue.net.server import Server, ServerConnection
@@ -42,6 +44,7 @@ from rayqueue.server.storage.log import Log
 
 Query = TypeVar("Query")
 Result = TypeVar("Result")
+BatchMask = npt.NDArray[np.bool_]
 
 DELETE_RECORDS_TIMEOUT_S = 10.0
 # A smaller produce request is not charged to the memory account. `max.in.flight.requests` bounds the sum of them.
@@ -158,6 +161,7 @@ class ReplicaApis:
         server.register(rpc.DESCRIBE_PRODUCERS, self._describe_producers)
         server.register(rpc.MEASURE, self._measure)
         server.register(rpc.FIND_WRITTEN, self._find_written)
+        server.register(rpc.FIND_GAPS, self._find_gaps)
 
     # The first request of a stream creates its session, which handles the further requests directly.
 
@@ -326,13 +330,28 @@ class ReplicaApis:
 
         return rpc.MeasureResponse(await _run_queries(request.queries, measure, rpc.MeasureResult))
 
-    async def _find_written(self, request: rpc.FindWrittenRequest) -> rpc.FindWrittenResponse:
-        async def find(query: rpc.WrittenQuery) -> rpc.WrittenResult:
+    async def _find_written(self, request: rpc.FindWrittenRequest) -> rpc.IntervalsResponse:
+        async def find(query: rpc.WrittenQuery) -> rpc.IntervalsResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
-            search = partial(_find_producer_ranges, query)
+            partition.leader_log()
+            end, aborted = partition.high_watermark, partition.read_bounds(FetchIsolation.TXN_COMMITTED).aborted
+            unstable = partition.unified_log.producers.transactions.unstable or ()
+            undecided = [one.producer_id for one in unstable if one.marker_offset >= end]
+            search = partial(_find_intervals, partial(_written_batches, query, aborted, undecided), end)
             return await _search(partition, query.offset, FetchIsolation.HIGH_WATERMARK, search)
 
-        return rpc.FindWrittenResponse(await _run_queries(request.queries, find, rpc.WrittenResult))
+        return rpc.IntervalsResponse(await _run_queries(request.queries, find, rpc.IntervalsResult))
+
+    async def _find_gaps(self, request: rpc.FindGapsRequest) -> rpc.IntervalsResponse:
+        async def find(query: rpc.MeasureQuery) -> rpc.IntervalsResult:
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+            partition.leader_log()
+            isolation = FetchIsolation.of_consumer(query.read_committed)
+            end = min(query.end, partition.unified_log.producers.transactions.last_marker_offset + 1)
+            search = partial(_find_intervals, partial(_gap_batches, partition.read_bounds(isolation).aborted), end)
+            return await _search(partition, query.start, isolation, search)
+
+        return rpc.IntervalsResponse(await _run_queries(request.queries, find, rpc.IntervalsResult))
 
 
 async def _search(
@@ -401,28 +420,49 @@ def _column_widths(log: Log, offset: int, high_watermark: int) -> dict[str, floa
     return {}
 
 
-def _find_producer_ranges(query: rpc.WrittenQuery, start: int, bounds: ReadBounds, log: Log) -> rpc.WrittenResult:
+def _written_batches(
+    query: rpc.WrittenQuery, aborted: AbortedTransactions, undecided: list[int], entries: Entries
+) -> BatchMask:
+    """Selects the batches of a write. `undecided` has the ids of the producers without a committed marker."""
+    producer_ids = entries["producer_id"]
+    # A batch without records is a marker, or a placeholder for batches that compaction has removed.
+    written: BatchMask = (producer_ids >= query.first) & (producer_ids <= query.last) & (entries["record_count"] > 0)
+    if query.read_committed:
+        written &= ~aborted.mask(entries) & ~np.isin(producer_ids, undecided)
+    return written
+
+
+def _gap_batches(aborted: AbortedTransactions, entries: Entries) -> BatchMask:
+    is_marker: BatchMask = entries["attributes"] & CONTROL_BATCH != 0
+    return is_marker | aborted.mask(entries)
+
+
+def _find_intervals(
+    select: Callable[[Entries], BatchMask], end: int, start: int, bounds: ReadBounds, log: Log
+) -> rpc.IntervalsResult:
+    """Returns the offsets of the selected batches between `start` and `end`, or the first part of a long result."""
+    end = min(end, bounds.limit)
     intervals: list[tuple[int, int]] = []
     searched = 0
-    for entries in log.entries_from(start):
+    for entries in log.entries_from(start) if start < end else ():
+        next_offset = int(entries["base_offset"][0])
+        if next_offset >= end:
+            break
         if searched >= MAX_SEARCHED_BATCHES or len(intervals) >= MAX_INTERVALS:
-            return rpc.WrittenResult(intervals, int(entries["base_offset"][0]))
+            return rpc.IntervalsResult(intervals, next_offset)
         searched += len(entries)
-        for first, end in _adjacent_ranges(entries[entries["last_offset"] < bounds.limit], query, start):
+        for first, stop in _adjacent_ranges(entries[select(entries) & (entries["base_offset"] < end)], start, end):
             if intervals and intervals[-1][1] == first:
-                intervals[-1] = intervals[-1][0], end
+                intervals[-1] = intervals[-1][0], stop
             else:
-                intervals.append((first, end))
-    return rpc.WrittenResult(intervals)
+                intervals.append((first, stop))
+    return rpc.IntervalsResult(intervals)
 
 
-def _adjacent_ranges(entries: Entries, query: rpc.WrittenQuery, start: int) -> list[tuple[int, int]]:
-    producer_ids = entries["producer_id"]
-    # A batch without records is a placeholder for batches that compaction has removed.
-    matching = entries[(producer_ids >= query.first) & (producer_ids <= query.last) & (entries["record_count"] > 0)]
+def _adjacent_ranges(matching: Entries, start: int, end: int) -> list[tuple[int, int]]:
     if not len(matching):
         return []
-    starts, ends = np.maximum(matching["base_offset"], start), matching["last_offset"] + 1
+    starts, ends = np.maximum(matching["base_offset"], start), np.minimum(matching["last_offset"] + 1, end)
     gaps = np.flatnonzero(starts[1:] != ends[:-1])
     first, last = np.concatenate([[0], gaps + 1]), np.concatenate([gaps, [len(matching) - 1]])
     return list(zip(starts[first].tolist(), ends[last].tolist(), strict=True))

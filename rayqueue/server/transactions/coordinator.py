@@ -34,6 +34,7 @@ from rayqueue.errors import (
     TransactionalIdNotFound,
 )
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, WRITER_PRODUCER_BASE
 from rayqueue.protocol.transactions import (
     MAX_WRITERS,
     TRANSACTION_NUMBER_MODULUS,
@@ -327,10 +328,16 @@ class TransactionCoordinatorShard(CoordinatorShard):
         name = request.transactional_id
         self._checked(name, request.producer)
         self._check_not_ending(name)
-        if len(self.participants.get(name, ())) >= MAX_WRITERS:
+        participants = self.participants.get(name, {})
+        if len(participants) >= MAX_WRITERS:
             raise InvalidTransactionState(
                 f"A transaction can have at most {MAX_WRITERS} writers. Write the data with fewer tasks."
             )
+        if request.first_writer_id is not None:
+            # An ongoing transaction never loses a participant, so each writer gets another id.
+            new_id = request.first_writer_id + len(participants)
+            if not WRITER_PRODUCER_BASE <= new_id < GROUP_PRODUCER_BASE or new_id in participants:
+                raise ProtocolError(f"Producer id {new_id} is not available for a writer of {name!r}.")
         self._begin(name)
         self._write(ParticipantsKey(name, new_id), Participants(WRITER_EPOCH, is_writer=True))
         return ProducerIdAndEpoch(new_id, WRITER_EPOCH)

@@ -1,0 +1,242 @@
+"""Atomic dataset writes, `stream.write`, and datasets that are read from topics with transactions."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+import uuid
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+import ray
+
+import rayqueue
+from rayqueue import TopicPartition, errors
+from rayqueue.data.connection import connect
+from rayqueue.data.transaction import TransactionPlan, WriteTransaction
+from rayqueue.data.writer import RowWriter, WriteTarget
+from rayqueue.testing import wait_until
+from tests.acceptance.members import fill_partitions
+from tests.acceptance.support import TIMEOUT, Env, unique_name
+from tests.acceptance.test_range_transactions import fill_with_gaps
+from tests.acceptance.test_stream_topic import Worker, assignment_sizes, open_stream
+from tests.acceptance.test_transactions import transactional, values, write
+from tests.acceptance.test_write_topic import ROWS, numbered, small_blocks  # noqa: F401
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+
+
+def all_offsets(topic: str, servers: str) -> rayqueue.TopicRange:
+    return rayqueue.topic_range(topic, isolation_level="read_uncommitted", bootstrap_servers=servers)
+
+
+def test_dataset_has_only_committed_records(env: Env) -> None:
+    topic, producer = env.topic(2), transactional(env)
+    total = fill_with_gaps(env, topic, 2)
+    with producer.transaction():
+        producer.produce(topic, b"-1").result(TIMEOUT)
+        for isolation_level, others in (("read_committed", 0), ("read_uncommitted", 201)):
+            dataset = rayqueue.read_topic(topic, isolation_level=isolation_level, bootstrap_servers=env.servers)
+            assert dataset.count() == total + others
+            assert sorted(int(row["value"]) for row in dataset.take_all()) == [-1] * others + list(range(total))
+
+
+def test_stream_counts_records_instead_of_offsets(env: Env) -> None:
+    topic, group, producer = env.topic(), unique_name("group"), transactional(env)
+    write(producer, topic, [b"aborted"] * 9, commit=False)
+    assert list(open_stream(env, topic, group, max_records=4)) == []
+    assert env.admin.describe_group(group).lag == 0
+
+    write(producer, topic, [b"x"] * 4)
+    write(producer, topic, [b"aborted"] * 9, commit=False)
+    with closing(Worker(open_stream(env, topic, group, {"records": 5}))) as worker:
+        wait_until(lambda: assignment_sizes(env, group) == [1])
+        env.fill(topic, 1)
+        wait_until(lambda: worker.finished)
+    assert rayqueue.read_topic(worker.stream.range, bootstrap_servers=env.servers).count() == 5
+
+
+def test_stream_starts_after_the_transaction_of_its_predecessor(env: Env) -> None:
+    topic, group, producer = env.topic(), unique_name("group"), transactional(env)
+    env.fill(topic, 5)
+    producer.init_transactions()
+    producer.begin_transaction()
+    producer.send_offsets_to_transaction([TopicPartition(topic, 0, 3)], group)
+    with closing(Worker(open_stream(env, topic, group, 0))) as worker:
+        wait_until(lambda: assignment_sizes(env, group) == [1])
+        producer.commit_transaction()
+        assert wait_until(lambda: worker.finished) == [[(0, 3), (0, 4)]]
+
+
+def test_only_the_successful_run_of_a_random_task_is_committed(env: Env, tmp_path: Path) -> None:
+    topic, servers, mark = env.topic(3), env.servers, tmp_path / "killed"
+
+    def generate(_: Any) -> Any:
+        run = uuid.uuid4().hex
+        for index in range(10):
+            yield {"value": [f"{run} {index} {row}" for row in range(100)], "key": [uuid.uuid4().hex] * 100}
+        if not mark.exists():
+            wait_until(lambda: all_offsets(topic, servers).offsets >= 300)
+            mark.write_text(run)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    dataset = ray.data.range(1, override_num_blocks=1).map_batches(generate)
+    result = rayqueue.write_topic(dataset, topic, atomic=True, bootstrap_servers=servers)
+
+    committed = values(env, topic)
+    assert len(committed) == len(set(committed)) == result.records == result.written.offsets == 1000
+    assert len({value.split()[0] for value in committed} - {mark.read_bytes()}) == 1
+    assert not any(value.startswith(mark.read_bytes()) for value in committed)
+    assert rayqueue.written_by(topic, result.write_id, bootstrap_servers=servers) == result.written
+    both_runs = rayqueue.written_by(
+        topic, result.write_id, isolation_level="read_uncommitted", bootstrap_servers=servers
+    )
+    assert both_runs.offsets >= 1300
+
+
+def test_failed_write_is_aborted_at_once(env: Env) -> None:
+    topic, servers = env.topic(), env.servers
+
+    def fail(first: int) -> None:
+        if first >= ROWS - 500:
+            wait_until(lambda: all_offsets(topic, servers))
+            raise ValueError("the source is broken")
+
+    with pytest.raises(errors.WriteFailed) as caught:
+        rayqueue.write_topic(numbered(fail, tasks=1), topic, atomic=True, bootstrap_servers=servers)
+    env.default_producer.produce(topic, b"later").result(TIMEOUT)
+    assert values(env, topic) == [b"later"]
+    assert len(values(env, topic, isolation_level="read_uncommitted")) > 1
+    assert not rayqueue.written_by(topic, caught.value.write_id, bootstrap_servers=servers)
+
+
+def test_write_outlasts_its_transaction_timeout(env: Env) -> None:
+    topic, servers, timeout_s = env.topic(), env.servers, 4
+
+    def pause(first: int) -> None:
+        if first == ROWS - 100:
+            wait_until(lambda: all_offsets(topic, servers))
+            time.sleep(1.5 * timeout_s)
+
+    settings = {"transaction.timeout.ms": 1000 * timeout_s}
+    dataset = numbered(pause, tasks=1)
+    rayqueue.write_topic(dataset, topic, atomic=True, producer_config=settings, bootstrap_servers=servers)
+    assert len(values(env, topic)) == ROWS
+
+
+def test_too_many_writers_in_a_partition_fail(start_cluster) -> None:
+    env = start_cluster(brokers=1, config={"max.producers.per.partition": 100})
+    settings = {"request.timeout.ms": 3000, "delivery.timeout.ms": 4000}
+    with connect({"bootstrap_servers": env.servers}) as (client, connection):
+        target = WriteTarget.of(client.topic(env.topic()), connection, producer=settings)
+    with WriteTransaction(target, TransactionPlan.for_thread(), 1) as transaction, RowWriter(target) as writer:
+        invitation = transaction.begin()
+        with pytest.raises(errors.TooManyProducers):
+            for _ in range(100):
+                writer.write(writer.join(invitation), lambda: [pa.table({"value": [b"a"]})])
+
+
+def test_unconfirmed_commit_is_reported_as_unknown(start_cluster, monkeypatch) -> None:
+    env = start_cluster(brokers=1)
+    topic, commit = env.topic(), WriteTransaction.commit
+
+    def commit_without_a_coordinator(transaction: WriteTransaction, writers: list[int]) -> None:
+        env.cluster.stop_group_coordinator(0)
+        commit(transaction, writers)
+
+    monkeypatch.setattr(WriteTransaction, "commit", commit_without_a_coordinator)
+    dataset, settings = ray.data.from_arrow(pa.table({"value": [b"a"]})), {"max.block.ms": 5000}
+    with pytest.raises(errors.CommitOutcomeUnknown):
+        rayqueue.write_topic(dataset, topic, atomic=True, producer_config=settings, bootstrap_servers=env.servers)
+
+
+# The driver stops when its tasks have written all rows, just before it commits them.
+STALLED_DRIVER = """
+import sys, threading
+import ray, rayqueue
+from rayqueue.data.transaction import WriteTransaction
+
+def stall(*_):
+    print("written", flush=True)
+    threading.Event().wait()
+
+WriteTransaction.commit = stall
+servers, source, target, group = sys.argv[1:]
+ray.init(log_to_driver=False, logging_level="ERROR")
+stream = rayqueue.stream_topic(source, group, "available_now", ["value"], bootstrap_servers=servers)
+for dataset in stream:
+    stream.write(dataset, target, producer_config={"transaction.timeout.ms": 900_000})
+"""
+
+
+def test_next_driver_aborts_the_write_of_a_killed_one(start_cluster, ray_address: str) -> None:
+    env = start_cluster(brokers=1, config={"group.disconnect.grace.ms": 300})
+    source, target, group = env.topic(2), env.topic(2), unique_name("group")
+    fill_partitions(env, source, 2, 30)
+    command = [sys.executable, "-c", STALLED_DRIVER, env.servers, source, target, group]
+    environment = {**os.environ, "RAY_ADDRESS": ray_address}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert "written\n" in process.stdout
+        finally:
+            process.kill()
+    assert len(values(env, target, isolation_level="read_uncommitted")) == 60
+
+    stream = open_stream(env, source, group, columns=["value"])
+    for dataset in stream:
+        stream.write(dataset, target)
+        break  # The write has committed the dataset.
+    assert sorted(env.read_numbers(target)) == list(range(60))
+    assert list(stream) == []
+
+
+@pytest.mark.parametrize("has_started_writing", [False, True])
+def test_stream_that_has_lost_its_partitions_cannot_write(start_cluster, monkeypatch, has_started_writing) -> None:
+    env = start_cluster(brokers=1, config={"group.disconnect.grace.ms": 300})
+    source, target, group, commit = env.topic(), env.topic(), unique_name("group"), WriteTransaction.commit
+    env.fill(source, 5)
+
+    def lose_the_partition() -> None:
+        with env.cluster.cut_client_link(0):
+            time.sleep(3)  # The session of the stream expires.
+        assert len(list(open_stream(env, source, group))) == 1
+
+    def commit_late(transaction: WriteTransaction, writers: list[int]) -> None:
+        lose_the_partition()
+        commit(transaction, writers)
+
+    stream = open_stream(env, source, group, columns=["value"], session_timeout_ms=2000)
+    for dataset in stream:
+        if has_started_writing:
+            monkeypatch.setattr(WriteTransaction, "commit", commit_late)
+        else:
+            lose_the_partition()
+        with pytest.raises(errors.WriteFailed):
+            stream.write(dataset, target)
+    assert values(env, target) == []
+    assert len(values(env, target, isolation_level="read_uncommitted")) == 5 * has_started_writing
+
+
+def test_dataset_is_repeated_until_its_only_write_succeeds(env: Env) -> None:
+    source, target, group = env.topic(), env.topic(), unique_name("group")
+    env.fill(source, 5)
+    stream, ranges = open_stream(env, source, group, columns=["value"]), []
+    for dataset in stream:
+        ranges.append(stream.range)
+        if len(ranges) == 1:
+            with pytest.raises(errors.UnknownTopicOrPartition):
+                stream.write(dataset, "missing")
+        else:
+            assert stream.write(dataset.limit(0), target).records == 0
+        with pytest.raises(errors.InvalidTransactionState):
+            stream.write(dataset, target)
+    with pytest.raises(errors.InvalidTransactionState):
+        stream.write(dataset, target)
+    assert ranges == [ranges[0]] * 2
+    assert env.admin.describe_group(group).lag == 0
