@@ -127,7 +127,8 @@ def write_dataset(
             if plan is None:
                 results = _execute(dataset, create_sink(None), options)
             else:
-                with WriteTransaction(target, plan, write_id) as transaction:
+                transaction = WriteTransaction(target, plan, write_id)
+                with transaction:
                     results = _execute(dataset, create_sink(transaction.begin()), options)
                     transaction.commit([result.producer_id for result in results])
         except CommitOutcomeUnknown:

@@ -116,18 +116,35 @@ def test_failed_write_is_aborted_at_once(env: Env) -> None:
     assert not rayqueue.written_by(topic, caught.value.write_id, bootstrap_servers=servers)
 
 
-def test_write_outlasts_its_transaction_timeout(env: Env) -> None:
-    topic, servers, timeout_s = env.topic(), env.servers, 4
+def test_interrupted_write_is_aborted_at_once(env: Env, tmp_path: Path) -> None:
+    topic, servers, driver, mark = env.topic(), env.servers, os.getpid(), tmp_path / "interrupted"
+
+    def interrupt(first: int) -> None:
+        if first >= ROWS - 500 and not mark.exists():
+            wait_until(lambda: all_offsets(topic, servers))
+            os.kill(driver, signal.SIGINT)
+            wait_until(mark.exists)
+
+    with pytest.raises(KeyboardInterrupt):
+        rayqueue.write_topic(numbered(interrupt, tasks=1), topic, atomic=True, bootstrap_servers=servers)
+    mark.touch()
+    env.default_producer.produce(topic, b"later").result(TIMEOUT)
+    assert values(env, topic) == [b"later"]
+
+
+def test_write_outlasts_its_transaction_timeout(env: Env, tmp_path: Path) -> None:
+    topic, servers, timeout_s, mark = env.topic(), env.servers, 4, tmp_path / "paused"
 
     def pause(first: int) -> None:
-        if first == ROWS - 100:
+        if first >= ROWS - 500 and not mark.exists():
+            mark.touch()
             wait_until(lambda: all_offsets(topic, servers))
             time.sleep(1.5 * timeout_s)
 
     settings = {"transaction.timeout.ms": 1000 * timeout_s}
     dataset = numbered(pause, tasks=1)
     rayqueue.write_topic(dataset, topic, atomic=True, producer_config=settings, bootstrap_servers=servers)
-    assert len(values(env, topic)) == ROWS
+    assert mark.exists() and len(values(env, topic)) == ROWS
 
 
 def test_too_many_writers_in_a_partition_fail(start_cluster) -> None:
