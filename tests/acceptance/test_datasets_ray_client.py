@@ -62,8 +62,9 @@ def use_datasets(directory: Path) -> None:
         with pytest.raises(ConfigError):
             execute()
 
-    for batch in rayqueue.stream_topic("source", "group", "available_now", columns=["id"]):
-        assert rayqueue.write_topic(batch.map(lambda row: {"id": 2 * row["id"]}), "doubled").records == ROWS
+    stream = rayqueue.stream_topic("source", "group", "available_now", columns=["id"])
+    for batch in stream:
+        assert stream.write(batch.map(lambda row: {"id": 2 * row["id"]}), "doubled").records == ROWS
 
     @ray.remote(num_cpus=0)
     def read_in_task(passed: ray.data.Dataset) -> list[list[int]]:
