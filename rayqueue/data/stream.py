@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.consumer.subscription_state import TopicPartitionState
@@ -52,9 +52,6 @@ from rayqueue.errors import (
 )
 from rayqueue.protocol.groups import JOIN_EPOCH
 from rayqueue.types import ConsumerGroupMetadata, TopicPartition
-
-if TYPE_CHECKING:
-    from ray.data import Dataset  # Ray is slow to import.
 
 log = logging.getLogger("rayqueue.stream")
 
@@ -207,7 +204,7 @@ class TopicStream(Generic[T]):
 
     def write(
         self,
-        dataset: Dataset,
+        dataset: Any,
         topic: str,
         key_column: str | None = None,
         *,
@@ -226,7 +223,7 @@ class TopicStream(Generic[T]):
         continues with the same dataset, unless the write was committed after all.
 
         Args:
-            dataset: The results. It may have any number of rows, including none.
+            dataset: The results, as a `ray.data.Dataset`. It may have any number of rows, including none.
             topic: The name of a topic in the stream's cluster.
             key_column: For an untyped topic, the column to use as the key instead of `key`.
             producer_config: Settings for the tasks' producers, as in `write_topic`.

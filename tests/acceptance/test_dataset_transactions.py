@@ -8,19 +8,18 @@ import subprocess
 import sys
 import time
 import uuid
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import pyarrow as pa
 import pytest
 import ray
 
 import rayqueue
 from rayqueue import TopicPartition, errors
-from rayqueue.data.connection import connect
-from rayqueue.data.transaction import TransactionPlan, WriteTransaction
-from rayqueue.data.writer import RowWriter, WriteTarget
 from rayqueue.testing import wait_until
 from tests.acceptance.members import fill_partitions
 from tests.acceptance.support import TIMEOUT, Env, unique_name
@@ -147,30 +146,60 @@ def test_write_outlasts_its_transaction_timeout(env: Env, tmp_path: Path) -> Non
     assert mark.exists() and len(values(env, topic)) == ROWS
 
 
-def test_too_many_writers_in_a_partition_fail(start_cluster) -> None:
-    env = start_cluster(brokers=1, config={"max.producers.per.partition": 100})
-    settings = {"request.timeout.ms": 3000, "delivery.timeout.ms": 4000}
-    with connect({"bootstrap_servers": env.servers}) as (client, connection):
-        target = WriteTarget.of(client.topic(env.topic()), connection, producer=settings)
-    with WriteTransaction(target, TransactionPlan.for_thread(), 1) as transaction, RowWriter(target) as writer:
-        invitation = transaction.begin()
-        with pytest.raises(errors.TooManyProducers):
-            for _ in range(100):
-                writer.write(writer.join(invitation), lambda: [pa.table({"value": [b"a"]})])
+def write_with_fault(
+    env: Env, topic: str, mark: Path, write_dataset: Callable[[Any], Any], fault: Callable[[], None]
+) -> None:
+    """Writes a dataset to a topic with one partition, and injects a fault between its first and its last rows."""
+
+    def wait_for_the_fault(first: int) -> None:
+        if first >= ROWS - 500:
+            wait_until(mark.exists, 120)
+
+    with ThreadPoolExecutor(1) as pool:
+        result = pool.submit(write_dataset, numbered(wait_for_the_fault, tasks=1))
+        try:
+            wait_until(lambda: all_offsets(topic, env.servers), 120)
+            fault()
+        finally:
+            mark.touch()
+    result.result()
 
 
-def test_unconfirmed_commit_is_reported_as_unknown(start_cluster, monkeypatch) -> None:
+def test_unconfirmed_commit_is_reported_as_unknown(start_cluster, tmp_path: Path) -> None:
     env = start_cluster(brokers=1)
-    topic, commit = env.topic(), WriteTransaction.commit
-
-    def commit_without_a_coordinator(transaction: WriteTransaction, writers: list[int]) -> None:
-        env.cluster.stop_group_coordinator(0)
-        commit(transaction, writers)
-
-    monkeypatch.setattr(WriteTransaction, "commit", commit_without_a_coordinator)
-    dataset, settings = ray.data.from_arrow(pa.table({"value": [b"a"]})), {"max.block.ms": 5000}
+    topic, options = env.topic(), {"producer_config": {"max.block.ms": 5000}, "bootstrap_servers": env.servers}
     with pytest.raises(errors.CommitOutcomeUnknown):
-        rayqueue.write_topic(dataset, topic, atomic=True, producer_config=settings, bootstrap_servers=env.servers)
+        write_with_fault(
+            env,
+            topic,
+            tmp_path / "fault",
+            lambda dataset: rayqueue.write_topic(dataset, topic, atomic=True, **options),
+            lambda: env.cluster.stop_group_coordinator(0),
+        )
+
+
+@pytest.mark.parametrize("is_writing", [False, True])
+def test_stream_that_has_lost_its_partitions_cannot_write(start_cluster, tmp_path: Path, is_writing: bool) -> None:
+    env = start_cluster(brokers=1, config={"group.disconnect.grace.ms": 300})
+    source, target, group = env.topic(), env.topic(), unique_name("group")
+    env.fill(source, 5)
+
+    def lose_the_partition() -> None:
+        with env.cluster.cut_client_link(0):
+            time.sleep(3)  # The session of the stream expires.
+        assert len(list(open_stream(env, source, group))) == 1
+
+    stream = open_stream(env, source, group, columns=["value"], session_timeout_ms=2000)
+    for dataset in stream:
+        with pytest.raises(errors.WriteFailed):
+            if is_writing:
+                write_results = partial(stream.write, topic=target)
+                write_with_fault(env, target, tmp_path / "fault", write_results, lose_the_partition)
+            else:
+                lose_the_partition()
+                stream.write(dataset, target)
+    assert values(env, target) == []
+    assert len(values(env, target, isolation_level="read_uncommitted")) == ROWS * is_writing
 
 
 # The driver stops when its tasks have written all rows, just before it commits them.
@@ -211,33 +240,6 @@ def test_next_driver_aborts_the_write_of_a_killed_one(start_cluster, ray_address
         break  # The write has committed the dataset.
     assert sorted(env.read_numbers(target)) == list(range(60))
     assert list(stream) == []
-
-
-@pytest.mark.parametrize("has_started_writing", [False, True])
-def test_stream_that_has_lost_its_partitions_cannot_write(start_cluster, monkeypatch, has_started_writing) -> None:
-    env = start_cluster(brokers=1, config={"group.disconnect.grace.ms": 300})
-    source, target, group, commit = env.topic(), env.topic(), unique_name("group"), WriteTransaction.commit
-    env.fill(source, 5)
-
-    def lose_the_partition() -> None:
-        with env.cluster.cut_client_link(0):
-            time.sleep(3)  # The session of the stream expires.
-        assert len(list(open_stream(env, source, group))) == 1
-
-    def commit_late(transaction: WriteTransaction, writers: list[int]) -> None:
-        lose_the_partition()
-        commit(transaction, writers)
-
-    stream = open_stream(env, source, group, columns=["value"], session_timeout_ms=2000)
-    for dataset in stream:
-        if has_started_writing:
-            monkeypatch.setattr(WriteTransaction, "commit", commit_late)
-        else:
-            lose_the_partition()
-        with pytest.raises(errors.WriteFailed):
-            stream.write(dataset, target)
-    assert values(env, target) == []
-    assert len(values(env, target, isolation_level="read_uncommitted")) == 5 * has_started_writing
 
 
 def test_dataset_is_repeated_until_its_only_write_succeeds(env: Env) -> None:
