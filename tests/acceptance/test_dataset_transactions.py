@@ -8,13 +8,12 @@ import subprocess
 import sys
 import time
 import uuid
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from functools import partial
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 
+import pyarrow as pa
 import pytest
 import ray
 
@@ -146,42 +145,28 @@ def test_write_outlasts_its_transaction_timeout(env: Env, tmp_path: Path) -> Non
     assert mark.exists() and len(values(env, topic)) == ROWS
 
 
-def write_with_fault(
-    env: Env, topic: str, mark: Path, write_dataset: Callable[[Any], Any], fault: Callable[[], None]
-) -> None:
-    """Writes a dataset to a topic with one partition, and injects a fault between its first and its last rows."""
-
-    def wait_for_the_fault(first: int) -> None:
-        if first >= ROWS - 500:
-            wait_until(mark.exists, 120)
-
-    with ThreadPoolExecutor(1) as pool:
-        result = pool.submit(write_dataset, numbered(wait_for_the_fault, tasks=1))
-        try:
-            wait_until(lambda: all_offsets(topic, env.servers), 120)
-            fault()
-        finally:
-            mark.touch()
-    result.result()
+# No public call can inject a fault between the last task of a write and its commit.
+COMMIT = "rayqueue.data.transaction.WriteTransaction.commit"
 
 
-def test_unconfirmed_commit_is_reported_as_unknown(start_cluster, tmp_path: Path) -> None:
+def test_unconfirmed_commit_is_reported_as_unknown(start_cluster, monkeypatch) -> None:
     env = start_cluster(brokers=1)
-    topic, options = env.topic(), {"producer_config": {"max.block.ms": 5000}, "bootstrap_servers": env.servers}
+    topic, commit = env.topic(), resolve_name(COMMIT)
+
+    def commit_without_a_coordinator(transaction: Any, writers: list[int]) -> None:
+        env.cluster.stop_group_coordinator(0)
+        commit(transaction, writers)
+
+    monkeypatch.setattr(COMMIT, commit_without_a_coordinator)
+    dataset, settings = ray.data.from_arrow(pa.table({"value": [b"a"]})), {"max.block.ms": 5000}
     with pytest.raises(errors.CommitOutcomeUnknown):
-        write_with_fault(
-            env,
-            topic,
-            tmp_path / "fault",
-            lambda dataset: rayqueue.write_topic(dataset, topic, atomic=True, **options),
-            lambda: env.cluster.stop_group_coordinator(0),
-        )
+        rayqueue.write_topic(dataset, topic, atomic=True, producer_config=settings, bootstrap_servers=env.servers)
 
 
-@pytest.mark.parametrize("is_writing", [False, True])
-def test_stream_that_has_lost_its_partitions_cannot_write(start_cluster, tmp_path: Path, is_writing: bool) -> None:
+@pytest.mark.parametrize("has_started_writing", [False, True])
+def test_stream_that_has_lost_its_partitions_cannot_write(start_cluster, monkeypatch, has_started_writing) -> None:
     env = start_cluster(brokers=1, config={"group.disconnect.grace.ms": 300})
-    source, target, group = env.topic(), env.topic(), unique_name("group")
+    source, target, group, commit = env.topic(), env.topic(), unique_name("group"), resolve_name(COMMIT)
     env.fill(source, 5)
 
     def lose_the_partition() -> None:
@@ -189,17 +174,20 @@ def test_stream_that_has_lost_its_partitions_cannot_write(start_cluster, tmp_pat
             time.sleep(3)  # The session of the stream expires.
         assert len(list(open_stream(env, source, group))) == 1
 
+    def commit_late(transaction: Any, writers: list[int]) -> None:
+        lose_the_partition()
+        commit(transaction, writers)
+
     stream = open_stream(env, source, group, columns=["value"], session_timeout_ms=2000)
     for dataset in stream:
+        if has_started_writing:
+            monkeypatch.setattr(COMMIT, commit_late)
+        else:
+            lose_the_partition()
         with pytest.raises(errors.WriteFailed):
-            if is_writing:
-                write_results = partial(stream.write, topic=target)
-                write_with_fault(env, target, tmp_path / "fault", write_results, lose_the_partition)
-            else:
-                lose_the_partition()
-                stream.write(dataset, target)
+            stream.write(dataset, target)
     assert values(env, target) == []
-    assert len(values(env, target, isolation_level="read_uncommitted")) == ROWS * is_writing
+    assert len(values(env, target, isolation_level="read_uncommitted")) == 5 * has_started_writing
 
 
 # The driver stops when its tasks have written all rows, just before it commits them.
