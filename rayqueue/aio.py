@@ -1029,19 +1029,20 @@ class Producer(BaseProducer[AsyncioDriver]):
     @asynccontextmanager
     async def transaction(self, consumer: Consumer | None = None) -> AsyncIterator[None]:
         """Runs an `async with` block in a transaction. See `rayqueue.Producer.transaction`."""
-        transactions = self._transactions()
-        await self._driver.run(transactions.initialize_and_begin())
+        transactions, block = self._transactions(), object()
         try:
+            await self._driver.run(transactions.initialize_and_begin(block))
             yield
             group = None if consumer is None else consumer.consumer_group_metadata()
             await self._driver.run(self._ending_block(group))
         except BaseException as error:
-            if transactions.can_abort:
-                if consumer is not None:
+            try:
+                if consumer is not None and not transactions.is_open_outside(block):
                     with suppress(ClientClosed):
                         await consumer.seek_to_committed()
+            finally:
                 with suppress(ClientClosed):
-                    await self._driver.run(self._aborting_block(transactions, error))
+                    await self._driver.run(self._aborting_block(transactions, block, error))
             raise
 
     async def flush(self, timeout: float | None = None) -> int:

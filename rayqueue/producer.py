@@ -192,10 +192,10 @@ class BaseProducer(ABC, Generic[DriverT]):
             await self._sending_offsets(None, group, None, only_if_changed=True)
         await self._transactions().commit(None)
 
-    async def _aborting_block(self, transactions: TransactionManager, cause: BaseException) -> None:
+    async def _aborting_block(self, transactions: TransactionManager, block: object, cause: BaseException) -> None:
         """Aborts the transaction of a block. Only an error that stops the producer replaces the block's own."""
         try:
-            await transactions.abort(None if isinstance(cause, Exception) else INTERRUPTED_FLUSH_S)
+            await transactions.abort_block(block, None if isinstance(cause, Exception) else INTERRUPTED_FLUSH_S)
         except RayQueueError as error:
             if isinstance(cause, Exception) and not error.retriable:
                 raise
@@ -438,21 +438,23 @@ class Producer(BaseProducer[BlockingDriver]):
         ```
 
         Args:
-            consumer: A consumer whose positions at the end of the block are committed with the transaction. After an
-                abort, it seeks back to its group's offsets. It must have `enable.auto.commit=False`.
+            consumer: A consumer whose positions at the end of the block are committed with the transaction. After any
+                error, it seeks back to its group's offsets. It must have `enable.auto.commit=False`.
         """
-        transactions = self._transactions()
-        self._driver.run(transactions.initialize_and_begin())
+        transactions, block = self._transactions(), object()
         try:
+            self._driver.run(transactions.initialize_and_begin(block))
             yield
             self._driver.run(self._ending_block(None if consumer is None else consumer.consumer_group_metadata()))
         except BaseException as error:
-            if transactions.can_abort:
-                if consumer is not None:
+            try:
+                # If the outcome of the commit is unknown, the consumer waits for it before it reads on.
+                if consumer is not None and not transactions.is_open_outside(block):
                     with suppress(ClientClosed):
                         consumer.seek_to_committed()
+            finally:
                 with suppress(ClientClosed):
-                    self._driver.run(self._aborting_block(transactions, error))
+                    self._driver.run(self._aborting_block(transactions, block, error))
             raise
 
     def flush(self, timeout: float | None = None) -> int:

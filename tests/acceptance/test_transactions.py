@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -10,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 import rayqueue
-from rayqueue import Consumer, Producer, TopicPartition, errors
+from rayqueue import Consumer, Producer, TopicPartition, aio, errors
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT, Env, take, unique_name
 
@@ -171,6 +172,49 @@ def test_aborted_block_reads_its_records_again(env: Env) -> None:
     with producer.transaction(consumer):
         assert consumer.poll(0) is None
     assert env.partition(target).end_offset == end_offset
+
+
+def test_block_that_cannot_begin_reads_its_records_again(start_cluster: Callable[..., Env]) -> None:
+    env = start_cluster(brokers=1, config={"offsets.topic.num.partitions": 1})
+    topic = env.topic()
+    env.fill(topic, 4)
+    consumer, producer = member(env, topic, unique_name("g")), transactional(env, max_block_ms=200)
+    take(consumer, 2)
+    env.cluster.stop_group_coordinator(0)
+    with pytest.raises(errors.RequestTimeout), producer.transaction(consumer):
+        pass
+    env.cluster.start_group_coordinator(0)
+    assert take(consumer, 1)[0].offset == 0
+
+
+def test_failed_block_leaves_another_transaction_alone(env: Env) -> None:
+    topic, producer = env.topic(), transactional(env)
+    env.fill(topic, 4)
+    consumer = member(env, topic, unique_name("g"))
+    with producer.transaction(consumer):
+        take(consumer, 2)
+        with pytest.raises(errors.InvalidTransactionState), producer.transaction(consumer):
+            pass
+    assert consumer.committed((topic, 0)) == 2
+
+
+def test_block_that_is_cancelled_while_it_begins_leaves_no_open_transaction(env: Env) -> None:
+    async def run_block(producer: aio.Producer) -> None:
+        async with producer.transaction():
+            await asyncio.Event().wait()
+
+    async def main() -> None:
+        async with aio.Producer(bootstrap_servers=env.servers, transactional_id=unique_name("txn")) as producer:
+            await producer.init_transactions()
+            for steps in range(10):
+                task = asyncio.create_task(run_block(producer))
+                for _ in range(steps):
+                    await asyncio.sleep(0)
+                task.cancel()
+                with pytest.raises(asyncio.CancelledError):
+                    await task
+
+    asyncio.run(main())
 
 
 def test_next_member_waits_for_the_offsets_of_an_open_transaction(env: Env) -> None:

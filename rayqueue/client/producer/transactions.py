@@ -111,6 +111,7 @@ class TransactionManager:
         self._pending: Task[None] | None = None  # The initialization, the commit or the abort.
         self._renewals: Task[None] | None = None
         self._sequences = itertools.count(1)
+        self._block: object = None  # Identifies the last `transaction()` block that has begun a transaction.
         self._committed_offsets: tuple[str, NamedOffsets] | None = None  # The last ones, with their group id.
         # The remaining attributes describe the current transaction.
         self._batches_before = 0
@@ -178,10 +179,20 @@ class TransactionManager:
         self._batches_before = self._sender.sent_batches
         self._enter(State.OPEN)
 
-    async def initialize_and_begin(self) -> None:
-        """Starts a `transaction()` block."""
+    async def initialize_and_begin(self, block: object = None) -> None:
+        """Starts a `transaction()` block. `block` identifies it in case the call is interrupted or fails."""
         await self.initialize(None)
         await self.begin()
+        self._block = block
+
+    def is_open_outside(self, block: object) -> bool:
+        """Returns whether a transaction is open that `block` has not begun."""
+        return self.state is State.OPEN and self._block is not block
+
+    async def abort_block(self, block: object, timeout: float | None) -> None:
+        """Aborts the transaction of a failed block, unless it has not begun or its commit has been requested."""
+        if self._block is block and self.can_abort:
+            await self.abort(timeout)
 
     @property
     def _has_written(self) -> bool:
