@@ -477,7 +477,7 @@ RAYQUEUE_FAMILIES = (
     _stage("rayqueue_stage_workers", "Number of workers in the group of the stage.", lambda stage: stage.workers),
     _stage(
         "rayqueue_stage_failed",
-        "1 if the stage has stopped at a record that it could not process, otherwise 0.",
+        "1 if an error has ended the stage, otherwise 0.",
         lambda stage: stage.state == "failed",
     ),
     _stage(

@@ -56,6 +56,8 @@ MAX_RETRY_DELAY_S = 60.0
 MIN_RECOVERY_DELAY_S = 0.05
 MAX_RECOVERY_DELAY_S = 5.0
 READ_RECORD_TIMEOUT_S = 30.0
+# A failed worker waits this long for a partition, with whose offset it stores the reason.
+ASSIGNMENT_TIMEOUT_S = 10.0
 # A batch is divided after this many workers have died on it. A single record fails after twice as many.
 DEATHS_TO_ISOLATE = 2
 
@@ -166,11 +168,15 @@ class StageWorker:
             with self._consumer, self._producer:
                 # The predecessor's transaction blocks readers, so it is aborted before a model is loaded.
                 self._retry(self._producer.init_transactions)
-                self._construct()
-                self._retry(self._subscribe)
-                self._ready_at_s = time.monotonic()
                 try:
+                    self._construct()
+                    self._retry(self._subscribe)
+                    self._ready_at_s = time.monotonic()
                     self._process_until_stopped()
+                except Exception as error:
+                    if not isinstance(error, _Stopped | ProducerFenced | CommitOutcomeUnknown):
+                        self._store_failure(error)
+                    raise
                 finally:
                     self._needs_rewind = True  # Closing revokes the partitions, which must not commit anything else.
         except _Stopped:
@@ -349,13 +355,37 @@ class StageWorker:
     def _stop_at(self, failure: _RecordFailed) -> None:
         """Commits the work before a failed record, so that the next start of the stage begins with that record."""
         partition, offset = failure.batch.partition, int(failure.batch.offsets[0])
-        self._progress_of(partition).error = error_text(failure.error)
+        reason = f"The record at offset {offset} of {self._spec.source}-{partition} has failed"
+        self._commit_failure(partition, offset, f"{reason}: {error_text(failure.error)}")
+        raise StageFailed(
+            f"{reason}. Fix the function and start the stage again, or pass dead_letter_topic to skip such records.\n"
+            f"{_describe(failure.error)}"
+        ) from failure.error
+
+    def _store_failure(self, error: Exception) -> None:
+        """Stores the reason why the stage cannot continue in its group, where monitoring finds it. No offset moves."""
+        if any(progress.error for progress in self._progress.values()):
+            return  # `_stop_at` has stored it.
+        cause = error.__cause__ if isinstance(error, StageFailed) else error
+        consumer, deadline_s = self._consumer, time.monotonic() + ASSIGNMENT_TIMEOUT_S
+        self._needs_rewind = True
+        try:
+            if self._ready_at_s is None:
+                consumer.subscribe(self._spec.source)
+            while not consumer.assignment() and time.monotonic() < deadline_s:
+                consumer.consume_arrow(1, MAX_POLL_S)
+            self._rewind()
+            for partition in consumer.assignment()[:1]:
+                reason = f"The stage cannot continue: {error_text(cause)}"
+                self._commit_failure(partition.partition, consumer.position(partition), reason)
+        except (RayQueueError, _Stopped) as other:
+            log.warning("Failed to store the error of the stage %r in its group: %s", self._label, error_text(other))
+
+    def _commit_failure(self, partition: int, offset: int, reason: str) -> None:
+        """Commits the open transaction, and stores the reason with the offset at which a partition stops."""
+        self._progress_of(partition).error = error_text(reason)
         self._committed[partition], self._processed[partition] = None, offset
         self._commit(self._processed)
-        raise StageFailed(
-            f"The record at offset {offset} of {self._spec.source}-{partition} has failed. Fix the function and start "
-            f"the stage again, or pass dead_letter_topic to skip such records.\n{_describe(failure.error)}"
-        ) from failure.error
 
     # Transactions
 

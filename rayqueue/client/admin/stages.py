@@ -57,14 +57,14 @@ class StageDescription:
         name: The name of a detached stage, or `""`.
         source: The topic that it reads.
         target: The topic that it writes.
-        state: `"running"` while the group has members. Otherwise `"failed"` if the stage has stopped at a record that
-            it could not process, or `"stopped"`.
+        state: `"running"` while the group has members. Otherwise `"failed"` if an error has ended the stage, such as a
+            record that it could not process, or `"stopped"`.
         workers: The number of members of the group.
         lag: The number of records that wait in the source, or `None` if a leader did not respond.
         records_in: The number of records that it has processed, including the dead letters.
         records_out: The number of records that it has written to the target.
         dead_letters: The number of records that it has sent to the dead-letter topic.
-        error: The record at which a failed stage has stopped, and its error. Otherwise `""`.
+        error: The reason why a failed stage has stopped. Otherwise `""`.
     """
 
     group_id: str
@@ -93,11 +93,7 @@ def describe_stage(group: GroupDescription) -> StageDescription | None:
     last_offset, last_progress = max(commits, key=lambda commit: commit[0].committed_ms)
     commits = [(offset, progress) for offset, progress in commits if offset.topic == last_offset.topic]
     lags = [offset.lag for offset in group.offsets if offset.topic == last_offset.topic]
-    errors = [
-        f"The record at offset {offset.committed} of {offset.topic}-{offset.partition} has failed: {progress.error}"
-        for offset, progress in commits
-        if progress.error and not group.members
-    ]
+    errors = dict.fromkeys(progress.error for _, progress in commits if progress.error and not group.members)
     return StageDescription(
         group_id=group.group,
         name=last_progress.name,

@@ -112,10 +112,28 @@ def test_stage_stops_before_a_failed_record_and_resumes_there(env: Env) -> None:
     spec = new_spec(env, fail_on(13))
     with running(spec) as run, pytest.raises(errors.StageFailed):
         run.result(TIMEOUT)
-    assert progress(env, spec) == [StageProgress(spec.target, "", 13, 13, error="ValueError: Cannot process 13")]
+    stage = env.admin.describe_stage(spec.group_id)
+    assert (stage.state, stage.records_in, stage.records_out) == ("failed", 13, 13)
+    assert "ValueError: Cannot process 13" in stage.error
     with running(StageSpec(**{**vars(spec), "fn": fail_on()})) as run:
         assert wait_for_records(env, spec, run, 20) == list(range(20))
     assert progress(env, spec) == [StageProgress(spec.target, "", 20, 20)]
+
+
+@pytest.mark.parametrize("cause", ["constructor", "target"])
+def test_stage_that_cannot_continue_is_described_as_failed(env: Env, cause: str) -> None:
+    class Broken:
+        def __init__(self) -> None:
+            raise FileNotFoundError
+
+    spec = new_spec(env, fail_on())
+    changes = {"fn": Broken} if cause == "constructor" else {"target": "missing"}
+    with running(StageSpec(**{**vars(spec), **changes})) as run, pytest.raises(errors.StageFailed):
+        run.result(TIMEOUT)
+    assert env.admin.describe_stage(spec.group_id).state == "failed"
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 20) == list(range(20))
+    assert env.admin.describe_stage(spec.group_id).state == "stopped"
 
 
 def test_rebalances_and_an_aborted_transaction_repeat_no_result(env: Env) -> None:
