@@ -36,6 +36,9 @@ FAILURE_GRACE_S = 30.0
 # stage has the same group.
 TAKEOVER_S = 600.0
 
+# Ray raises the second error for an actor that its memory monitor has killed.
+_DEATHS = (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError)
+
 
 class StageWorkerActor:
     """Runs a `StageWorker` on one thread, and serves the supervisor on the others."""
@@ -197,8 +200,8 @@ class StageSupervisor:
                 if time.monotonic() - fenced_at_s < TAKEOVER_S:
                     return self._fail(f"Another stage has taken over the group {self._spec.group_id!r}.")
                 fenced_at_s = time.monotonic()
-            except ray.exceptions.RayActorError as error:
-                if error.actor_init_failed:
+            except _DEATHS as error:
+                if isinstance(error, ray.exceptions.RayActorError) and error.actor_init_failed:
                     raise
                 self._worker_died(slot, error)
             finally:
@@ -215,7 +218,7 @@ class StageSupervisor:
         self._changed.set()
 
     async def _poll(self, worker: _Worker) -> None:
-        with suppress(ray.exceptions.RayActorError):  # `_fill_slot` handles the death.
+        with suppress(*_DEATHS):  # `_fill_slot` handles the death.
             old, new = worker.report, await worker.actor.report.remote(self._crashes.is_suspicious(time.monotonic()))
             if new.ready_s > old.ready_s:
                 worker.utilization = max(0.0, 1 - (new.idle_s - old.idle_s) / (new.ready_s - old.ready_s))
