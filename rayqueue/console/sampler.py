@@ -47,7 +47,7 @@ from rayqueue.protocol.replica import (
     CountSkippedRequest,
     FindTimestampsRequest,
     LogDescription,
-    SkippedQuery,
+    RangeQuery,
     TimestampQuery,
 )
 from rayqueue.protocol.share import SharePartitionSummary
@@ -229,7 +229,7 @@ class Sampler:
         """Counts the markers and the aborted records in ranges. The counts of the previous sample remain valid."""
 
         def request(batch: list[RangeKey]) -> CountSkippedRequest:
-            return CountSkippedRequest([SkippedQuery(*key) for key in batch])
+            return CountSkippedRequest([RangeQuery(*key, read_committed=True) for key in batch])
 
         known = {key: count for key, count in self._skipped.items() if key in ranges}
         results = await self._ask_leaders(view, ranges - known.keys(), COUNT_SKIPPED, request)

@@ -27,9 +27,9 @@ from rayqueue.protocol.replica import (
     LATEST_TIMESTAMP,
     MEASURE,
     FindGapsRequest,
-    MeasureQuery,
     MeasureRequest,
     MeasureResult,
+    RangeQuery,
 )
 from rayqueue.types import TopicPartition
 
@@ -440,7 +440,7 @@ async def measure(
 
     def build_request(queries: list[PartitionQuery]) -> MeasureRequest:
         return MeasureRequest(
-            [MeasureQuery(q.topic_id, q.partition, q.argument.start, q.argument.end, read_committed) for q in queries],
+            [RangeQuery(q.topic_id, q.partition, q.argument.start, q.argument.end, read_committed) for q in queries],
             splits,
         )
 
@@ -458,7 +458,7 @@ def find_gaps(client: MetadataClient, info: TopicInfo, offsets: TopicRange, read
 
     def build_request(queries: list[PartitionQuery]) -> FindGapsRequest:
         return FindGapsRequest(
-            [MeasureQuery(q.topic_id, q.partition, q.argument, ends[q.partition], read_committed) for q in queries]
+            [RangeQuery(q.topic_id, q.partition, q.argument, ends[q.partition], read_committed) for q in queries]
         )
 
     return range_of(info, client.search_logs(FIND_GAPS, info, starts, build_request))

@@ -397,24 +397,29 @@ class FindTimestampsRequest(ApiMessage):
     queries: ShortList[TimestampQuery]
 
 
-class SkippedQuery(ApiMessage):
-    """Counts the offsets from `start` up to but excluding `end` that a consumer skips because of transactions.
-
-    A lag is the length of a range minus this number. It is 0 for a range that starts after the log's last marker.
+class RangeQuery(ApiMessage):
+    """The offsets from `start` up to but excluding `end`, as far as a consumer can read them.
 
     Attributes:
-        read_committed: Whether aborted records count as well as markers.
+        read_committed: Whether that consumer stops at the last stable offset and skips aborted records. Otherwise it
+            stops at the high watermark. Every consumer skips the markers.
     """
 
     topic_id: TopicId
     partition: int
     start: int
     end: int
-    read_committed: bool = True
+    read_committed: bool
 
 
 class CountSkippedRequest(ApiMessage):
-    queries: ShortList[SkippedQuery]
+    """Counts the offsets in ranges that a consumer skips. A lag is the length of its range minus this number.
+
+    Monitoring repeats this request for every partition, so unlike `MeasureRequest` it reads no batch, and the leader
+    remembers parts of the results. Callers omit the ranges that start after the log's last marker.
+    """
+
+    queries: ShortList[RangeQuery]
 
 
 class SkippedResult(ApiMessage):
@@ -427,21 +432,6 @@ class CountSkippedResponse(ApiMessage):
     results: list[SkippedResult]
 
 
-class MeasureQuery(ApiMessage):
-    """Measures the committed records from `start` up to but excluding `end`.
-
-    Attributes:
-        read_committed: Whether the range ends at the last stable offset at the latest, and aborted records do not
-            count.
-    """
-
-    topic_id: TopicId
-    partition: int
-    start: int
-    end: int
-    read_committed: bool = False
-
-
 class MeasureRequest(ApiMessage):
     """Requests the number of records and bytes in ranges of offsets.
 
@@ -449,7 +439,7 @@ class MeasureRequest(ApiMessage):
         splits: The approximate number of split points that are wanted for each query.
     """
 
-    queries: ShortList[MeasureQuery]
+    queries: ShortList[RangeQuery]
     splits: int
 
 
@@ -528,9 +518,9 @@ class FindWrittenRequest(ApiMessage):
 
 
 class FindGapsRequest(ApiMessage):
-    """Finds the offsets in ranges at which transactions have left no record. These are markers and aborted records."""
+    """Finds the positions of the markers and the aborted records in ranges, for a reader that plans by offset."""
 
-    queries: ShortList[MeasureQuery]
+    queries: ShortList[RangeQuery]
 
 
 class IntervalsResult(ApiMessage):

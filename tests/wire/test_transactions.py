@@ -17,9 +17,9 @@ from rayqueue.protocol.replica import (
     MEASURE,
     WRITER_PRODUCER_BASE,
     ListOffsetsRequest,
-    MeasureQuery,
     MeasureRequest,
     OffsetQuery,
+    RangeQuery,
 )
 from rayqueue.protocol.transactions import ProducerIdAndEpoch, TransactionState
 from rayqueue.testing import wait_until
@@ -68,7 +68,7 @@ def stable_offset(wire: WireClient, topic: TopicInfo) -> int:
 
 def committed_values(wire: WireClient, topic: TopicInfo) -> list[bytes]:
     """Returns what a reader with `read_committed` receives, and checks that the leader counts the same records."""
-    query = MeasureQuery(topic.topic_id, 0, 0, 1 << 30, read_committed=True)
+    query = RangeQuery(topic.topic_id, 0, 0, 1 << 30, read_committed=True)
     count = ask_leader(wire, topic, MEASURE, MeasureRequest([query], 1)).records[-1]
     last = b"last"
     assert not produce(wire.connect(topic), batch_of(topic, [last])).error
@@ -140,6 +140,11 @@ def test_write_outside_a_transaction_is_rejected(wire: WireClient, topic: TopicI
     assert session.write(b"plain", 1, transactional_id="") is errors.InvalidTransactionState
     session.end(is_commit=True)
     assert committed_values(wire, topic) == [b"value"]
+
+
+def test_queue_rejects_a_transactional_write(wire: WireClient) -> None:
+    queue = wire.create(unique_name("q"), **{"queue.enable": "true"})
+    assert Session(wire, queue).write(b"item") is errors.InvalidRecord
 
 
 def test_new_producer_fences_its_predecessor(wire: WireClient, topic: TopicInfo) -> None:

@@ -804,8 +804,10 @@ class AdminCore:
     async def _count_skipped(self, ranges: set[descriptions.RangeKey], topics: list[TopicInfo]) -> descriptions.Skipped:
         """Returns the number of skipped offsets in each range, unless its leader is unavailable."""
         names, keys = {topic.topic_id: topic.name for topic in topics}, list(ranges)
+        read_committed = True  # Every lag and size is that of a reader with the default isolation level.
         queries = [
-            PartitionQuery(names[topic_id], number, (start, end), topic_id) for topic_id, number, start, end in keys
+            PartitionQuery(names[topic_id], number, (start, end, read_committed), topic_id)
+            for topic_id, number, start, end in keys
         ]
         outcomes = zip(keys, await self._ask_available_leaders(queries, self._metadata.count_skipped), strict=True)
         return {key: outcome.count for key, outcome in outcomes if isinstance(outcome, SkippedResult)}

@@ -42,7 +42,7 @@ from rayqueue.protocol.replica import (
     ListOffsetsRequest,
     OffsetQuery,
     OffsetResult,
-    SkippedQuery,
+    RangeQuery,
     SkippedResult,
 )
 
@@ -490,8 +490,8 @@ class ClusterMetadata:
         return await self.query_leaders(queries, send)
 
     async def count_skipped(self, leader: Endpoint, queries: list[PartitionQuery]) -> list[SkippedResult]:
-        """Sends queries to a leader. Each argument is the start, the end and `read_committed` of a `SkippedQuery`."""
-        request = CountSkippedRequest([SkippedQuery(q.topic_id, q.partition, *q.argument) for q in queries])
+        """Sends queries to a leader. Each argument is the start, the end and `read_committed` of a `RangeQuery`."""
+        request = CountSkippedRequest([RangeQuery(q.topic_id, q.partition, *q.argument) for q in queries])
         return (await self.network.call(leader, COUNT_SKIPPED, request)).results
 
 

@@ -171,7 +171,9 @@ class ShareGroupApis:
                 key = summary.partition
                 lags[key] = summary.waiting(first.offset, end.offset) + summary.in_flight
                 if (start := max(summary.next_offset, first.offset)) <= end.last_marker_offset:
-                    queries[key] = replica.SkippedQuery(key.topic_id, key.partition, start, end.offset)
+                    queries[key] = replica.RangeQuery(
+                        key.topic_id, key.partition, start, end.offset, read_committed=True
+                    )
         if queries:
             count = replica.CountSkippedRequest(list(queries.values()))
             response = await self._peers.call(leader, replica.COUNT_SKIPPED, count, LIST_OFFSETS_TIMEOUT_S)

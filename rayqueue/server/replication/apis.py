@@ -240,12 +240,10 @@ class ReplicaApis:
         return rpc.ListOffsetsResponse(await self._run_lookups(request.queries, prepare, rpc.OffsetResult))
 
     async def _count_skipped(self, request: rpc.CountSkippedRequest) -> rpc.CountSkippedResponse:
-        def prepare(query: rpc.SkippedQuery) -> Callable[[], rpc.SkippedResult]:
+        def prepare(query: rpc.RangeQuery) -> Callable[[], rpc.SkippedResult]:
             partition = self._manager.get_partition(query.topic_id, query.partition)
-            log, bounds = (
-                partition.leader_log(),
-                partition.read_bounds(FetchIsolation.of_consumer(query.read_committed)),
-            )
+            log = partition.leader_log()
+            bounds = partition.read_bounds(FetchIsolation.of_consumer(query.read_committed))
             end = min(query.end, bounds.limit)
             return lambda: rpc.SkippedResult(log.count_skipped(query.start, end, bounds.aborted))
 
@@ -323,7 +321,7 @@ class ReplicaApis:
     async def _measure(self, request: rpc.MeasureRequest) -> rpc.MeasureResponse:
         splits = max(1, min(request.splits, MAX_SPLITS_PER_RESPONSE // max(1, len(request.queries))))
 
-        async def measure(query: rpc.MeasureQuery) -> rpc.MeasureResult:
+        async def measure(query: rpc.RangeQuery) -> rpc.MeasureResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
             isolation = FetchIsolation.of_consumer(query.read_committed)
             return await _search(partition, query.start, isolation, partial(_measure_range, query, splits, partition))
@@ -343,11 +341,11 @@ class ReplicaApis:
         return rpc.IntervalsResponse(await _run_queries(request.queries, find, rpc.IntervalsResult))
 
     async def _find_gaps(self, request: rpc.FindGapsRequest) -> rpc.IntervalsResponse:
-        async def find(query: rpc.MeasureQuery) -> rpc.IntervalsResult:
+        async def find(query: rpc.RangeQuery) -> rpc.IntervalsResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
             partition.leader_log()
             isolation = FetchIsolation.of_consumer(query.read_committed)
-            end = min(query.end, partition.unified_log.producers.transactions.last_marker_offset + 1)
+            end = min(query.end, partition.last_marker_offset + 1)
             search = partial(_find_intervals, partial(_gap_batches, partition.read_bounds(isolation).aborted), end)
             return await _search(partition, query.start, isolation, search)
 
@@ -395,7 +393,7 @@ def _look_up(lookups: list[Callable[[], Result] | RayQueueError], result_type: C
 
 
 def _measure_range(
-    query: rpc.MeasureQuery, splits: int, partition: Partition, start: int, bounds: ReadBounds, log: Log
+    query: rpc.RangeQuery, splits: int, partition: Partition, start: int, bounds: ReadBounds, log: Log
 ) -> rpc.MeasureResult:
     end = min(query.end, bounds.limit)
     if start >= end:
