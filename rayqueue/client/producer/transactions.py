@@ -358,9 +358,8 @@ class TransactionManager:
             try:
                 if self._has_written or self._has_writers:
                     producer = await self._end(EndTransactionRequest(self.transactional_id, producer, False), False, [])
-            except (
-                InvalidProducerIdMapping
-            ):  # The id has expired. The coordinator checks that no other producer has it.
+            except InvalidProducerIdMapping:
+                # The id has expired. The coordinator checks that no other producer has it.
                 return await self._initialize(producer)
         except RayQueueError as error:
             self._enter(State.STOPPED, error)

@@ -442,10 +442,9 @@ class TransactionCoordinatorShard(CoordinatorShard):
         transaction = self.transactions.get(name)
         if transaction is None or transaction.state not in COMPLETED:
             return
+        unfinished = self.participants[name]
         for marker in markers:
-            if marker.transaction_number == transaction.number and marker.producer_id in self.participants.get(
-                name, ()
-            ):
+            if marker.transaction_number == transaction.number and marker.producer_id in unfinished:
                 self._write(ParticipantsKey(name, marker.producer_id), None)
         if name not in self.participants:
             self._update(name, state=COMPLETED[transaction.state], committed=[])
