@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import count
 from typing import Any
 
-from rayqueue.errors import RayQueueError
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
@@ -24,17 +23,7 @@ from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoor
 from rayqueue.server.groups.group import ShardState
 from rayqueue.server.groups.records import decode_record
 from rayqueue.server.runtime.records import BARRIER, RUNTIME_KEYS, EncodedRecord
-from rayqueue.server.runtime.shard import (
-    Append,
-    Committed,
-    Elected,
-    Loaded,
-    Replay,
-    Request,
-    Respond,
-    Tick,
-    Warn,
-)
+from tests.unit.shard_driver import ShardDriver, compact
 
 OK = 0
 
@@ -56,69 +45,31 @@ def replay(log: list[EncodedRecord]) -> ShardState:
     return state
 
 
-def compact(log: list[EncodedRecord]) -> list[EncodedRecord]:
-    latest = {key: index for index, (key, _) in enumerate(log)}
-    return [record for index, record in enumerate(log) if latest[record[0]] == index]
-
-
-class Shard:
+class Shard(ShardDriver[GroupCoordinatorShard]):
     """A loaded shard with its log.
 
     Args:
         topics: The number of partitions of each topic.
         config: Fields of `GroupCoordinatorConfig`. By default, target assignments are not delayed.
-
-    Attributes:
-        auto_commit: Whether appends are committed immediately. Otherwise they wait in `in_flight`.
-        responses: The responses by call.
     """
 
     def __init__(self, topics: dict[str, int], **config: int) -> None:
-        self.machine = GroupCoordinatorShard(1, GroupCoordinatorConfig(**{"assignment_interval_ms": 0, **config}))
-        self.now_ms, self.wall_ms = 1_000, 1_700_000_000_000
-        self.log: list[EncodedRecord] = []
-        self.auto_commit = True
-        self.in_flight: list[int] = []
-        self.appends: list[Append] = []
-        self.responses: dict[int, Any] = {}
+        super().__init__(GroupCoordinatorShard(1, GroupCoordinatorConfig(**{"assignment_interval_ms": 0, **config})))
         self.pushes: list[groups.Push] = []
-        self.warnings: list[str] = []
-        self.streams, self._calls, self._epochs = count(1), count(1), count(1)
+        self.verifications: list[groups.VerifyTransaction] = []
+        self.streams = count(1)
         self.set_topics(topics)
         self.load()
 
-    def step(self, event: object) -> list[object]:
-        effects = self.machine.step(event, self.now_ms, self.wall_ms)
-        self.machine.validate()
-        for effect in effects:
-            match effect:
-                case Append():
-                    self.appends.append(effect)
-                    self.log += effect.records
-                    self.in_flight.append(effect.number)
-                case Respond():
-                    assert effect.call not in self.responses
-                    self.responses[effect.call] = effect.response
-                case groups.Push():
-                    self.pushes.append(effect)
-                case Warn():
-                    self.warnings.append(effect.message)
-        if self.machine.is_loaded:
-            assert replay(self.log) == self.machine.state == replay(compact(self.log))
-        if self.auto_commit:
-            self.commit_appends()
-        return effects
+    def perform(self, effect: object) -> None:
+        match effect:
+            case groups.Push():
+                self.pushes.append(effect)
+            case groups.VerifyTransaction():
+                self.verifications.append(effect)
 
-    def commit_appends(self) -> None:
-        while self.in_flight:
-            self.step(Committed(self.in_flight.pop(0)))
-
-    def load(self) -> None:
-        """Loads the shard from `log` in a new epoch."""
-        self.in_flight.clear()
-        self.step(Elected(next(self._epochs)))
-        self.step(Replay(list(self.log)))
-        self.step(Loaded())
+    def check_log(self) -> None:
+        assert replay(self.log) == self.machine.state == replay(compact(self.log))
 
     def successor(self, topics: dict[str, int]) -> Shard:
         """Returns the shard of another process, which has loaded a copy of the log and has no streams."""
@@ -127,30 +78,8 @@ class Shard:
         other.load()
         return other
 
-    def advance(self, duration_ms: int) -> None:
-        """Advances both clocks, with a tick at each deadline."""
-        end_ms = self.now_ms + duration_ms
-        while self.now_ms < end_ms:
-            step_ms = max(0, min(self.machine.next_deadline_ms() or end_ms, end_ms) - self.now_ms)
-            self.now_ms += step_ms
-            self.wall_ms += step_ms
-            self.step(Tick())
-
     def set_topics(self, partitions: dict[str, int]) -> None:
         self.step(groups.TopicsChanged({name: topic(name, [1] * number) for name, number in partitions.items()}))
-
-    def send(self, message: Any, stream: int = 0) -> int:
-        """Sends a request, and returns its key in `responses`."""
-        call = next(self._calls)
-        self.step(Request(call, message, stream))
-        return call
-
-    def call(self, message: Any, stream: int = 0) -> Any:
-        """Sends a request, and returns its response or raises its error."""
-        response = self.responses[self.send(message, stream)]
-        if isinstance(response, RayQueueError):
-            raise response
-        return response
 
     def describe(self) -> DescribeGroupResponse:
         return self.call(DescribeGroupRequest("g"))

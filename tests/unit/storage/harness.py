@@ -54,7 +54,13 @@ def expected(start: int, end: int, size: int = 20) -> dict[int, Record]:
 
 
 def batch_of(
-    base: int, records: Sequence[Record], timestamp: int = 1000, epoch: int = 0, producer: int = -1, codec: str = "none"
+    base: int,
+    records: Sequence[Record],
+    timestamp: int = 1000,
+    epoch: int = 0,
+    producer: int = -1,
+    codec: str = "none",
+    attributes: int = 0,
 ) -> ipc.LogBatch:
     """Returns a batch of the default schema, whose timestamps count up from `timestamp`."""
     count = len(records)
@@ -64,7 +70,7 @@ def batch_of(
     sequence = -1 if producer < 0 else base
     header = BatchHeader(
         base, base + count - 1, count, epoch, producer, min(producer, 0), sequence, timestamp, timestamp + count - 1,
-        COMPRESSION_CODES[codec], 0,
+        COMPRESSION_CODES[codec] | attributes, 0,
     )  # fmt: skip
     return ipc.to_log_batch(encode_batch(pa.record_batch(columns, schema=DEFAULT_SCHEMA), codec), header)
 

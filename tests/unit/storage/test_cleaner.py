@@ -15,8 +15,17 @@ from hypothesis import strategies as st
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, StorageError
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import HAS_TOMBSTONES, BatchHeader, parse_valid_entries
-from rayqueue.format.batches import decode, encode_batch, unpack_entries
+from rayqueue.format.batch_header import (
+    ABORT_MARKER,
+    CONTROL_BATCH,
+    HAS_TOMBSTONES,
+    TRANSACTIONAL,
+    BatchHeader,
+    parse_valid_entries,
+)
+from rayqueue.format.batches import decode, empty_message, encode_batch, unpack_entries
+from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.transactions import AbortedTransaction, AbortedTransactions
 from rayqueue.server.replication.log_validator import parse_log_batches
 from rayqueue.server.storage.cleaner import (
     KeyHashes,
@@ -163,6 +172,55 @@ def test_tombstones_from_the_limit_on_do_not_expire(directory: Path) -> None:
     write_segment(log, (b"other", b"v" * 10_000))
     LogCleaner(1 << 20, None, (3, 4)).clean(log, 9000, NO_LIMIT, None, tombstone_limit=1)
     assert (list(read_all(log)), log.tombstone_horizon) == ([1, 2], 1)
+
+
+def write_transaction(log: Log, record: Record, is_commit: bool = True) -> None:
+    """Appends a batch of producer 7 and its marker, and closes the segment."""
+    log.append([batch_of(log.end_offset, [record], producer=7, attributes=TRANSACTIONAL)], 1000)
+    offset, attributes = log.end_offset, TRANSACTIONAL | CONTROL_BATCH | (0 if is_commit else ABORT_MARKER)
+    marker = BatchHeader(offset, offset, 0, 0, 7, 0, offset, 1000, 1000, attributes, 0)
+    log.append([ipc.to_log_batch(empty_message(DEFAULT_SCHEMA), marker)], 1000)
+    log.roll_if_due(NO_LIMIT)
+
+
+def marker_offsets(log: Log) -> list[int]:
+    return [header.base_offset for header in headers(log) if header.attributes & CONTROL_BATCH]
+
+
+def test_compacted_records_no_longer_depend_on_their_markers(directory: Path) -> None:
+    log = compacted_log(directory)
+    write_transaction(log, (b"k", b"committed"))
+    write_transaction(log, (b"k", b"aborted"), is_commit=False)
+    aborted = AbortedTransactions([AbortedTransaction(7, 2, 3)])
+    LogCleaner(1 << 20, None, (3, 4)).clean(log, 1000, NO_LIMIT, None, aborted=aborted)
+    assert read_all(log) == {0: (b"k", b"committed")} and log.compacted_offset == 4
+    assert [header.base_offset for header in headers(log) if header.attributes & TRANSACTIONAL] == [1, 3]
+
+
+@pytest.mark.parametrize(("producers", "remaining", "horizon"), [({7}, [3], 2), (set(), [], 4)])
+def test_markers_expire_like_tombstones_except_the_last_one_of_a_known_producer(
+    directory: Path, producers: set[int], remaining: list[int], horizon: int
+) -> None:
+    log = compacted_log(directory)
+    write_transaction(log, (b"a", b"1"))
+    write_transaction(log, (b"b", b"2"))
+    write_segment(log, (b"c", b"3"))
+    for now_ms in (5000, 5099):
+        clean(log, now_ms, producers=producers)
+        assert marker_offsets(log) == [1, 3]
+    assert needs_cleaning(log, 5100) and clean(log, 5100, producers=producers)
+    assert (marker_offsets(log), log.tombstone_horizon, list(read_all(log))) == (remaining, horizon, [0, 2, 4])
+    assert not clean(log, 9000, producers=producers) and not needs_cleaning(log, 9000)
+
+
+def test_markers_from_the_tombstone_limit_on_do_not_expire(directory: Path) -> None:
+    log = compacted_log(directory)
+    write_transaction(log, (b"a", b"1"))
+    write_transaction(log, (b"b", b"2"))
+    clean(log, 5000, producers=set())
+    write_segment(log, (b"other", b"v" * 10_000))
+    LogCleaner(1 << 20, None, (3, 4)).clean(log, 9000, NO_LIMIT, set(), tombstone_limit=3)
+    assert marker_offsets(log) == [3]
 
 
 def test_last_committed_record_remains_until_another_one_follows(directory: Path) -> None:
