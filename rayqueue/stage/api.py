@@ -70,7 +70,8 @@ def map_topic(
         source: The topic to read.
         target: The topic to write. It must exist.
         group_id: The consumer group that stores the stage's progress. A new stage with the same group continues where
-            the previous one has stopped, and makes that one fail if it is still running.
+            the previous one has stopped. Two stages that run with one group repeat no result, but they fence each
+            other's workers, and one of them can fail.
         batch_size: The maximum number of records in a batch. All of them are from one partition.
         batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` for a dict of arrays
             whose first dimension is the number of records.
