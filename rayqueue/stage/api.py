@@ -17,6 +17,7 @@ from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig, ProducerConfig
 from rayqueue.config.names import check_topic_name
 from rayqueue.data.connection import connect
+from rayqueue.data.topic_range import OnMissing, check_on_missing
 from rayqueue.errors import ConfigError, RequestTimeout, StageFailed, StageNotFound, TopicAlreadyExists
 from rayqueue.stage.spec import BatchFormat, StageSpec
 from rayqueue.stage.status import StageStatus
@@ -50,6 +51,7 @@ def map_topic(
     max_retries: int = 3,
     retry_delay: float = 0.1,
     dead_letter_topic: str | None = None,
+    on_missing: OnMissing = "error",
     commit_interval: float = 0.1,
     name: str | None = None,
     ray_remote_args: Mapping[str, Any] | None = None,
@@ -90,6 +92,8 @@ def map_topic(
         dead_letter_topic: The untyped topic that receives the failed records, with the headers of KIP-1191. It is
             created if necessary. Without it, the stage fails at the first such record, after it has committed the
             earlier ones.
+        on_missing: What to do if retention deletes records that the stage has not read. With `"error"`, the stage
+            fails. With `"earliest"`, it logs a warning and continues with the oldest record.
         commit_interval: The time for which a worker collects results in one transaction, in seconds.
         name: Makes the stage outlive this process. Any process can then find it with `get_stage`.
         ray_remote_args: Further options for the workers' actors, such as `resources` or `runtime_env`.
@@ -124,6 +128,7 @@ def map_topic(
         max_retries=int(_non_negative(max_retries, "max_retries")),
         retry_delay=_non_negative(retry_delay, "retry_delay"),
         dead_letter_topic=dead_letter_topic,
+        on_missing=on_missing,
         commit_interval=_non_negative(commit_interval, "commit_interval"),
         connection=connection,
         consumer_settings=consumer_settings,
@@ -257,6 +262,7 @@ def _check_arguments(spec: StageSpec) -> None:
         raise ConfigError("Only a class has constructor arguments. Pass fn_args or fn_kwargs to a function.")
     if spec.batch_format not in get_args(BatchFormat):
         raise ConfigError(f"batch_format must be 'pyarrow', 'pandas' or 'numpy', not {spec.batch_format!r}.")
+    check_on_missing(spec.on_missing)
     topics = [spec.source, spec.target, *filter(None, [spec.dead_letter_topic])]
     for topic in topics:
         check_topic_name(topic)

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from rayqueue.data.topic_range import OnMissing
+
 BatchFormat = Literal["pyarrow", "pandas", "numpy"]
 
 
@@ -39,6 +41,7 @@ class StageSpec:
     max_retries: int = 3
     retry_delay: float = 0.1
     dead_letter_topic: str | None = None
+    on_missing: OnMissing = "error"
     commit_interval: float = 0.1
     connection: Mapping[str, Any] = field(default_factory=dict)
     consumer_settings: Mapping[str, Any] = field(default_factory=dict)

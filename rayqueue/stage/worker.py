@@ -108,6 +108,15 @@ class _RecordFailed(Exception):
         self.error = error
 
 
+class _SourceConsumer(Consumer):
+    """A consumer whose `auto_offset_reset` applies only to partitions without a committed offset."""
+
+    def __init__(self, spec: StageSpec) -> None:
+        settings = {"auto_offset_reset": "earliest", "client_id": "rayqueue-stage", **spec.consumer_settings}
+        super().__init__(**spec.connection, **settings, group_id=spec.group_id, enable_auto_commit=False)
+        self._core.fetcher.out_of_range_reset = "none" if spec.on_missing == "error" else "earliest"
+
+
 class StageWorker:
     """Processes the partitions that the stage's group assigns to it.
 
@@ -127,8 +136,7 @@ class StageWorker:
         self._convert = _CONVERTERS[spec.batch_format]
         self._stopping = threading.Event()
         self._function: Any = spec.fn
-        settings = {"auto_offset_reset": "earliest", "client_id": "rayqueue-stage", **spec.consumer_settings}
-        self._consumer = Consumer(**spec.connection, **settings, group_id=spec.group_id, enable_auto_commit=False)
+        self._consumer = _SourceConsumer(spec)
         settings = {"transaction_timeout_ms": TRANSACTION_TIMEOUT_MS, **spec.producer_settings}
         self._producer = OutputProducer(**spec.connection, **settings, transactional_id=spec.transactional_id(slot))
         self._columns: list[str] | None = None
@@ -231,6 +239,11 @@ class StageWorker:
             timeout = min(timeout, max(0.0, self._commit_at_s - started_s))
         try:
             table = self._consumer.consume_arrow(self._spec.batch_size, timeout, self._columns)
+        except OffsetOutOfRange as error:
+            raise StageFailed(
+                "The source no longer has the stage's next record. To continue with its oldest record, start the stage "
+                f"with on_missing='earliest'. The consumer reported: {error}"
+            ) from error
         finally:
             self._waiting_since_s, self._idle_s = None, self._idle_s + time.monotonic() - started_s
         if self._needs_rewind:  # A callback has found that the transaction cannot commit.

@@ -137,6 +137,7 @@ class Fetcher:
         taken_records: The number of records that have been returned, plus `prepared_count`.
         has_lost_results: Whether a partition was removed while its `has_new_results` was set.
         taken_bytes: The stored size of the batches from which records have been taken.
+        out_of_range_reset: The value of `auto.offset.reset` for a position that is outside its log.
     """
 
     def __init__(
@@ -153,6 +154,7 @@ class Fetcher:
         self._network = metadata.network
         self._scheduler = metadata.scheduler
         self._config = config
+        self.out_of_range_reset: str = config.auto_offset_reset
         self._subscriptions = subscriptions
         self._on_change = on_change
         self._on_error = on_error
@@ -626,10 +628,10 @@ class Fetcher:
             self._on_corrupt_batch(state, error, None)
         elif not isinstance(error, OffsetOutOfRange):
             self.fail(state, error)
-        elif self._config.auto_offset_reset == "none":
+        elif self.out_of_range_reset == "none":
             self.fail(state, OffsetOutOfRange(f"Offset {state.position} is outside {_range_of(state)}. {_SEEK_ADVICE}"))
         else:
-            strategy = self._config.auto_offset_reset
+            strategy = self.out_of_range_reset
             self._warn(f"Offset {state.position} is outside {_range_of(state)}. Resetting to {strategy}.")
             self.seek(state, strategy)
 

@@ -156,3 +156,15 @@ def test_rebalances_and_an_aborted_transaction_repeat_no_result(env: Env) -> Non
             assert isinstance(first.exception(), errors.ProducerFenced)
     with running(StageSpec(**{**vars(spec), "commit_interval": 0.0})) as run:
         assert sorted(wait_for_records(env, spec, run, 4)) == [0, 1, 2, 3]
+
+
+def test_stage_skips_deleted_records_only_on_request(env: Env) -> None:
+    spec = new_spec(env, fail_on(), count=2)
+    with running(spec) as run:
+        wait_for_records(env, spec, run, 2)
+    env.write_table(spec.source, pa.table({"n": [2, 3, 4]}), partition=0)
+    env.admin.delete_records({(spec.source, 0): 4})
+    with running(spec) as run:
+        assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
+    with running(StageSpec(**{**vars(spec), "on_missing": "earliest"})) as run:
+        assert wait_for_records(env, spec, run, 3) == [0, 1, 4]
