@@ -28,7 +28,8 @@ def build_parser() -> argparse.ArgumentParser:
         "--workload",
         choices=[*WORKLOADS],
         default="log",
-        help="log runs producers, consumers and consumer groups. queue runs a Queue and a share group. Default: log.",
+        help="log runs producers, consumers and consumer groups. queue runs a Queue and a share group. "
+        "transaction runs transactional producers and an exactly-once stage. Default: log.",
     )
     add("--seconds", type=float, default=60.0, help="Time for which faults are injected. Default: 60.")
     add("--rounds", type=int, help="Number of rounds, each with at most one fault. Overrides --seconds.")

@@ -41,11 +41,31 @@ partition and no offset. A worker makes one call at a time, so each result belon
     error                    error   The preceding error is not retriable.
     done                             The worker has finished, and was not killed.
 
+In the transaction workload, each producer instance is a `process`. Its events belong to its latest transaction:
+
+    init                           The instance is about to call `init_transactions`.
+    initialized                    That call has returned.
+    begin                          The instance is about to begin a transaction.
+    send            topic, ...     As above. It can have a `key`. An output of the stage has its input as `source`.
+    ack             topic, ...     As above. It can follow the end of its transaction.
+    commit                         The instance is about to commit.
+    committed                      The commit succeeded.
+    commit-failed                  It definitely failed.
+    commit-unknown                 It may have taken effect.
+    aborted                        An abort succeeded.
+    abortable       error          A call has failed, so the transaction must be aborted.
+    fenced          error          A call has failed, because the instance has lost its transactional id.
+    error           error          A call has failed with another error that is not retriable.
+    read            records        A reader received these records. Their values identify their topics.
+    done            offsets        A reader has reached all high watermarks. The expiring topic starts at `offsets`.
+    blocked         error          A reader did not reach them in time.
+
 A call without a result counts as unknown. The processes named `final...` read all that remains at the end of a run.
 """
 
 from __future__ import annotations
 
+import copy
 import threading
 import time
 from collections.abc import Iterable, Iterator
@@ -92,6 +112,9 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     offsets: dict[str, int] | None = None
     records: list[tuple[int, int, str]] | None = None
     group: str | None = None
+    topic: str | None = None
+    key: str | None = None
+    source: str | None = None
 
 
 class Recorder:
@@ -103,6 +126,12 @@ class Recorder:
         self._group = group
         self._encoder = msgspec.json.Encoder()
         self._lock = threading.Lock()
+
+    def for_process(self, process: str) -> Recorder:
+        """Returns a recorder that writes to the same file under another name."""
+        recorder = copy.copy(self)
+        recorder._process = process
+        return recorder
 
     def add(self, event: str, **fields: object) -> None:
         """Appends an event with the current time. Any thread may call this method."""

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import confluent_kafka
 
-from rayqueue.errors import RayQueueError
+from rayqueue.errors import CommitOutcomeUnknown, ProducerFenced, RayQueueError, RequestTimeout, TransactionAbortable
 from rayqueue.types import TopicPartition
 
 REQUEST_TIMEOUT_S = 5.0
@@ -27,6 +27,7 @@ COORDINATOR_ERRORS = {
     "_TRANSPORT",
     "_WAIT_COORD",
 }
+FENCING_ERRORS = {"_FENCED", "PRODUCER_FENCED", "INVALID_PRODUCER_EPOCH"}
 
 Listener = Callable[[object, list[TopicPartition]], None]
 
@@ -36,6 +37,7 @@ class KafkaClientError(RayQueueError):
 
 
 class Record(NamedTuple):
+    topic: str
     partition: int
     offset: int
     value: bytes
@@ -54,6 +56,24 @@ def _translated_errors() -> Iterator[None]:
         raise KafkaClientError(str(error)) from error
 
 
+@contextlib.contextmanager
+def _transaction_errors(fenced: type[RayQueueError] = ProducerFenced) -> Iterator[None]:
+    """Raises the native error that demands the same reaction as the error of a transactional call."""
+    try:
+        yield
+    except (confluent_kafka.KafkaException, SystemError) as exception:
+        # If a delivery callback runs after a fatal error, confluent-kafka raises a `SystemError` with that cause.
+        cause = exception.__cause__ if isinstance(exception, SystemError) else exception
+        if not isinstance(cause, confluent_kafka.KafkaException):
+            raise
+        error = cause.args[0]
+        if error.retriable():
+            raise RequestTimeout(str(error)) from exception
+        if error.txn_requires_abort():
+            raise TransactionAbortable(str(error)) from exception
+        raise (fenced if error.name() in FENCING_ERRORS else KafkaClientError)(str(error)) from exception
+
+
 def _to_kafka(partitions: list[TopicPartition]) -> list[confluent_kafka.TopicPartition]:
     unset = confluent_kafka.OFFSET_INVALID
     return [
@@ -69,33 +89,75 @@ def _from_kafka(partitions: list[confluent_kafka.TopicPartition]) -> list[TopicP
     return [TopicPartition(tp.topic, tp.partition, tp.offset if tp.offset >= 0 else None) for tp in partitions]
 
 
+def _ignore(_: object, partitions: list[TopicPartition]) -> None:
+    """The default listener for rebalances."""
+
+
 class KafkaProducer:
     """A confluent-kafka producer. Its delivery callbacks run only during `poll` and `flush`."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self._producer = confluent_kafka.Producer(settings)
+        self._is_transactional = "transactional.id" in settings
 
     def __enter__(self) -> KafkaProducer:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         self._producer.purge()
 
-    def produce(self, topic: str, value: bytes, partition: int | None, on_delivery: Callable[[Any, Any], None]) -> None:
+    def produce(
+        self,
+        topic: str,
+        value: bytes,
+        partition: int | None,
+        on_delivery: Callable[[Any, Any], None],
+        key: bytes | None = None,
+    ) -> None:
         def report(error: confluent_kafka.KafkaError | None, message: Any) -> None:
             if error is None:
-                on_delivery(None, Record(message.partition(), message.offset(), value))
+                on_delivery(None, Record(topic, message.partition(), message.offset(), value))
             else:
                 on_delivery(KafkaClientError(str(error)), None)
 
-        with _translated_errors():
-            self._producer.produce(topic, value, partition=-1 if partition is None else partition, on_delivery=report)
+        try:
+            with _translated_errors():
+                self._producer.produce(topic, value, key, -1 if partition is None else partition, on_delivery=report)
+        except KafkaClientError as error:
+            if self._is_transactional:  # The abort reports the cause if that is fatal.
+                raise TransactionAbortable(str(error)) from error
+            raise
 
     def poll(self, timeout: float) -> int:
         return self._producer.poll(timeout)
 
     def flush(self, timeout: float) -> int:
-        return self._producer.flush(timeout)
+        with _transaction_errors():
+            return self._producer.flush(timeout)
+
+    def init_transactions(self, timeout: float) -> None:
+        with _transaction_errors():
+            self._producer.init_transactions(timeout)
+
+    def begin_transaction(self) -> None:
+        with _transaction_errors():
+            self._producer.begin_transaction()
+
+    def send_offsets_to_transaction(self, offsets: list[TopicPartition], group_metadata: Any, timeout: float) -> None:
+        with _transaction_errors():
+            self._producer.send_offsets_to_transaction(_to_kafka(offsets), group_metadata, timeout)
+
+    def commit_transaction(self, timeout: float) -> None:
+        """Commits. If the producer is fenced, an earlier attempt of librdkafka may still have succeeded."""
+        with _transaction_errors(fenced=CommitOutcomeUnknown):
+            self._producer.commit_transaction(timeout)
+
+    def abort_transaction(self, timeout: float) -> None:
+        with _transaction_errors():
+            self._producer.abort_transaction(timeout)
 
 
 class KafkaConsumer:
@@ -116,7 +178,13 @@ class KafkaConsumer:
         self._buffered = []
         self._consumer.assign(_to_kafka(partitions))
 
-    def subscribe(self, topics: list[str], on_assign: Listener, on_revoke: Listener, on_lost: Listener) -> None:
+    def subscribe(
+        self,
+        topics: list[str],
+        on_assign: Listener = _ignore,
+        on_revoke: Listener = _ignore,
+        on_lost: Listener = _ignore,
+    ) -> None:
         def adapt(listener: Listener) -> Callable[[object, list[Any]], None]:
             def callback(_: object, partitions: list[Any]) -> None:
                 # `consume` must not return records of a partition after the member has given it up.
@@ -140,7 +208,7 @@ class KafkaConsumer:
             if message.error():
                 self._handle_error(message.error())
                 break
-            self._buffered.append(Record(message.partition(), message.offset(), message.value()))
+            self._buffered.append(Record(message.topic(), message.partition(), message.offset(), message.value()))
         records, self._buffered = self._buffered, []
         return records
 
@@ -163,6 +231,31 @@ class KafkaConsumer:
     def committed(self, partitions: list[TopicPartition]) -> list[TopicPartition]:
         with _translated_errors():
             return _from_kafka(self._consumer.committed(_to_kafka(partitions), REQUEST_TIMEOUT_S))
+
+    def consumer_group_metadata(self) -> Any:
+        return self._consumer.consumer_group_metadata()
+
+    def position(self, partition: TopicPartition) -> int:
+        """Returns the offset after the last record that the consumer has returned or skipped, or 0 if there is none."""
+        return _from_kafka(self._consumer.position(_to_kafka([partition])))[0].offset or 0
+
+    def seek(self, partition: TopicPartition) -> None:
+        with _translated_errors():
+            self._consumer.seek(*_to_kafka([partition]))
+
+    def seek_to_committed(self) -> None:
+        """Seeks back to the group's offsets in the partitions that the consumer has read.
+
+        Raises:
+            RequestTimeout: The offsets are not available yet.
+        """
+        read = [partition for partition in _from_kafka(self._consumer.assignment()) if self.position(partition)]
+        try:
+            committed = self.committed(read) if read else []
+        except KafkaClientError as error:
+            raise RequestTimeout(str(error)) from error
+        for partition in committed:
+            self.seek(TopicPartition(partition.topic, partition.partition, partition.offset or 0))
 
     def get_watermark_offsets(self, partition: TopicPartition) -> Watermarks:
         with _translated_errors():

@@ -12,8 +12,10 @@ from typing import NamedTuple
 from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
 
 from tests.chaos.processes import python_environment
-from tests.simulation.shares.mutants import MUTANTS
+from tests.simulation.shares import mutants as share_mutants
+from tests.simulation.transactions import mutants as transaction_mutants
 
+MUTANTS = {**share_mutants.MUTANTS, **transaction_mutants.MUTANTS}
 MUTANT_VARIABLE = "RAYQUEUE_CHAOS_MUTANT"
 
 

@@ -40,7 +40,7 @@ class Report:
         operations: The number of events of each type in the histories, and the number of records read.
         errors: The number of errors in the histories, by the type of the event and the type of the error.
         problems: The failures that are not anomalies, such as a cluster that did not recover or a client that crashed.
-        compactions: The number of compactions of the topic that holds the state of the groups.
+        compactions: The number of compactions in all topics, including the internal ones.
         recovery_s: The time from the end of the last fault until all processes were running and all replicas were in
             the ISR. It is None if the cluster did not recover.
         duration_s: The duration of the whole run.
@@ -158,7 +158,7 @@ class Report:
             f"Operations       {_format_counts(self.operations)}",
             f"Errors           {_format_counts(self.errors)}",
             f"Longest ack gap  {self.longest_ack_gap_s:.2f} s in one partition",
-            f"Compactions      {self.compactions} of the groups' state",
+            f"Compactions      {self.compactions}",
             f"Recovery         {recovery}",
         ]
 
@@ -180,10 +180,10 @@ class Report:
 
 
 def _find_ack_gaps(events: Sequence[Event]) -> list[AckGap]:
-    ack_times: dict[int, list[int]] = defaultdict(list)
+    ack_times: dict[tuple[str | None, int], list[int]] = defaultdict(list)
     for event in events:
         if event.event == "ack" and event.partition is not None:
-            ack_times[event.partition].append(event.time)
+            ack_times[event.topic, event.partition].append(event.time)
     return [AckGap(start, end) for times in ack_times.values() for start, end in pairwise(sorted(times))]
 
 

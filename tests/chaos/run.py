@@ -10,10 +10,12 @@ import contextlib
 import time
 from collections.abc import Callable
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from random import Random
 
 import rayqueue
+from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import RayQueueError
 from tests.chaos import nemesis
 from tests.chaos.context import FaultContext
@@ -24,12 +26,13 @@ from tests.chaos.queue_workload import QueueWorkload
 from tests.chaos.ray_cluster import running_cluster
 from tests.chaos.report import Report
 from tests.chaos.settings import Settings
+from tests.chaos.transaction_workload import TransactionWorkload
 from tests.chaos.waiting import WaitTimeout, pause, wait_for
 from tests.chaos.workload import Workload
 from tests.simulation.framework import current_commit
 
-WORKLOADS: dict[str, type[Workload]] = {"log": LogWorkload, "queue": QueueWorkload}
-# With these settings, the topic that holds the state of the groups is compacted continuously.
+WORKLOADS: dict[str, type[Workload]] = {"log": LogWorkload, "queue": QueueWorkload, "transaction": TransactionWorkload}
+# With these settings, the topics that hold the state of the coordinators are compacted continuously.
 COORDINATOR_TOPIC_CONFIG = {"segment.bytes": 4096, "min.cleanable.dirty.ratio": 0.01}
 START_TIMEOUT_S = 120.0
 ADMIN_TIMEOUT_MS = 2_000
@@ -94,14 +97,15 @@ def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_
 
 
 def _wait_for_clients(context: FaultContext) -> None:
-    """Enables frequent compaction of the groups' state, and waits until the clients are working."""
+    """Enables frequent compaction of the coordinators' state, and waits until the clients are working."""
     workload, admin = context.workload, context.admin
 
-    def configure_coordinator_topic() -> bool:
-        admin.alter_topic_config(workload.coordinator_topic, COORDINATOR_TOPIC_CONFIG)
+    def configure(topic: str) -> bool:
+        admin.alter_topic_config(topic, COORDINATOR_TOPIC_CONFIG)
         return True
 
-    wait_for(configure_coordinator_topic, START_TIMEOUT_S, f"the topic {workload.coordinator_topic}")
+    for topic in INTERNAL_TOPICS & {workload.coordinator_topic, *workload.topics}:
+        wait_for(partial(configure, topic), START_TIMEOUT_S, f"the topic {topic}")
     wait_for(lambda: workload.has_started(admin), START_TIMEOUT_S, "the clients to start working")
 
 

@@ -10,7 +10,9 @@ from typing import Any
 
 import pytest
 
+from tests.chaos.history import FINAL_READER_PREFIX, load_directory
 from tests.chaos.launch import EXIT_TIMEOUT_S, chaos_process
+from tests.chaos.transaction_checker import COMPACTED_TOPIC, EXPIRING_TOPIC
 
 RUN_TIMEOUT_S = 360
 
@@ -40,6 +42,16 @@ QUEUE_FAULTS = (
     "stop-member",
     "stop-leader",
     "cut-clients-from-leader",
+)
+TRANSACTION_FAULTS = (
+    "kill-member",
+    "kill-leader",
+    "kill-broker",
+    "kill-group-coordinator",
+    "stop-member",
+    "stop-group-coordinator",
+    "cut-clients-from-leader",
+    "cut-node-off",
 )
 SEED = 2
 ROUNDS = 10
@@ -101,6 +113,47 @@ def test_faults_cause_no_anomaly_in_work_queues(tmp_path: Path) -> None:
 )
 def test_checker_finds_bug_in_share_partitions(bug: str, anomaly: str, options: list[str], tmp_path: Path) -> None:
     result, report = run_chaos(tmp_path / "run", "5", "--workload=queue", f"--planted={bug}", *options)
+    assert result.returncode == 0, result.stdout
+    assert report["anomalies"][anomaly] and not report["valid"]
+    assert report["problems"] == []  # A server that crashes would cause anomalies for another reason.
+
+
+@pytest.mark.parametrize("clients", ["native", "kafka"])
+def test_faults_cause_no_anomaly_in_transactions(clients: str, tmp_path: Path) -> None:
+    options = [f"--clients={clients}", f"--rounds={ROUNDS}", f"--faults={','.join(TRANSACTION_FAULTS)}"]
+    result, report = run_chaos(tmp_path / "run", str(SEED), "--workload=transaction", *options)
+    assert result.returncode == 0, result.stdout
+    assert set(report["anomalies"].values()) == {0} and report["problems"] == []
+    assert {fault["fault"] for fault in report["faults"] if fault["evidence"]} == set(TRANSACTION_FAULTS), result.stdout
+    assert report["operations"].keys() >= {"committed", "aborted", "fenced", "done"}
+    assert topics_with_removed_records(tmp_path / "run") == {COMPACTED_TOPIC, EXPIRING_TOPIC}
+
+
+def topics_with_removed_records(out: Path) -> set[str | None]:
+    """Returns the topics in which the final readers did not find all records that the other readers had received."""
+    topics: dict[str | None, str | None] = {}
+    read_earlier: set[str] = set()
+    read_finally: set[str] = set()
+    for event in load_directory(out / "histories"):
+        if event.event == "send":
+            topics[event.value] = event.topic
+        values = read_finally if event.process.startswith(FINAL_READER_PREFIX) else read_earlier
+        values.update(value for _, _, value in event.records or ())
+    return {topics[value] for value in read_earlier - read_finally}
+
+
+@pytest.mark.parametrize(
+    ("bug", "anomaly", "clients"),
+    [
+        ("open-transactions-readable", "dirty-read", "native"),
+        ("aborted-offsets-committed", "torn-transaction", "native"),
+        # A native zombie waits for the markers. Its repeated request then fails, although the first one took effect.
+        ("commit-with-old-epoch", "zombie-write", "kafka"),
+    ],
+)
+def test_checker_finds_bug_in_transactions(bug: str, anomaly: str, clients: str, tmp_path: Path) -> None:
+    options = [f"--planted={bug}", f"--clients={clients}", "--seconds=30", "--faults=stop-leader-briefly"]
+    result, report = run_chaos(tmp_path / "run", "5", "--workload=transaction", *options)
     assert result.returncode == 0, result.stdout
     assert report["anomalies"][anomaly] and not report["valid"]
     assert report["problems"] == []  # A server that crashes would cause anomalies for another reason.

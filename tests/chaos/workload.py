@@ -32,7 +32,7 @@ class Role(NamedTuple):
     Attributes:
         module: A module that accepts the options of `log_clients.client_parser`.
         arguments: Its further arguments.
-        group: The group in which the client is a member while faults are injected, or "".
+        group: The group or the transactional id that the client uses while faults are injected, or "".
     """
 
     module: str
