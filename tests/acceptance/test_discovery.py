@@ -17,7 +17,7 @@ from tests.acceptance.cli_support import COMMAND
 from tests.acceptance.support import TIMEOUT, unique_name
 from tests.acceptance.test_tls import tls_config
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
 
 SMALL = {"num.replica.actors": 1, "num.standby.replica.actors": 0, "offsets.topic.num.partitions": 1}
 

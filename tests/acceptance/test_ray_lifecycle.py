@@ -19,7 +19,7 @@ from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.ray_processes import PATIENT, process_title, send_signal, wait_for_status, wait_until_healthy
 from tests.acceptance.support import Env
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
 
 SMALL = {
     "console.enable": False,
@@ -165,7 +165,6 @@ def test_node_with_another_rayqueue_version_is_rejected(tmp_path, monkeypatch):
     assert_not_running("second")
 
 
-@pytest.mark.slow
 def test_cluster_that_other_hosts_can_reach_requires_its_token(tmp_path):
     with rayqueue.start("open", brokers=1, data_dir=tmp_path, config={**SMALL, "listen.host": "0.0.0.0"}) as cluster:
         servers = cluster.bootstrap_servers
@@ -195,7 +194,6 @@ def test_rolling_restart_applies_the_settings_that_wait_for_it():
         assert [process.slot for process in status.processes if process.role == "replica"] == [0, 1]
 
 
-@pytest.mark.slow
 def test_concurrent_starts_return_the_same_cluster(tmp_path):
     try:
         with ThreadPoolExecutor(2) as pool:

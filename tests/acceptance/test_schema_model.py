@@ -20,6 +20,7 @@ import pytest
 import rayqueue
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env, take
+from tests.simulation.framework import soak_but
 
 NAMES = "abcde"  # With few names, many are used again.
 INTEGERS = [pa.int8(), pa.int16(), pa.int32(), pa.int64()]
@@ -189,7 +190,7 @@ def check_readers(env: Env, topic: str, model: Model, offsets: list[int]) -> Non
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("first_seed", range(3))
+@pytest.mark.parametrize("first_seed", soak_but((0,), range(3)))
 def test_every_reader_agrees_with_the_model(env: Env, first_seed: int, soak: int) -> None:
     for seed in range(first_seed, 3 * soak, 3):
         check_one_run(env, Model(Random(seed)))

@@ -31,7 +31,7 @@ FAULTS_FOR_MUTANT = {
 QUICK_MUTANTS = {"a zombie coordinator responds", "response before the commit"}
 
 
-@pytest.mark.parametrize("first", soak_but((0, SEEDS_PER_TEST), range(0, 60, SEEDS_PER_TEST)))
+@pytest.mark.parametrize("first", soak_but((0,), range(0, 60, SEEDS_PER_TEST)))
 def test_groups_are_safe_and_become_stable(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
         result = Simulation(seed).run()

@@ -38,7 +38,7 @@ MAX_SEEDS_PER_BUG = 150
 QUICK_BUGS = {"ack before replication", "truncation by high watermark", "old epoch resumed", "damage not reported"}
 
 
-@pytest.mark.parametrize("seed", slow_but(range(15), range(50)))
+@pytest.mark.parametrize("seed", slow_but(range(6), range(50)))
 def test_invariants_hold_and_cluster_recovers(seed: int) -> None:
     result = Simulation(seed).run()
     assert not result.problem, result.describe()

@@ -222,7 +222,7 @@ def test_writers_with_one_identity_write_each_row_once(soak: int) -> None:
 
 @pytest.mark.parametrize("action", ["interrupt", "produce"])
 @pytest.mark.parametrize("linger_ms", [0, 10])
-@pytest.mark.parametrize("partitions", [1, 2])
+@pytest.mark.parametrize("partitions", [pytest.param(1, marks=pytest.mark.soak), 2])
 def test_signal_at_any_point_of_produce(action: str, linger_ms: int, partitions: int) -> None:
     signalled, moment = True, 0
     while signalled:

@@ -42,6 +42,7 @@ from rayqueue.server.replication.log_validator import LogValidator, ValidatedBat
 from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.log import Log, marker_path
 from tests.schemas import typed_definition, typed_schema
+from tests.simulation.framework import soak_but
 from tests.unit.storage.harness import FastFiles, batch, log_directory, scratch, with_version
 
 NOW = 1_700_000_000_000
@@ -337,7 +338,7 @@ SEEDS = {
 }
 
 
-@pytest.mark.parametrize("name", SEEDS)
+@pytest.mark.parametrize("name", soak_but(("keys", "typed", "typed zstd"), SEEDS))
 def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: str, soak: int) -> None:
     """It also checks that the shortcut for small batches never changes the result."""
     schema, count, codec, original = SEEDS[name]

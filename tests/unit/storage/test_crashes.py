@@ -15,6 +15,7 @@ from rayqueue.format.checkpoint import read_checkpoint
 from rayqueue.server.storage import inspection
 from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.log import Log
+from tests.simulation.framework import soak_but
 from tests.unit.storage.harness import Crash, PowerLoss, Record, batch_of, log_directory, open_log, read_all
 
 SETTINGS = {
@@ -189,7 +190,7 @@ class History:
             assert checkpoint.compacted_offset <= checkpoint.recovery_point
 
 
-@pytest.mark.parametrize("block", range(4))
+@pytest.mark.parametrize("block", soak_but((0,), range(4)))
 def test_log_keeps_its_promises_across_crashes(broker: Path, block: int, soak: int) -> None:
     events: Counter[str] = Counter()
     for seed in range(block * 100_000, block * 100_000 + 40 * soak):
