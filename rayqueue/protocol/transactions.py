@@ -217,10 +217,12 @@ class ListTransactionsRequest(ApiMessage):
     Attributes:
         producer_ids: If it is not empty, the response has one listing for each of these ids that is the producer of a
             transactional id or a writer in its unfinished transaction. The listing has that producer id.
+        include_idle: Whether a response for all producers also has the ids without an unfinished transaction.
     """
 
     shard: int
     producer_ids: LongList[int] = []
+    include_idle: bool = True
 
 
 class TransactionRequest(ApiMessage):

@@ -8,7 +8,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import sys
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
 from typing import Any, NamedTuple
 
 import confluent_kafka
@@ -17,6 +19,7 @@ from rayqueue.errors import CommitOutcomeUnknown, ProducerFenced, RayQueueError,
 from rayqueue.types import TopicPartition
 
 REQUEST_TIMEOUT_S = 5.0
+HANG_MARGIN_S = 10.0
 # The errors of a request to a group coordinator that is moving, starting or unreachable.
 COORDINATOR_ERRORS = {
     "NOT_COORDINATOR",
@@ -34,6 +37,10 @@ Listener = Callable[[object, list[TopicPartition]], None]
 
 class KafkaClientError(RayQueueError):
     """An error that confluent-kafka raised or reported."""
+
+
+class ClientHangs(KafkaClientError):
+    """The producer waits forever for a group coordinator that has left the cluster (librdkafka's issue 5511)."""
 
 
 class Record(NamedTuple):
@@ -147,8 +154,22 @@ class KafkaProducer:
             self._producer.begin_transaction()
 
     def send_offsets_to_transaction(self, offsets: list[TopicPartition], group_metadata: Any, timeout: float) -> None:
-        with _transaction_errors():
-            self._producer.send_offsets_to_transaction(_to_kafka(offsets), group_metadata, timeout)
+        """Sends the offsets from another thread, because the call may never return."""
+        result: Future[None] = Future()
+
+        def send() -> None:
+            try:
+                with _transaction_errors():
+                    self._producer.send_offsets_to_transaction(_to_kafka(offsets), group_metadata, timeout)
+            except Exception as error:
+                result.set_exception(error)
+            else:
+                result.set_result(None)
+
+        threading.Thread(target=send, daemon=True).start()
+        if not wait([result], timeout + HANG_MARGIN_S).done:
+            raise ClientHangs(f"send_offsets_to_transaction() has ignored its timeout of {timeout:g} s.")
+        result.result()
 
     def commit_transaction(self, timeout: float) -> None:
         """Commits. If the producer is fenced, an earlier attempt of librdkafka may still have succeeded."""

@@ -647,7 +647,7 @@ class AdminCore:
     async def list_transactions(self, include_idle: bool) -> list[TransactionDescription]:
         async def list_shard(shard: int) -> list[transaction_rpc.TransactionListing]:
             find = FindGroupCoordinatorRequest("", shard=shard, is_transactional_id=True)
-            request = transaction_rpc.ListTransactionsRequest(shard)
+            request = transaction_rpc.ListTransactionsRequest(shard, include_idle=include_idle)
             call = self._call_group_coordinator(find, transaction_rpc.LIST_TRANSACTIONS, request)
             return (await self._bounded(call)).transactions
 
@@ -660,7 +660,7 @@ class AdminCore:
         # The state topic is created for the first transactional producer.
         topic = (await self._all_topics()).get(TRANSACTION_STATE_TOPIC)
         shards = await self._look_up_each(list_shard, range(len(topic.partitions) if topic else 0))
-        names = [one.transactional_id for shard in shards for one in shard if include_idle or one.started_ms >= 0]
+        names = [one.transactional_id for shard in shards for one in shard]
         responses = filter(None, await self._look_up_each(describe, names))
         topics = await self._topics_by_id()
         found = [transactions.describe_transaction(response, topics, wall_ms()) for response in responses]

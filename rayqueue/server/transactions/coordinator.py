@@ -238,7 +238,7 @@ class TransactionCoordinatorShard(CoordinatorShard):
             case TransactionRequest():
                 return self._describe(request.transactional_id)
             case ListTransactionsRequest():
-                return ListTransactionsResponse(self._list(set(request.producer_ids)))
+                return ListTransactionsResponse(self._list(set(request.producer_ids), request.include_idle))
             case _:
                 raise ProtocolError(f"A transaction coordinator does not accept a {type(request).__name__}.")
 
@@ -483,9 +483,9 @@ class TransactionCoordinatorShard(CoordinatorShard):
             raise TransactionalIdNotFound(f"The transactional id {name!r} does not exist.")
         return self.transactions[name]
 
-    def _list(self, producer_ids: set[int]) -> list[TransactionListing]:
+    def _list(self, producer_ids: set[int], include_idle: bool) -> list[TransactionListing]:
         if not producer_ids:
-            return list(map(self._listing, sorted(self.transactions)))
+            return list(map(self._listing, sorted(self.transactions if include_idle else self.participants)))
         names = {transaction.producer.producer_id: name for name, transaction in self.transactions.items()}
         names |= {producer_id: name for name, producers in self.participants.items() for producer_id in producers}
         found = sorted(producer_ids & names.keys())
