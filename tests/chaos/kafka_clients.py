@@ -9,7 +9,7 @@ import contextlib
 import functools
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from concurrent.futures import Future, wait
 from typing import Any, NamedTuple
 
@@ -64,7 +64,9 @@ def _translated_errors() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _transaction_errors(fenced: type[RayQueueError] = ProducerFenced) -> Iterator[None]:
+def _transaction_errors(
+    fenced: type[RayQueueError] = ProducerFenced, names: Container[str] = FENCING_ERRORS
+) -> Iterator[None]:
     """Raises the native error that demands the same reaction as the error of a transactional call."""
     try:
         yield
@@ -78,7 +80,7 @@ def _transaction_errors(fenced: type[RayQueueError] = ProducerFenced) -> Iterato
             raise RequestTimeout(str(error)) from exception
         if error.txn_requires_abort():
             raise TransactionAbortable(str(error)) from exception
-        raise (fenced if error.name() in FENCING_ERRORS else KafkaClientError)(str(error)) from exception
+        raise (fenced if error.name() in names else KafkaClientError)(str(error)) from exception
 
 
 def _to_kafka(partitions: list[TopicPartition]) -> list[confluent_kafka.TopicPartition]:
@@ -177,7 +179,8 @@ class KafkaProducer:
             self._producer.commit_transaction(timeout)
 
     def abort_transaction(self, timeout: float) -> None:
-        with _transaction_errors():
+        """Aborts. As with Kafka, the error is fatal if the transaction has timed out before the coordinator knew it."""
+        with _transaction_errors(names={*FENCING_ERRORS, "INVALID_TXN_STATE"}):
             self._producer.abort_transaction(timeout)
 
 
