@@ -39,8 +39,12 @@ class KafkaClientError(RayQueueError):
     """An error that confluent-kafka raised or reported."""
 
 
-class ClientHangs(KafkaClientError):
-    """The producer waits forever for a group coordinator that has left the cluster (librdkafka's issue 5511)."""
+class ClientDefect(KafkaClientError):
+    """A known defect of librdkafka has made a transactional producer unusable.
+
+    The producer can wait forever for a group coordinator that has left the cluster (librdkafka's issue 5511). It can
+    also reuse the sequence numbers of a batch that it has purged during an abort.
+    """
 
 
 class Record(NamedTuple):
@@ -80,6 +84,8 @@ def _transaction_errors(
             raise RequestTimeout(str(error)) from exception
         if error.txn_requires_abort():
             raise TransactionAbortable(str(error)) from exception
+        if error.name() == "OUT_OF_ORDER_SEQUENCE_NUMBER" and "MsgPossiblyPersisted" in error.str():
+            raise ClientDefect(str(error)) from exception
         raise (fenced if error.name() in names else KafkaClientError)(str(error)) from exception
 
 
@@ -170,7 +176,7 @@ class KafkaProducer:
 
         threading.Thread(target=send, daemon=True).start()
         if not wait([result], timeout + HANG_MARGIN_S).done:
-            raise ClientHangs(f"send_offsets_to_transaction() has ignored its timeout of {timeout:g} s.")
+            raise ClientDefect(f"send_offsets_to_transaction() has ignored its timeout of {timeout:g} s.")
         result.result()
 
     def commit_transaction(self, timeout: float) -> None:

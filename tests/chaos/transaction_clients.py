@@ -30,7 +30,7 @@ from rayqueue.errors import (
 from rayqueue.types import OFFSET_BEGINNING, TopicPartition
 from tests.chaos.group_member import KAFKA_GROUPS, SESSION_TIMEOUT_MS
 from tests.chaos.history import Recorder
-from tests.chaos.kafka_clients import ClientHangs, KafkaConsumer, KafkaProducer
+from tests.chaos.kafka_clients import ClientDefect, KafkaConsumer, KafkaProducer
 from tests.chaos.log_clients import (
     ERROR_BACKOFF_S,
     MAX_FILLER_BYTES,
@@ -198,7 +198,7 @@ class Instance:
             self._history.add("abortable", error=describe_error(error.__cause__ or error))
             return
         self.is_usable = False
-        if isinstance(error, ClientHangs):  # In the history, the instance looks like one that was killed.
+        if isinstance(error, ClientDefect):  # In the history, the instance looks like one that was killed.
             print(f"Replacing the producer after {describe_error(error)}", file=sys.stderr, flush=True)
             return
         is_fenced = isinstance(error, ProducerFenced | CommitOutcomeUnknown)

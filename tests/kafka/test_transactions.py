@@ -246,6 +246,19 @@ def test_librdkafka_commits_while_each_broker_fails(start_cluster):
     assert [one.value() for one in env.kafka_read(topic)] == [b"before", b"after"] * 3
 
 
+def test_sequence_numbers_of_an_aborted_batch_cannot_be_reused(env):
+    producer = RawProducer(env, topic := env.topic())
+    addition = {f"v3_and_below_{name}": value for name, value in producer.request().items()}
+    addition["v3_and_below_topics"] = [{"name": topic, "partitions": [0]}]
+    producer.coordinator.call(apis.ADD_PARTITIONS_TO_TXN, addition)
+    assert producer.write(b"aborted", version=11) == 0
+    assert producer.coordinator.call(apis.END_TXN, producer.request(committed=False), 4)["error_code"] == 0
+    producer.wait_until_ended()
+    producer.coordinator.call(apis.ADD_PARTITIONS_TO_TXN, addition)
+    producer.sequence = 0
+    assert producer.write(b"new", version=11) == errors.OutOfOrderSequence.code
+
+
 # Reading
 
 

@@ -147,6 +147,9 @@ class ProducerStateManager:
         Duplicates are checked before the epoch, because a producer raises its epoch after a timeout while an earlier
         batch may still be retried.
 
+        A batch is never the duplicate of one whose transaction has ended. librdkafka can reuse the sequence numbers of
+        an aborted batch for new records, and an acknowledgement would let it commit a transaction without them.
+
         Raises:
             ProducerFenced: The producer has already written with a newer epoch.
             OutOfOrderSequence: Earlier batches of the producer are missing.
@@ -156,7 +159,8 @@ class ProducerStateManager:
             return None  # As in Kafka, a new or expired producer may start at any sequence number.
         for batch in entry.batches[-RETAINED_BATCHES:]:
             same_records = batch.base_sequence == base_sequence and batch.record_count == count
-            if same_records and batch.producer_epoch == producer_epoch:
+            is_current = batch.last_transaction == entry.batches[-1].last_transaction
+            if same_records and is_current and batch.producer_epoch == producer_epoch:
                 return batch
         if producer_epoch < entry.producer_epoch:
             raise _fenced_error(producer_id, producer_epoch, entry)
