@@ -113,6 +113,8 @@ def empty_cluster(default_cluster_environment: None) -> str:
     """Returns the address of the default cluster, after deleting what earlier pages have left in it."""
     cluster = rayqueue.start(brokers=3)
     with rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
+        for queue in admin.list_queues():
+            admin.delete_queue(queue)
         for topic in admin.list_topics():
             admin.delete_topic(topic)
     wait_until(lambda: cluster.status().healthy, timeout=60)

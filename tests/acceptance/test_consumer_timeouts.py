@@ -62,24 +62,32 @@ REQUESTS = {
     "iter_batches": lambda consumer: list(consumer.iter_batches(stop_at="latest")),
 }
 ADMIN_ARGUMENTS = {
+    "abort_transaction": ("id",),
     "alter_cluster_config": ({"retention.ms": 1},),
     "alter_group_config": ("g", {"share.delivery.count.limit": 2}),
     "describe_group_config": ("g",),
     "alter_topic_config": ("t", {"retention.ms": 1}),
     "alter_topic_schema": ("t",),
     "create_partitions": ("t", 2),
+    "create_queue": ("q",),
     "create_topic": ("new",),
     "create_topics": ([NewTopic("new")],),
     "delete_group": ("g",),
     "delete_group_offsets": ("g", [PARTITION]),
+    "delete_queue": ("q",),
     "delete_records": ({PARTITION: 1},),
     "delete_topic": ("t",),
     "describe_group": ("g",),
+    "describe_queue": ("q",),
     "describe_schema_history": ("t",),
+    "describe_stage": ("s",),
     "describe_topic": ("t",),
     "describe_topic_config": ("t",),
+    "describe_transaction": ("id",),
+    "list_dead_letters": ("q",),
     "preview_config_change": ({"retention.ms": 1},),
     "reassign_partitions": ({PARTITION: [0]},),
+    "resend_dead_letters": ("q",),
     "reset_group_offsets": ("g",),
 }
 
@@ -118,6 +126,8 @@ def outcomes(calls: dict[str, Callable[[], Any]]) -> dict[str, str]:
             future.set_result("returned a result" if call() else "returned nothing")
         except errors.RayQueueError as error:
             future.set_result("raised a retriable error" if error.retriable else repr(error))
+        except Exception as error:
+            future.set_result(repr(error))
 
     futures: dict[str, Future[str]] = {name: Future() for name in calls}
     for name, call in calls.items():
