@@ -1,7 +1,7 @@
 """The `Broker` actor: the address that clients bootstrap from, and the supervisor of its node's other processes.
 
 A broker answers metadata requests from its own copy of the metadata, so clients keep working while no coordinator is
-active. Records never pass through it. They go to its replica actors.
+active. Producers and consumers use its replica actors. The broker also uploads the tiered partitions that they lead.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from rayqueue.protocol.groups import (
     FindGroupCoordinatorRequest,
     GroupCoordinatorAddress,
 )
-from rayqueue.protocol.health import DESCRIBE_HEALTH, ClusterReport
+from rayqueue.protocol.health import DESCRIBE_HEALTH, ClusterReport, ProcessReport
 from rayqueue.protocol.metrics import DiskMetrics, ProcessMetrics
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
 from rayqueue.server.coordination.metadata import ClusterState, Record, describe_cluster
@@ -39,6 +39,7 @@ from rayqueue.server.data_files import read_json, write_json
 from rayqueue.server.kafka.handlers import serve_kafka_clients
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX
+from rayqueue.server.tiering.manager import RemoteLogManager
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +90,7 @@ class Broker(BrokerActor):
         self._measuring_disk: asyncio.Future[DiskMetrics | None] | None = None
         self._cluster = ClusterService(self)
         self._health = HealthService(self)
+        self._tiering: RemoteLogManager | None = None
         self.server.register(DESCRIBE_HEALTH, self._handle_describe_health)
         self.server.register_with_caller(rpc.METADATA, self._handle_metadata)
         self.server.register(rpc.INIT_PRODUCER_ID, self._handle_init_producer_id)
@@ -102,6 +104,7 @@ class Broker(BrokerActor):
         options = self.options
         await self.acquire_lock([options.broker_lock])
         identity = await self.retry(lambda: self.run_blocking(self._load_identity))
+        self._tiering = RemoteLogManager(self, self._cluster)
         await self.listen("broker", options.port, 0 if options.broker_id else options.preferred_port)
         request = rpc.RegisterBroker(
             options.broker_id,
@@ -118,6 +121,7 @@ class Broker(BrokerActor):
         await self.retry(self._cluster.allocate_producer_ids)
         log.info("Broker %d is listening on port %d", options.broker_id, self.port)
         self.set_running()
+        self.spawn(self._tiering.serve())
         self.start_supervisor()
         self._console_supervisor.start()
         await self._start_standbys()
@@ -229,7 +233,14 @@ class Broker(BrokerActor):
             return False
         return True
 
-    # Metrics
+    # Status and metrics
+
+    def report(self) -> ProcessReport:
+        report = super().report()
+        if report.state == "running" and self._tiering is not None and (problems := self._tiering.problems()):
+            others = f" {len(problems) - 1} more operations on the store are failing." if len(problems) > 1 else ""
+            report.problem = problems[0] + others
+        return report
 
     async def add_metrics(self, metrics: ProcessMetrics) -> None:
         # A hanging disk delays the response only briefly, and measurements do not pile up behind it.

@@ -31,6 +31,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.settings import Scope
 from rayqueue.errors import (
     BrokerNotAvailable,
+    ClusterMismatch,
     ConfigError,
     NotController,
     ProcessReplaced,
@@ -46,6 +47,7 @@ from rayqueue.net.addresses import format_addresses
 from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import controller as rpc
+from rayqueue.protocol import tiering
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.health import ControllerReport, ProcessReport
 from rayqueue.server.cluster_service import describe_or_create
@@ -61,7 +63,7 @@ from rayqueue.server.coordination.controller import (
     Stalled,
     Tick,
 )
-from rayqueue.server.coordination.metadata import ClusterState, describe_cluster
+from rayqueue.server.coordination.metadata import BrokerRecord, ClusterState, describe_cluster
 from rayqueue.server.coordination.node import CoordinatorNode
 from rayqueue.server.coordination.planner import UNRESPONSIVE_MS
 from rayqueue.server.coordination.topics import ControllerContext
@@ -82,6 +84,7 @@ from rayqueue.server.raft import messages as raft
 from rayqueue.server.raft.raft import QuorumStatus, RaftConfig, RaftNode
 from rayqueue.server.raft.storage import RaftStorage
 from rayqueue.server.raft_transport import CONNECT_TIMEOUT_S, RaftTransport
+from rayqueue.server.tiering.store_check import CHECK_TIMEOUT_S, check_store
 
 log = logging.getLogger(__name__)
 
@@ -119,6 +122,9 @@ COMMAND_APIS: tuple[Api[Any, Any], ...] = (
     rpc.REGISTER_GROUP_ACTOR,
     rpc.REGISTER_CONSOLE,
     rpc.ALLOCATE_PRODUCER_IDS,
+    tiering.COMMIT_REMOTE_LOG,
+    tiering.FINISH_REMOTE_DELETION,
+    tiering.ATTACH_TOPIC,
 )
 
 
@@ -404,6 +410,8 @@ class Coordinator(Actor[CoordinatorOptions]):
             future.set_result(response)
 
     async def _handle_command(self, caller: ServerConnection, request: Any) -> Any:
+        if self.active and _enables_tiering(request):
+            await self.check_remote_storage(self._open_node().image.state.config.remote_storage_uri)
         response = await self._submit_for_client(request)
         if isinstance(response, rpc.TopicsResponse):
             for result in response.results:
@@ -422,9 +430,29 @@ class Coordinator(Actor[CoordinatorOptions]):
             config = BrokerConfig.parse({name: value for name, value in merged.items() if value is not None})
             await self.run_blocking(TlsContexts(config).load)
 
+    async def check_remote_storage(self, uri: str | None) -> None:
+        """Raises `ConfigError` unless all nodes can use an object store. It does nothing for None."""
+        if uri is not None:
+            state = self._open_node().image.state
+            brokers = [broker for broker in state.brokers.values() if broker.broker_id not in state.fenced_brokers]
+            await check_store(uri, brokers, self._check_store_at)
+
+    async def _check_store_at(self, broker: BrokerRecord, request: tiering.CheckStoreRequest) -> None:
+        try:
+            connection = await self.connector.connect(
+                broker.host, broker.port, CHECK_TIMEOUT_S, broker_id=broker.broker_id, incarnation=broker.incarnation
+            )
+        except ClusterMismatch as error:
+            raise BrokerNotAvailable(str(error)) from error
+        try:
+            await connection.call(tiering.CHECK_STORE, request, CHECK_TIMEOUT_S)
+        finally:
+            connection.close()
+
     async def _handle_alter_cluster_config(self, request: rpc.AlterClusterConfigRequest) -> rpc.ClusterConfigResponse:
         if self.active:  # A standby may have outdated settings, and it rejects the request anyway.
             await self.check_tls_files(request.configs)
+            await self.check_remote_storage(BrokerConfig.parse_changes(request.configs).get("remote.storage.uri"))
         return await self.submit(request)
 
     async def _handle_metadata(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
@@ -698,6 +726,18 @@ class Coordinator(Actor[CoordinatorOptions]):
             if group_actor is None or not controller.has_session(group_actor.incarnation):
                 missing[group_coordinator_name(name, broker_id)] = "has not registered"
         return missing
+
+
+def _enables_tiering(request: Any) -> bool:
+    """Returns whether a client's request sets `remote.storage.enable`. The controller reports an invalid value."""
+    if isinstance(request, rpc.CreateTopicsRequest):
+        settings = [item for topic in request.topics for item in topic.configs.items()]
+    else:
+        settings = list(request.configs.items()) if isinstance(request, rpc.AlterConfigRequest) else []
+    return any(
+        name.replace("_", ".") == "remote.storage.enable" and str(value).strip().lower() == "true"
+        for name, value in settings
+    )
 
 
 class ArrowSchemas:

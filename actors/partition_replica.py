@@ -43,6 +43,7 @@ from rayqueue.server.peers import PeerConnections
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.replica_manager import ReplicaManager, stored_logs
+from rayqueue.server.replication.upload_apis import UploadApis
 from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.share.active_partition import ShareServices
 from rayqueue.server.share.apis import ShareApis
@@ -140,6 +141,7 @@ class PartitionReplica(BrokerActor):
         self.probe_disk(self._files, f"probe-{self.slot}", context.disk_space.check_room)
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
+        UploadApis(manager).register(self.server)
         cluster, peers = ClusterService(self), PeerConnections(self)
         transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
         TransactionVerifier(context, self.metadata, transaction_coordinators)

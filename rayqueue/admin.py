@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -25,6 +26,7 @@ from rayqueue.client.admin.descriptions import (
     format_partitions,
 )
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendResult, open_queue_request
+from rayqueue.client.admin.restores import RestoredPartition, TopicRestore
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.admin.stages import StageDescription
@@ -50,9 +52,11 @@ __all__ = [
     "PartitionReassignment",
     "QueueDescription",
     "ResendResult",
+    "RestoredPartition",
     "SchemaVersion",
     "StageDescription",
     "TopicDescription",
+    "TopicRestore",
     "TransactionDescription",
 ]
 
@@ -171,13 +175,39 @@ class AdminClient:
         self._run(AdminCore.create_topics, _evaluated(topics))
 
     def delete_topic(self, name: str) -> None:
-        """Permanently deletes a topic and its records.
+        """Permanently deletes a topic and its records, including those in the object store.
 
         Raises:
             UnknownTopicOrPartition: The topic does not exist.
             RequestTimeout: The topic was deleted, but a running broker has not removed its replicas in time.
         """
         self._run(AdminCore.delete_topic, name)
+
+    def restore_topic(
+        self, name: str, uri: str | os.PathLike[str] | None = None, *, replication_factor: int | None = None
+    ) -> TopicRestore:
+        """Attaches a tiered topic from an object store to this cluster, without copying its records.
+
+        The topic gets its offsets, its schema versions and its settings back. Its groups get the offsets of the last
+        upload. If the cluster that wrote the topic is still running, it can no longer upload to it.
+
+        Args:
+            name: The name of the topic. It can be a new name if `uri` is the topic's own directory.
+            uri: The `remote.storage.uri` of the old cluster, or the topic's directory in it. The default is this
+                cluster's `remote.storage.uri`.
+            replication_factor: The number of replicas. The default is the old one, as far as there are enough brokers.
+
+        Returns:
+            How far the records of each partition reach, and which groups were restored.
+
+        Raises:
+            UnknownTopicOrPartition: The store has no such topic.
+            TopicAlreadyExists: This cluster has a topic with the name, or a topic that uses the same files.
+            ConfigError: The store has several topics with the name. The message lists their directories.
+            RemoteStorageError: The store cannot be reached. You can repeat the call.
+            CorruptRemoteObject: An object of the topic is missing or corrupt.
+        """
+        return self._run(AdminCore.restore_topic, name, uri, replication_factor)
 
     def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic (KIP-195).

@@ -9,6 +9,7 @@ import asyncio
 import inspect
 import logging
 import math
+import os
 import sys
 import threading
 import time
@@ -36,6 +37,7 @@ from rayqueue.client.admin.descriptions import (
     TopicDescription,
 )
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendResult, open_queue_request
+from rayqueue.client.admin.restores import TopicRestore
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.admin.stages import StageDescription
@@ -183,6 +185,12 @@ class AdminClient:
     async def delete_topic(self, name: str) -> None:
         """Permanently deletes a topic and its records. See `rayqueue.AdminClient.delete_topic`."""
         await self._run(AdminCore.delete_topic, name)
+
+    async def restore_topic(
+        self, name: str, uri: str | os.PathLike[str] | None = None, *, replication_factor: int | None = None
+    ) -> TopicRestore:
+        """Attaches a tiered topic from an object store. See `rayqueue.AdminClient.restore_topic`."""
+        return await self._run(AdminCore.restore_topic, name, uri, replication_factor)
 
     async def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic. See `rayqueue.AdminClient.create_partitions`."""

@@ -488,6 +488,25 @@ class CorruptLog(StorageError):
     code = 1008
 
 
+class RemoteStorageError(StorageError):
+    """The object store of a tiered topic is unreachable, is too slow, or has rejected a request."""
+
+    code = 1070
+    retriable = True
+
+
+class CorruptRemoteObject(StorageError):
+    """An object of a tiered topic is missing or corrupt. The message names it."""
+
+    code = 1071
+
+
+class RemoteLogFenced(StorageError):
+    """Another cluster has restored a tiered topic, so this one can no longer write to its files."""
+
+    code = 1072
+
+
 class ArchiveMismatch(RayQueueError, ValueError):
     """A directory contains unexpected files, or Parquet files that are inconsistent or belong to another topic."""
 

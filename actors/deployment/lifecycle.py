@@ -199,7 +199,10 @@ def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) ->
         has_controller = True
         log.info("Waiting for the brokers...")
         call_active(name, "ensure_brokers", request.brokers)
-        return _wait_until_ready(name)
+        ready = _wait_until_ready(name)
+        if uri := request.settings.changes.get("remote.storage.uri"):  # The check needs all brokers.
+            call_active(name, "check_remote_storage", uri)
+        return ready
     except BaseException as error:
         # A cluster with data keeps starting. Otherwise a long recovery or one broken disk would keep it down forever.
         may_recover = isinstance(error, RequestTimeout) or (has_controller and isinstance(error, RayQueueError))

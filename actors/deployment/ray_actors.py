@@ -112,7 +112,12 @@ class Coordinator(_RayActor):
 
     def apply_settings(self, request: StartSettings) -> None:
         self._server.call_coroutine(partial(self._server.check_tls_files, request.changes))
+        if uri := request.changes.get("remote.storage.uri"):
+            self.check_remote_storage(uri)
         self._server.call_coroutine(partial(self._server.submit, request), APPLY_SETTINGS_TIMEOUT_S)
+
+    def check_remote_storage(self, uri: str) -> None:
+        self._server.call_coroutine(partial(self._server.check_remote_storage, uri), APPLY_SETTINGS_TIMEOUT_S)
 
     def raise_feature_level(self, level: int) -> None:
         self._server.call_coroutine(partial(self._server.submit, RaiseFeatureLevel(level)))

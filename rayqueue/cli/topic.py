@@ -249,9 +249,27 @@ def _print_topic(topic: TopicDescription) -> None:
                 f"An open transaction blocks partition {partition.partition} at its last stable offset "
                 f"{partition.last_stable_offset}. See 'rayqueue transaction list'."
             )
+    if topic.remote_uri is not None:
+        _print_remote_storage(topic)
     if topic.schema is not None:
         output.write("")
         print_columns(topic.schema, topic.key_column)
+
+
+def _print_remote_storage(topic: TopicDescription) -> None:
+    output.write(f"\nTiered to {topic.remote_uri}: {output.size_text(topic.remote_size)}")
+    numeric = ("LOCAL START", "TIERED END", "UPLOAD LAG", "LOCAL SIZE", "REMOTE SIZE")
+    rows = [
+        (
+            p.partition,
+            p.local_start_offset,
+            p.tiered_offset,
+            p.upload_lag,
+            *map(output.size_text, (p.size, p.remote_size)),
+        )
+        for p in topic.partitions
+    ]
+    output.table(("PARTITION", *numeric), rows, right=numeric)
 
 
 def _record_type(topic: TopicDescription) -> str:
@@ -295,6 +313,48 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
                 output.write(f"Deleted topic {name}.")
     if as_json:
         output.write_json({"deleted": list(names)})
+
+
+@topic_commands.command()
+@click.argument("name")
+@click.argument("uri", required=False)
+@click.option(
+    "--replication-factor",
+    type=click.IntRange(min=1),
+    help="Number of replicas. The default is the old number, as far as there are enough brokers.",
+)
+@json_option
+@connection_options
+def restore(
+    name: str, uri: str | None, replication_factor: int | None, as_json: bool, connection: ConnectionOptions
+) -> None:
+    """Attach a tiered topic from an object store to this cluster.
+
+    The topic gets back its offsets, schema versions, settings and group offsets, as of the last upload. URI is the
+    remote.storage.uri of the old cluster, or the topic's directory in it. The default is this cluster's
+    remote.storage.uri. If the old cluster is still running, it can no longer upload to the topic.
+
+    Examples:
+
+    \b
+        rayqueue topic restore clicks s3://events/history
+    """
+    with connection.admin() as admin:
+        restored = admin.restore_topic(name, uri, replication_factor=replication_factor)
+    if as_json:
+        output.write_json(restored.to_dict())
+        return
+    output.write(f"Restored topic {name} from {restored.uri}.\n")
+    rows = [(p.partition, p.start_offset, p.end_offset, _time_text(p.uploaded_ms)) for p in restored.partitions]
+    output.table(("PARTITION", "START", "END", "LAST UPLOAD"), rows, right=("START", "END"))
+    if restored.groups:
+        output.write(f"\nRestored the offsets of {', '.join(restored.groups)}.")
+    for group, reason in restored.skipped_groups.items():
+        output.info(f"Warning: the offsets of group {group} were not restored: {reason}")
+
+
+def _time_text(time_ms: int | None) -> str | None:
+    return None if time_ms is None else time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_ms / 1000))
 
 
 @topic_commands.command("alter-config")

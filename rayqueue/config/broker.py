@@ -19,6 +19,7 @@ from rayqueue.config.settings import (
     optional,
     path,
     setting,
+    storage_uri,
     text,
     to_text,
     token,
@@ -322,6 +323,12 @@ class BrokerConfig(Config, kind="broker"):
         "Maximum rate at which compaction reads and writes in each replica actor, in bytes per second.",
     )
     max_partitions: int = setting(100_000, integer(1), "Maximum number of partitions in the cluster.")
+    remote_storage_uri: str | None = setting(
+        None,
+        optional(storage_uri),
+        "Location of the object store for tiered topics: a directory that all nodes share, `s3://bucket/prefix`, "
+        "`gs://bucket/prefix` or `az://container/prefix`. A topic that is already tiered keeps its location.",
+    )
     topic_defaults: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -355,6 +362,8 @@ class BrokerConfig(Config, kind="broker"):
         defaults = TopicConfig.to_texts(topic)
         for name in sorted(QUEUE_SETTINGS & defaults.keys()):
             raise ConfigError(f"{name} cannot be a default for all topics. Set it on one queue instead.")
+        if defaults.get("remote.storage.enable") == "true":
+            raise ConfigError("remote.storage.enable cannot be a default for all topics. Set it on each topic instead.")
         return cls(**cls.defaults() | cls.normalize(broker), topic_defaults=defaults)
 
     @classmethod

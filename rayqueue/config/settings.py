@@ -355,6 +355,18 @@ def path(value: Any) -> str:
     return text(os.fspath(value))
 
 
+def storage_uri(value: Any) -> str:
+    """Validates the location of an object store. A directory becomes an absolute path without a scheme."""
+    uri = path(value).removeprefix("file://").rstrip("/")
+    if "://" not in uri and os.path.isabs(uri):
+        return os.path.normpath(uri)
+    if "://" in uri and ("?" in uri or re.search("://[^/]*:[^/]*@", uri)):
+        raise ConfigError("The URI of a store cannot have credentials or options. Set them in the environment.")
+    if not re.fullmatch("(s3|gs|az|abfss?)://[^/]+(/[^/]+)*", uri):
+        raise ValueError("an absolute path, or a URI such as s3://bucket/prefix, gs://bucket or az://container")
+    return uri
+
+
 def token(value: Any) -> str:
     """Validates an access token.
 

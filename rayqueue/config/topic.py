@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from rayqueue.config.settings import (
     INT32_MAX,
@@ -32,14 +32,18 @@ MAX_RECORD_BYTES = 512 << 20
 # The settings that only a queue has. They cannot be defaults for the cluster.
 QUEUE_SETTINGS = frozenset({"queue.enable", "queue.max.size", "queue.expiration.ms"})
 # The topic settings that Kafka does not have.
-NATIVE_SETTINGS = frozenset({"retention.records", "partitioner", "partition.by", "schema.validation", *QUEUE_SETTINGS})
+NATIVE_SETTINGS = frozenset(
+    {"retention.records", "partitioner", "partition.by", "schema.validation", "remote.upload.interval.ms"}
+    | QUEUE_SETTINGS
+)
+# The value with which a limit of the local retention equals that of the total retention.
+SAME_AS_TOTAL = -2
 # The codec in which each of Kafka's codecs is stored. Arrow has only lz4 and zstd, so each other codec is replaced by
 # the one with a similar speed and ratio.
 STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}
 
 _THROTTLED_REPLICAS = re.compile(r"\*|([0-9]+:[0-9]+(,[0-9]+:[0-9]+)*)?")
 _DEFAULT_LEVEL = "batches are compressed at Arrow's default level"
-_NO_TIERS = "rayqueue has no tiered storage"
 _NO_THROTTLES = "only `rayqueue topic reassign --throttle` limits replication"
 _FULL_INDEX = "the index has one entry for each batch, and grows as needed"
 
@@ -69,15 +73,32 @@ def _throttled_replicas(value: Any) -> str:
     return replicas
 
 
-def _remote_storage(value: Any) -> bool:
-    if boolean(value):
-        raise ValueError(f"false ({_NO_TIERS})")
-    return False
-
-
 def _without_effect(default: Any, check: Validator, reason: str) -> Any:
     """Declares a setting that exists so that topics which were defined for Kafka can be created unchanged."""
     return setting(default, check, f"Accepted for compatibility with Kafka. It has no effect, because {reason}.")
+
+
+class RetentionLimits(NamedTuple):
+    """The limits for the age, the size and the number of records. A negative value means no limit.
+
+    Attributes:
+        prefix: The start of the names of the first two settings.
+    """
+
+    ms: int
+    bytes: int
+    records: int
+    prefix: str = ""
+
+    def exceeded(self, later_bytes: int, later_records: int, age_ms: int) -> str:
+        """Returns the limit under which records expire, given what their partition has after them, or ""."""
+        if 0 <= self.ms < age_ms:
+            return f"{self.prefix}retention.ms={self.ms}"
+        if 0 <= self.bytes <= later_bytes:
+            return f"{self.prefix}retention.bytes={self.bytes}"
+        if 0 <= self.records <= later_records:
+            return f"retention.records={self.records}"
+        return ""
 
 
 @dataclass(frozen=True)
@@ -220,22 +241,54 @@ class TopicConfig(Config, kind="topic"):
         "-1 means never. It applies only to a queue.",
     )
     remote_storage_enable: bool = setting(
-        False, _remote_storage, f"Accepted for compatibility with Kafka. It must be false, because {_NO_TIERS}."
+        False,
+        boolean,
+        "Whether committed records are copied to the cluster's `remote.storage.uri` as Parquet (KIP-405). The "
+        "retention settings then apply to the store. A compacted topic or a queue cannot be tiered.",
+    )
+    remote_upload_interval_ms: int = setting(
+        60_000,
+        milliseconds(100),
+        "Time within which a committed record of a tiered topic reaches the object store, in milliseconds.",
+    )
+    local_retention_ms: int = setting(
+        SAME_AS_TOTAL,
+        milliseconds(SAME_AS_TOTAL),
+        "Age of its newest record at which an uploaded segment of a tiered topic is deleted from the brokers' disks, "
+        "in milliseconds. -2 means `retention.ms`, and -1 means no limit.",
+    )
+    local_retention_bytes: int = setting(
+        SAME_AS_TOTAL,
+        byte_size(SAME_AS_TOTAL),
+        "Size of a tiered partition on a broker's disk above which its oldest uploaded segments are deleted there, in "
+        "bytes. -2 means `retention.bytes`, and -1 means no limit.",
+    )
+    remote_log_copy_disable: bool = setting(
+        False,
+        boolean,
+        "Whether a tiered topic stops uploading (KIP-950). Its records in the store remain readable until they "
+        "expire, and the local retention settings no longer apply.",
+    )
+    remote_log_delete_on_disable: bool = setting(
+        False,
+        boolean,
+        "Whether `remote.storage.enable` can be set to false, which deletes the topic's files in the store (KIP-950).",
+    )
+    file_delete_delay_ms: int = setting(
+        60_000,
+        milliseconds(0),
+        "Time for which a merged or expired file of a tiered topic stays in the object store, in milliseconds. Local "
+        "segments are deleted without a delay.",
     )
     compression_gzip_level: int = _without_effect(-1, _gzip_level, _DEFAULT_LEVEL)
     compression_lz4_level: int = _without_effect(9, integer(1, 17), _DEFAULT_LEVEL)
     compression_zstd_level: int = _without_effect(3, integer(-131_072, 22), _DEFAULT_LEVEL)
-    file_delete_delay_ms: int = _without_effect(60_000, milliseconds(0), "files are deleted without a delay")
     follower_replication_throttled_replicas: str = _without_effect("", _throttled_replicas, _NO_THROTTLES)
     leader_replication_throttled_replicas: str = _without_effect("", _throttled_replicas, _NO_THROTTLES)
     index_interval_bytes: int = _without_effect(4096, byte_size(0, INT32_MAX), _FULL_INDEX)
     segment_index_bytes: int = _without_effect(10 << 20, byte_size(4, INT32_MAX), _FULL_INDEX)
     segment_jitter_ms: int = _without_effect(0, milliseconds(0), "only `segment.ms` limits the age of a segment")
     preallocate: bool = _without_effect(False, boolean, "a segment reserves disk space as it grows")
-    local_retention_bytes: int = _without_effect(-2, byte_size(-2), _NO_TIERS)
-    local_retention_ms: int = _without_effect(-2, milliseconds(-2), _NO_TIERS)
-    remote_log_copy_disable: bool = _without_effect(False, boolean, _NO_TIERS)
-    remote_log_delete_on_disable: bool = _without_effect(False, boolean, _NO_TIERS)
 
     @property
     def compacted(self) -> bool:
@@ -246,6 +299,28 @@ class TopicConfig(Config, kind="topic"):
     def deleted(self) -> bool:
         """Whether the retention limits apply to the topic."""
         return "delete" in self.cleanup_policy and not self.queue_enable
+
+    @property
+    def uploads(self) -> bool:
+        """Whether new records are copied to the object store."""
+        return self.remote_storage_enable and not self.remote_log_copy_disable
+
+    @property
+    def total_retention(self) -> RetentionLimits:
+        """The limits at which records are deleted."""
+        if not self.deleted:
+            return RetentionLimits(-1, -1, -1)
+        return RetentionLimits(self.retention_ms, self.retention_bytes, self.retention_records)
+
+    @property
+    def local_retention(self) -> RetentionLimits:
+        """The limits at which records leave the brokers' disks."""
+        total = self.total_retention
+        if not self.uploads:
+            return total
+        ms = total.ms if self.local_retention_ms == SAME_AS_TOTAL else self.local_retention_ms
+        size = total.bytes if self.local_retention_bytes == SAME_AS_TOTAL else self.local_retention_bytes
+        return RetentionLimits(ms, size, total.records, "local.")
 
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> TopicConfig:
@@ -259,6 +334,10 @@ class TopicConfig(Config, kind="topic"):
             raise ConfigError(
                 f"min.compaction.lag.ms ({config.min_compaction_lag_ms}) must not exceed max.compaction.lag.ms "
                 f"({config.max_compaction_lag_ms})."
+            )
+        if config.remote_storage_enable and (config.compacted or config.queue_enable):
+            raise ConfigError(
+                "remote.storage.enable cannot be set on a compacted topic or a queue. Use cleanup.policy=delete."
             )
         if config.partition_by and config.partitioner not in BY_HASH:
             raise ConfigError(

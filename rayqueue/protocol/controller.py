@@ -50,6 +50,26 @@ class Endpoint(FrozenApiMessage, frozen=True, cache_hash=True):
     incarnation: str
 
 
+class RemotePointer(FrozenApiMessage, frozen=True):
+    """The committed state of a tiered partition in the object store.
+
+    Attributes:
+        sequence: The number of its manifest, or 0 before the first one.
+        start_offset: The records below this offset are deleted.
+        end_offset: All records below this offset are in the store, unless they are deleted.
+        size: The size of the files, in bytes.
+        last_gap_offset: No offset without a record is above this one. It is -1 if there is no such offset.
+        uploaded_ms: The time of the last upload in milliseconds since the epoch, or -1.
+    """
+
+    sequence: int = 0
+    start_offset: int = 0
+    end_offset: int = 0
+    size: int = 0
+    last_gap_offset: int = -1
+    uploaded_ms: int = -1
+
+
 class PartitionInfo(ApiMessage):
     """The metadata of a partition. All lists of integers contain broker ids.
 
@@ -64,6 +84,7 @@ class PartitionInfo(ApiMessage):
         suspect: The replicas that reported corrupt or missing data and have not recovered yet.
         leader_online: Whether the leader is unfenced and can open its log. The last in-sync replica remains the leader
             while it is down, and this field is then false.
+        remote: The state in the object store, or None if the topic is not tiered.
     """
 
     partition: int
@@ -81,6 +102,7 @@ class PartitionInfo(ApiMessage):
     unclean_epoch: int = -1
     suspect: list[int] = []
     leader_online: bool = True
+    remote: RemotePointer | None = None
 
     @property
     def leader_endpoint(self) -> Endpoint | None:
@@ -100,6 +122,7 @@ class TopicInfo(ApiMessage):
         schema: All versions of the topic's schema.
         configs: The effective value of every setting, by dotted name.
         overrides: The names of the settings that were set on this topic.
+        remote_uri: The topic's directory in the object store, or "" if it is not tiered.
     """
 
     name: str
@@ -108,6 +131,7 @@ class TopicInfo(ApiMessage):
     configs: dict[str, str]
     partitions: list[PartitionInfo]
     overrides: list[str] = []
+    remote_uri: str = ""
 
     @property
     def typed(self) -> bool:

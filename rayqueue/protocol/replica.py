@@ -546,6 +546,7 @@ class LogDescription(ApiMessage):
 
     Attributes:
         last_marker_offset: No marker or aborted record is above this offset. It is -1 if the log has never had one.
+        local_start: The first offset on the disk. It is above `log_start` if earlier records are in the object store.
     """
 
     topic_id: bytes
@@ -559,6 +560,7 @@ class LogDescription(ApiMessage):
     leader_epoch: int
     last_stable_offset: int
     last_marker_offset: int
+    local_start: int = 0
 
 
 class DescribeLogsResponse(ApiMessage):

@@ -89,6 +89,7 @@ ADMIN_ARGUMENTS = {
     "reassign_partitions": ({PARTITION: [0]},),
     "resend_dead_letters": ("q",),
     "reset_group_offsets": ("g",),
+    "restore_topic": ("t",),
 }
 
 pytestmark = [

@@ -13,6 +13,7 @@ import contextlib
 import dataclasses
 import difflib
 import logging
+import os
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -34,6 +35,7 @@ from rayqueue.client.admin.descriptions import (
     TopicDescription,
 )
 from rayqueue.client.admin.queues import DeadLetterBacklog, QueueDescription
+from rayqueue.client.admin.restores import TopicRestore, describe_restore
 from rayqueue.client.admin.schema_changes import (
     SchemaEdit,
     SchemaVersion,
@@ -51,6 +53,7 @@ from rayqueue.client.arguments import (
     as_int64,
     check_text,
     partition_key,
+    positive_int,
     timestamp_ms,
     topic_names,
     topic_partition,
@@ -65,6 +68,7 @@ from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC, check_t
 from rayqueue.config.settings import merge
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
+    BrokerNotAvailable,
     ConcurrentTransactions,
     ConfigError,
     GroupNotEmpty,
@@ -173,6 +177,7 @@ from rayqueue.protocol.share import (
     ShareStateRequest,
     StartOffset,
 )
+from rayqueue.protocol.tiering import RESTORE_TOPIC, RestoreTopicRequest
 from rayqueue.types import OFFSET_END, TopicPartition
 
 log = logging.getLogger("rayqueue.client")
@@ -186,6 +191,7 @@ PartitionKey = tuple[str, int]
 CHANGE_TIMEOUT_MS = 30_000
 # The additional time that the client waits for the coordinator's response.
 CHANGE_MARGIN_S = 5.0
+RESTORE_TIMEOUT_S = 600.0  # A restore makes several requests to the object store for each partition.
 # The time that a broker has to replay a change before the client stops waiting for it.
 PROPAGATION_TIMEOUT_S = 2.0
 # The time after which a description reports a leader as unavailable.
@@ -249,6 +255,24 @@ class AdminCore:
         # The topic is unknown if an earlier attempt deleted it and the response was lost.
         with contextlib.suppress(UnknownTopicOrPartition):
             _check_results(response.results, "delete")
+
+    async def restore_topic(
+        self, name: str, uri: str | os.PathLike[str] | None, replication_factor: int | None
+    ) -> TopicRestore:
+        request = RestoreTopicRequest(
+            check_text(name, "The name of the topic"),
+            "" if uri is None else check_text(os.fspath(uri) if isinstance(uri, os.PathLike) else uri, "The URI"),
+            uuid.uuid4().bytes,
+            -1 if replication_factor is None else positive_int(replication_factor, "replication_factor"),
+        )
+        # All clients choose the same broker, which runs one restore at a time.
+        alive = [broker for broker in (await self._refresh([])).brokers if broker.alive]
+        if not alive:
+            raise BrokerNotAvailable("No broker is available. Run `rayqueue status` to check the cluster.")
+        call = self._network.call(Endpoint(-1, alive[0].host, alive[0].port, ""), RESTORE_TOPIC, request)
+        response = await self._scheduler.with_timeout(call, RESTORE_TIMEOUT_S)
+        await self._await_brokers(response.index)
+        return describe_restore(name, response)
 
     async def create_partitions(self, name: str, partitions: int) -> None:
         current = len((await self._topic(name)).partitions)
@@ -838,11 +862,14 @@ class AdminCore:
         await self._refresh([])
         timeout = CHANGE_TIMEOUT_MS / 1000 + CHANGE_MARGIN_S
         response = await self._scheduler.with_timeout(self._metadata.call_coordinator(api, request, timeout), timeout)
-        self._change_index = max(self._change_index, response.index)
-        # Another client may ask any broker next, and it must see the change.
-        brokers = (await self._refresh([])).brokers
-        await self._scheduler.gather(self._await_replay(broker, response.index) for broker in brokers if broker.alive)
+        await self._await_brokers(response.index)
         return response
+
+    async def _await_brokers(self, index: int) -> None:
+        """Waits until the live brokers have replayed a change, because another client may ask any of them next."""
+        self._change_index = max(self._change_index, index)
+        brokers = (await self._refresh([])).brokers
+        await self._scheduler.gather(self._await_replay(broker, index) for broker in brokers if broker.alive)
 
     async def _await_replay(self, broker: BrokerInfo, index: int) -> None:
         call = self._network.call(Endpoint(-1, broker.host, broker.port, ""), METADATA, MetadataRequest([], index))

@@ -77,6 +77,9 @@ class PartitionDescription:
         suspect: The replicas that found corrupt or missing data and have not recovered yet.
         last_stable_offset: The first offset of the oldest open transaction, or `end_offset` if there is none.
         skipped_offsets: The number of offsets below `last_stable_offset` that markers and aborted records take.
+        local_start_offset: The first offset on the leader's disk. Earlier records are only in the object store.
+        tiered_offset: The offset after the last uploaded record, or `None` if the topic is not tiered.
+        remote_size: The size of the partition's files in the object store in bytes, or `None` if it is not tiered.
     """
 
     partition: int
@@ -98,6 +101,16 @@ class PartitionDescription:
     suspect: list[int] = field(default_factory=list)
     last_stable_offset: int | None = None
     skipped_offsets: int | None = None
+    local_start_offset: int | None = None
+    tiered_offset: int | None = None
+    remote_size: int | None = None
+
+    @property
+    def upload_lag(self) -> int | None:
+        """The number of offsets that can be uploaded and are not in the object store yet, or `None`."""
+        if self.tiered_offset is None or self.last_stable_offset is None or self.start_offset is None:
+            return None
+        return max(0, self.last_stable_offset - max(self.tiered_offset, self.start_offset))
 
     @property
     def records(self) -> int | None:
@@ -120,6 +133,7 @@ class TopicDescription:
         configs: The effective value of every setting, as a string, by dotted name.
         overrides: The names of the settings that were set on this topic.
         schema_version: The version of `schema`, which starts at 1, or `None` for an untyped topic.
+        remote_uri: The topic's directory in the object store, or `None` if the topic is not tiered.
     """
 
     name: str
@@ -130,6 +144,7 @@ class TopicDescription:
     configs: dict[str, str]
     overrides: list[str]
     schema_version: int | None = None
+    remote_uri: str | None = None
 
     @property
     def replication_factor(self) -> int:
@@ -150,6 +165,11 @@ class TopicDescription:
         return sum(known) if len(known) == len(self.partitions) else None
 
     @property
+    def remote_size(self) -> int | None:
+        """The size of the topic's files in the object store in bytes, or `None` if the topic is not tiered."""
+        return None if self.remote_uri is None else sum(p.remote_size or 0 for p in self.partitions)
+
+    @property
     def internal(self) -> bool:
         """Whether this is an internal topic, such as `__consumer_offsets`."""
         return self.name.startswith(INTERNAL_PREFIX)
@@ -163,12 +183,14 @@ class TopicDescription:
             "replication_factor": self.replication_factor,
             "records": self.records,
             "size": self.size,
+            "remote_uri": self.remote_uri,
+            "remote_size": self.remote_size,
             "schema": None if self.schema is None else {f.name: str(ColumnType(f)) for f in self.schema},
             "schema_version": self.schema_version,
             "key_column": self.key_column,
             "configs": dict(self.configs),
             "overrides": list(self.overrides),
-            "partitions": [{**asdict(p), "records": p.records} for p in self.partitions],
+            "partitions": [{**asdict(p), "records": p.records, "upload_lag": p.upload_lag} for p in self.partitions],
         }
 
     def __repr__(self) -> str:
@@ -609,6 +631,7 @@ def describe_topic(topic: TopicInfo, logs: Logs, skipped: Skipped) -> TopicDescr
         configs=dict(sorted(topic.configs.items())),
         overrides=sorted(topic.overrides),
         schema_version=topic.schema.version if topic.typed else None,
+        remote_uri=topic.remote_uri or None,
     )
 
 
@@ -626,12 +649,15 @@ def describe_partition(info: PartitionInfo, log: LogDescription | str, skipped: 
         elr=list(info.elr),
         unclean_epoch=info.unclean_epoch,
         suspect=list(info.suspect),
+        tiered_offset=None if info.remote is None else info.remote.end_offset,
+        remote_size=None if info.remote is None else info.remote.size,
     )
     if isinstance(log, str):
         return replace(description, error=log)
     return replace(
         description,
         start_offset=log.log_start,
+        local_start_offset=log.local_start,
         end_offset=log.high_watermark,
         size=log.size,
         segments=log.segments,

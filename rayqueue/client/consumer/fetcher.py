@@ -41,6 +41,7 @@ from rayqueue.errors import (
     OffsetOutOfRange,
     ProtocolError,
     RayQueueError,
+    RemoteStorageError,
     SchemaMismatch,
     StorageError,
     UnknownTopicOrPartition,
@@ -609,6 +610,8 @@ class Fetcher:
     def _on_part_error(self, session: FetchSession, state: TopicPartitionState, part: FetchPart) -> None:
         error = from_code(part.error, part.message)
         is_outdated = not part.error or 0 <= part.leader_epoch < state.leader_epoch
+        if isinstance(error, RemoteStorageError):
+            self._warn(f"Waiting for the object store to read {state}: {error}")
         if is_outdated or _needs_new_metadata(error) or self._reads_from_follower(state, session):
             self._leave_replica(state, session)
         elif isinstance(error, StorageError):

@@ -11,10 +11,12 @@ from typing import NamedTuple
 
 from rayqueue.errors import (
     CorruptLog,
+    CorruptRemoteObject,
     InvalidRecord,
     NotEnoughReplicas,
     QueueFull,
     RayQueueError,
+    RemoteStorageError,
     SchemaMismatch,
     StorageError,
     TooManyProducers,
@@ -249,6 +251,8 @@ _FIRST_NATIVE_CODE = 1000
 _EQUIVALENT_CODES = {
     SchemaMismatch.code: InvalidRecord.code,
     CorruptLog.code: StorageError.code,
+    CorruptRemoteObject.code: StorageError.code,
+    RemoteStorageError.code: StorageError.code,
     # Every Kafka producer retries after these errors, and knows that its batch was not written.
     TooManyProducers.code: NotEnoughReplicas.code,
     QueueFull.code: NotEnoughReplicas.code,

@@ -34,9 +34,20 @@ from rayqueue.errors import (
     RequestTimeout,
 )
 from rayqueue.protocol import controller as messages
+from rayqueue.protocol import tiering as tiering_messages
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import ChangeResponse, MetadataRequest
-from rayqueue.server.coordination import brokers, drains, features, partitions, queues, recovery, settings, topics
+from rayqueue.server.coordination import (
+    brokers,
+    drains,
+    features,
+    partitions,
+    queues,
+    recovery,
+    settings,
+    tiering,
+    topics,
+)
 from rayqueue.server.coordination.metadata import (
     ActorKey,
     BrokerDrainRecord,
@@ -193,6 +204,9 @@ COMMANDS: dict[type, _Handler] = {
     messages.DescribeGroupConfigRequest: _with_state(queues.describe_group_config),
     messages.AlterGroupConfigRequest: _with_state(queues.alter_group_config),
     messages.OpenQueueRequest: _with_context(queues.open_queue),
+    tiering_messages.CommitRemoteLogRequest: _with_state(tiering.commit_remote_log),
+    tiering_messages.FinishRemoteDeletionRequest: _with_state(tiering.finish_remote_deletion),
+    tiering_messages.AttachTopicRequest: _with_context(tiering.attach_topic),
     messages.DescribeClusterConfigRequest: _with_state(settings.describe_cluster_config),
     messages.AlterClusterConfigRequest: _with_state(settings.alter_cluster_config),
     settings.StartSettings: _with_state(settings.start_running_cluster),

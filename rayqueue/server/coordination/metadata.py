@@ -31,6 +31,7 @@ from rayqueue.protocol.controller import (
     MetadataRequest,
     MetadataResponse,
     PartitionInfo,
+    RemotePointer,
     TokenSource,
     TopicInfo,
 )
@@ -245,6 +246,39 @@ class GroupConfigRecord(_Record, frozen=True, tag=31):
     overrides: dict[str, str]
 
 
+class RemoteLogRecord(_Record, frozen=True, tag=32):
+    """Gives a topic a directory in the object store, or ends its tiering if `uri` is "".
+
+    Attributes:
+        generation: The generation in which this cluster owns the directory. See `remote.manifests`.
+    """
+
+    topic_id: bytes
+    uri: str
+    generation: int
+
+
+class RemotePointerRecord(_Record, frozen=True, tag=33):
+    """Commits the state of a tiered partition. The last six fields are those of `RemotePointer`."""
+
+    topic_id: bytes
+    partition: int
+    sequence: int
+    start_offset: int
+    end_offset: int
+    size: int
+    last_gap_offset: int
+    uploaded_ms: int
+
+
+class RemoteDeletionRecord(_Record, frozen=True, tag=34):
+    """Records that the files in a directory of the object store must be deleted, or that they have been."""
+
+    uri: str
+    generation: int
+    is_finished: bool = False
+
+
 class RemoveTopicRecord(_Record, frozen=True, tag=8):
     """Deletes a topic with its partitions and settings."""
 
@@ -407,6 +441,9 @@ Record = (
     | PartitionRecord
     | ConfigRecord
     | GroupConfigRecord
+    | RemoteLogRecord
+    | RemotePointerRecord
+    | RemoteDeletionRecord
     | RemoveTopicRecord
     | ProducerIdsRecord
     | ActorFencingRecord
@@ -480,6 +517,7 @@ class Topic(msgspec.Struct):
         overrides: The settings that were set on this topic, as text by dotted name.
         partitions: The partitions, in order.
         factors: The number of partitions with each replication factor. A reassignment can make them differ.
+        remote_pointers: The latest record of each tiered partition that has one, by partition number.
     """
 
     name: str
@@ -488,6 +526,12 @@ class Topic(msgspec.Struct):
     overrides: dict[str, str]
     partitions: list[PartitionRecord]
     factors: dict[int, int]
+    remote_pointers: dict[int, RemotePointerRecord] = {}
+
+    def remote_pointer(self, partition: int) -> RemotePointer:
+        """Returns the committed state of a partition in the object store."""
+        record = self.remote_pointers.get(partition)
+        return RemotePointer() if record is None else RemotePointer(*msgspec.structs.astuple(record)[2:])
 
     @property
     def replication_factor(self) -> int:
@@ -552,6 +596,8 @@ class ClusterState:
         deleted: The ids of the most recently deleted topics. A replica actor keeps the data of an unknown topic that
             is not listed here, because the metadata may have been restored from a backup.
         group_overrides: The settings of each share group that has any, as in `GroupConfigRecord`.
+        remote_logs: The directory of each tiered topic, by topic id.
+        remote_deletions: The directories whose files have not been deleted yet, by their location.
         lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
         reassigning: The topic id and number of each partition that is being reassigned.
         leaderless: The partitions that have no leader, or whose leader is unregistered or cannot open its log.
@@ -581,6 +627,8 @@ class ClusterState:
         self.topics_by_id: dict[bytes, Topic] = {}
         self.deleted: dict[bytes, None] = {}
         self.group_overrides: dict[str, dict[str, str]] = {}
+        self.remote_logs: dict[bytes, RemoteLogRecord] = {}
+        self.remote_deletions: dict[str, RemoteDeletionRecord] = {}
         self.lowered_min_isr: dict[bytes, LoweredMinIsrRecord] = {}
         self.reassigning: set[tuple[bytes, int]] = set()
         self.leaderless: set[tuple[bytes, int]] = set()
@@ -656,6 +704,17 @@ class ClusterState:
                 self.group_overrides.pop(record.group_id, None)
                 if record.overrides:
                     self.group_overrides[record.group_id] = record.overrides
+            case RemoteLogRecord():
+                self._created_topic(record.topic_id).remote_pointers.clear()
+                self.remote_logs.pop(record.topic_id, None)
+                if record.uri:
+                    self.remote_logs[record.topic_id] = record
+            case RemotePointerRecord():
+                self._created_topic(record.topic_id).remote_pointers[record.partition] = record
+            case RemoteDeletionRecord():
+                self.remote_deletions.pop(record.uri, None)
+                if not record.is_finished:
+                    self.remote_deletions[record.uri] = record
             case LoweredMinIsrRecord():
                 self.lowered_min_isr[record.topic_id] = record
             case RemoveTopicRecord():
@@ -699,6 +758,7 @@ class ClusterState:
                 self.reassigning.discard((topic_id, partition.partition))
                 self.leaderless.discard((topic_id, partition.partition))
         self.lowered_min_isr.pop(topic_id, None)
+        self.remote_logs.pop(topic_id, None)
         self.deleted[topic_id] = None
         if len(self.deleted) > DELETED_MAX:
             del self.deleted[next(iter(self.deleted))]
@@ -761,6 +821,9 @@ class ClusterState:
             records.append(TopicRecord(topic.name, topic.topic_id, topic.schema))
             records += [ConfigRecord(topic.topic_id, name, value) for name, value in topic.overrides.items()]
             records += topic.partitions
+            if topic.topic_id in self.remote_logs:
+                records += [self.remote_logs[topic.topic_id], *topic.remote_pointers.values()]
+        records += self.remote_deletions.values()
         records += [GroupConfigRecord(*group) for group in self.group_overrides.items()]
         records += self.lowered_min_isr.values()
         if self.size:
@@ -1089,6 +1152,10 @@ def _describe_broker(state: ClusterState, broker: BrokerRecord) -> BrokerInfo:
 def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
     """Describes a topic with its effective settings and its partitions."""
     partitions = [_describe_partition(state, partition) for partition in topic.partitions]
+    remote = state.remote_logs.get(topic.topic_id)
+    if remote is not None:
+        for partition in partitions:
+            partition.remote = topic.remote_pointer(partition.partition)
     return TopicInfo(
         topic.name,
         topic.topic_id,
@@ -1096,6 +1163,7 @@ def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
         state.configs(topic),
         partitions,
         sorted(topic.overrides),
+        "" if remote is None else remote.uri,
     )
 
 

@@ -63,6 +63,8 @@ from rayqueue.server.coordination.metadata import (
     GroupConfigRecord,
     PartitionRecord,
     Record,
+    RemoteDeletionRecord,
+    RemoteLogRecord,
     RemoveTopicRecord,
     SchemaRecord,
     SettingsRecord,
@@ -74,6 +76,9 @@ from rayqueue.server.coordination.partitions import check_min_insync, clear_elrs
 from rayqueue.server.coordination.placement import ReplicaPlacer
 
 TOPIC_ID_BYTES = 16
+REMOTE_STORAGE_ENABLE = "remote.storage.enable"
+# The name of a directory has at most 255 bytes, and a topic name can have 249.
+MAX_TOPIC_NAME_IN_URI = 150
 # An internal topic ignores the cluster's topic defaults. It is always read in full, so it is compacted. Its segments
 # are small, because the active segment is never compacted.
 INTERNAL_TOPIC_SETTINGS = {
@@ -194,9 +199,7 @@ class TopicCreator:
 
     def add(self, spec: TopicSpec) -> None:
         """Creates a user's topic. A known topic id identifies a retry, which succeeds without a change."""
-        check_topic_name(spec.name)
-        if spec.name in INTERNAL_TOPICS:
-            raise InvalidTopic(f"The topic name {spec.name!r} is reserved. Choose a different name.")
+        _check_user_topic_name(spec.name)
         if spec.topic_id in self._state.deleted:
             return  # The first attempt created the topic, and it has been deleted since. Its id must not be reused.
         if topic := self._state.topics.get(spec.name):
@@ -206,8 +209,17 @@ class TopicCreator:
                 return
         self.create(spec)
 
-    def create(self, spec: TopicSpec) -> None:
-        """Validates and creates a topic, which may be internal."""
+    def restore(self, spec: TopicSpec, schema: SchemaDefinition, remote: RemoteLogRecord) -> None:
+        """Creates a user's topic with all versions of its schema, and with a directory that already has its files."""
+        _check_user_topic_name(spec.name)
+        if schema.typed:
+            self._context.schemas.first_columns(schema.first_columns)
+        self.create(spec, schema, remote)
+
+    def create(
+        self, spec: TopicSpec, schema: SchemaDefinition | None = None, remote: RemoteLogRecord | None = None
+    ) -> None:
+        """Validates and creates a topic, which may be internal. Only a restore passes the last two arguments."""
         if spec.name in self._names:
             raise TopicAlreadyExists(
                 f"Topic {spec.name!r} already exists. Pass exist_ok=True (--exist-ok) to accept an existing topic."
@@ -233,19 +245,39 @@ class TopicCreator:
                 f"have {MAX_SCHEMA_BYTES} in total. Use fewer fields, shorter names or less field metadata."
             )
         self._schema_bytes += len(spec.schema)
-        schema = SchemaDefinition(spec.schema and schemas.first_columns(spec.schema), spec.key_column)
+        schema = schema or SchemaDefinition(spec.schema and schemas.first_columns(spec.schema), spec.key_column)
         _check_keys(schemas, schema, configs)
         check_effective_settings(overrides, config.topic_defaults)
 
         topic_id = spec.topic_id or self._context.new_topic_id()
         partitions = _new_partitions(self._placer, topic_id, range(count), factor, spec.assignments or None)
+        if remote is None and overrides.get(REMOTE_STORAGE_ENABLE) == "true":
+            remote = _new_remote_log(self._state, spec.name, topic_id, self._context)
         self.records.append(TopicRecord(spec.name, topic_id, schema))
+        self.records += [remote] if remote else []
         self.records += [ConfigRecord(topic_id, name, value) for name, value in sorted(overrides.items())]
         self.records += partitions
         self.waits[spec.name] = partial(_leader_actors, self._state, topic_id)
         self._ids.add(topic_id)
         self._names.add(spec.name)
         self._partition_count += count
+
+
+def _check_user_topic_name(name: str) -> None:
+    check_topic_name(name)
+    if name in INTERNAL_TOPICS:
+        raise InvalidTopic(f"The topic name {name!r} is reserved. Choose a different name.")
+
+
+def _new_remote_log(state: ClusterState, name: str, topic_id: bytes, context: ControllerContext) -> RemoteLogRecord:
+    """Chooses a directory. Its id is not the topic's, because the tiering of a topic can end and start again."""
+    root = state.config.remote_storage_uri
+    if root is None:
+        raise ConfigError(
+            f"Topic {name!r} cannot be tiered, because the cluster has no object store. Run `rayqueue config set "
+            "remote.storage.uri=URI` with a directory or a bucket."
+        )
+    return RemoteLogRecord(topic_id, f"{root}/{name[:MAX_TOPIC_NAME_IN_URI]}-{context.new_topic_id().hex()}", 1)
 
 
 def topic_size(state: ClusterState, spec: TopicSpec) -> tuple[int, int]:
@@ -334,6 +366,8 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
             continue
         waits[name] = _hosting_actors(state, topic).copy
         records.append(RemoveTopicRecord(topic.topic_id))
+        if (remote := state.remote_logs.get(topic.topic_id)) is not None:
+            records.append(RemoteDeletionRecord(remote.uri, remote.generation))
         if state.is_queue(name):
             records.append(GroupConfigRecord(name, {}))
         results.append(NamedError(name))
@@ -391,7 +425,25 @@ def config_records(state: ClusterState, request: AlterConfigRequest, context: Co
     if MIN_INSYNC_REPLICAS in changed:
         effective = effective_configs(overrides, state.topic_defaults, topic.smallest_factor)
         records += clear_elrs(topic.partitions, int(effective[MIN_INSYNC_REPLICAS]))
-    return records
+    return records + _tiering_records(state, topic, configs, context)
+
+
+def _tiering_records(
+    state: ClusterState, topic: Topic, configs: Mapping[str, str], context: ControllerContext
+) -> list[Record]:
+    """Returns the records that start or end the tiering of a topic whose settings become `configs` (KIP-950)."""
+    remote = state.remote_logs.get(topic.topic_id)
+    if configs.get(REMOTE_STORAGE_ENABLE) == "true":
+        return [] if remote else [_new_remote_log(state, topic.name, topic.topic_id, context)]
+    if remote is None:
+        return []
+    if configs.get("remote.log.delete.on.disable") != "true":
+        raise ConfigError(
+            f"Choose what happens to the records of topic {topic.name!r} in the object store. To keep them and stop "
+            "the uploads, set remote.log.copy.disable=true instead. To delete them, also set "
+            "remote.log.delete.on.disable=true."
+        )
+    return [RemoteLogRecord(topic.topic_id, "", 0), RemoteDeletionRecord(remote.uri, remote.generation)]
 
 
 def alter_schema(state: ClusterState, request: AlterSchemaRequest, context: ControllerContext) -> ControllerResult:

@@ -139,7 +139,8 @@ class FetchApi:
         progress.readable_end = bounds.limit
         if not bounds.log_start <= progress.offset <= bounds.log_end:
             raise OffsetOutOfRange(f"Offset {progress.offset} is outside partition {partition}.")
-        return partition if progress.offset < bounds.limit else None
+        is_readable = progress.offset < bounds.limit and partition.prepare_read(progress.offset, cached.wake)
+        return partition if is_readable else None
 
     async def _read(self, fetch: _Fetch, progress: _PartitionFetch, partition: Partition) -> None:
         """Adds the new records of a partition that has just been examined to the response.

@@ -15,6 +15,7 @@ from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.kafka.partitions import LocalPartitions, isolation_of, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.apis import DELETE_RECORDS_TIMEOUT_S
+from rayqueue.server.replication.log_queries import offset_for_timestamp, offset_of_largest_timestamp
 from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH
 
@@ -88,16 +89,17 @@ class LogApis:
 
 
 async def _list_offset(isolation: FetchIsolation, partition: Partition, entry: Message) -> Message:
-    log, end, timestamp = partition.leader_log(), partition.read_bounds(isolation).limit, entry["timestamp"]
+    partition.leader_log()
+    end, timestamp = partition.read_bounds(isolation).limit, entry["timestamp"]
     found: tuple[int, int] | None
     if timestamp == LATEST_TIMESTAMP:
         return {"offset": end, "leader_epoch": partition.leader_epoch}
     if timestamp == EARLIEST_TIMESTAMP:
-        found = log.start_offset, -1
+        found = partition.log_start_offset, -1
     elif timestamp == MAX_TIMESTAMP:
-        found = await partition.read_log(lambda log: log.offset_of_largest_timestamp(end))
+        found = await offset_of_largest_timestamp(partition, end)
     elif timestamp >= 0:
-        found = await partition.read_log(lambda log: log.offset_for_timestamp(timestamp, end))
+        found = await offset_for_timestamp(partition, timestamp, end)
     else:
         raise UnsupportedVersion(f"The special timestamp {timestamp} is not supported.")
     if found is None:

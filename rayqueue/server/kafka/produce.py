@@ -192,7 +192,7 @@ class ProduceApi:
                 log = append.partition.log
                 append.response["base_offset"] = result.base_offset
                 append.response["log_append_time"] = result.timestamp
-                append.response["log_start_offset"] = -1 if log is None else log.start_offset
+                append.response["log_start_offset"] = -1 if log is None else append.partition.log_start_offset
             _complete(request, future)
 
         charges, size = request.connection.charges, sum(len(data) for _, _, data in converted)

@@ -31,9 +31,9 @@ from rayqueue.format.segment import LogSlice
 from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.conversion import StoredRecords, ends_with_gap, to_kafka_inline
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.server.replication.partition import FetchIsolation, Partition, ReadBounds
-from rayqueue.server.replication.read_cache import ExpiringCache, RecentWrites, content_of
-from rayqueue.server.storage.log import Log
+from rayqueue.server.replication.expiring_cache import ExpiringCache
+from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition, ReadBounds
+from rayqueue.server.replication.read_cache import RecentWrites, content_of
 
 MAX_SHARED_BYTES = 32 << 20
 SHARED_LIFETIME_S = 2.0
@@ -90,7 +90,7 @@ class RecordReader:
             allows_zstd: Whether the consumer can read that codec.
 
         Raises:
-            RayQueueError: See `Partition.read_log`.
+            RayQueueError: See `Partition.read_at`.
         """
         bounds = partition.read_bounds(isolation)
         end, content = bounds.limit, (content_of(partition), isolation)
@@ -146,7 +146,8 @@ class RecordReader:
         self, partition: Partition, content: Hashable, offset: int, bounds: ReadBounds, limit: int, allows_zstd: bool
     ) -> Converted:
         stored = self._remainders.take((content, offset))
-        converted, remainder = await partition.read_log(partial(_convert, stored, offset, bounds, limit, allows_zstd))
+        convert = partial(_convert, stored, offset, bounds, limit, allows_zstd)
+        converted, remainder = await partition.read_at(offset, convert)
         if remainder is not None:
             self._remainders.put((content, converted.next_offset), remainder, remainder.size)
         return converted
@@ -162,7 +163,7 @@ async def convert_batches(partition: Partition, batches: LogSlice, limit: int) -
     if len(batches.data) <= MAX_INLINE_INPUT_BYTES and (converted := _convert_inline(partition, [batches], end, limit)):
         return converted
 
-    def convert(log: Log) -> Converted:
+    def convert(log: BatchSource) -> Converted:
         bounds = ReadBounds(first, end, end)
         return _convert(StoredRecords(batches, log.schemas), first, bounds, min(limit, MAX_READ_BYTES), True, log)[0]
 
@@ -180,7 +181,7 @@ def _convert_inline(partition: Partition, slices: list[LogSlice], end: int, limi
 
 
 def _convert(
-    stored: StoredRecords | None, offset: int, bounds: ReadBounds, limit: int, allows_zstd: bool, log: Log
+    stored: StoredRecords | None, offset: int, bounds: ReadBounds, limit: int, allows_zstd: bool, log: BatchSource
 ) -> tuple[Converted, StoredRecords | None]:
     """Converts the records from `offset` on to Kafka batches. This runs on the read pool.
 
@@ -190,7 +191,7 @@ def _convert(
         bounds: The readable offsets and the aborted transactions, from before the read.
         limit: The maximum size before compression. Only a single record and a control batch can exceed it.
         allows_zstd: Whether the consumer can read that codec.
-        log: The partition's log.
+        log: The partition's log, or its row group with `offset`.
 
     Returns:
         The Kafka batches, and the batches that were read if some of their records did not fit.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from time import perf_counter
 from typing import TypeVar
@@ -17,7 +17,6 @@ import pyarrow as pa
 from rayqueue.errors import (
     FencedLeaderEpoch,
     NotEnoughReplicas,
-    OffsetOutOfRange,
     ProtocolError,
     RayQueueError,
     RequestTimeout,
@@ -36,8 +35,10 @@ from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.protocol.transactions import WRITE_MARKERS, WriteMarkersRequest
+from rayqueue.remote.reader import Interval, RemoteLogReader
 from rayqueue.server.replication.fetch_session import ConsumerSession, ReplicationSession
-from rayqueue.server.replication.partition import FetchIsolation, Partition, ReadBounds
+from rayqueue.server.replication.log_queries import offset_for_timestamp, search_both
+from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition
 from rayqueue.server.replication.pending_appends import AppendOrigin, DelayedProduce
 from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.storage.log import Log
@@ -47,12 +48,14 @@ Result = TypeVar("Result")
 BatchMask = npt.NDArray[np.bool_]
 
 DELETE_RECORDS_TIMEOUT_S = 10.0
+REMOTE_LOOKUP_TIMEOUT_S = 0.5
 # A smaller produce request is not charged to the memory account. `max.in.flight.requests` bounds the sum of them.
 MIN_CHARGED_BYTES = 2048
 MAX_SPLITS_PER_RESPONSE = 65_536
 # The client continues a search for written records that stops at one of these limits.
 MAX_SEARCHED_BATCHES = 1 << 20
 MAX_INTERVALS = 10_000
+MAX_SEARCHED_ROW_GROUPS = 16
 
 
 class ProduceSession:
@@ -217,15 +220,15 @@ class ReplicaApis:
 
     async def _find_offset(self, query: rpc.OffsetQuery) -> rpc.OffsetResult:
         partition = self._manager.get_partition(query.topic_id, query.partition)
-        log = partition.leader_log()
+        partition.leader_log()
         limit = partition.read_bounds(FetchIsolation.of_consumer(query.read_committed)).limit
         if query.leader_epoch > partition.leader_epoch:
             raise FencedLeaderEpoch(f"The leader of partition {partition} has not seen epoch {query.leader_epoch}.")
         if query.timestamp == rpc.EARLIEST_TIMESTAMP:
-            return rpc.OffsetResult(log.start_offset)
+            return rpc.OffsetResult(partition.log_start_offset)
         if query.timestamp == rpc.LATEST_TIMESTAMP:
             return rpc.OffsetResult(limit, last_marker_offset=partition.last_marker_offset)
-        found = await partition.read_log(lambda log: log.offset_for_timestamp(query.timestamp, limit))
+        found = await offset_for_timestamp(partition, query.timestamp, limit)
         return rpc.OffsetResult(*found) if found else rpc.OffsetResult()
 
     async def _find_timestamps(self, request: rpc.FindTimestampsRequest) -> rpc.ListOffsetsResponse:
@@ -237,7 +240,13 @@ class ReplicaApis:
             find = partial(log.timestamp_for_offset, query.offset, bounds.limit, bounds.aborted)
             return lambda: rpc.OffsetResult(*(find() or (-1, -1)))
 
-        return rpc.ListOffsetsResponse(await self._run_lookups(request.queries, prepare, rpc.OffsetResult))
+        async def add_remote(found: tuple[rpc.TimestampQuery, rpc.OffsetResult]) -> rpc.OffsetResult:
+            query, local = found
+            remote = await self._look_up_remote(query, query.offset, RemoteLogReader.first_record)
+            return rpc.OffsetResult(*remote) if remote and not local.error else local
+
+        results = await self._run_lookups(request.queries, prepare, rpc.OffsetResult)
+        return rpc.ListOffsetsResponse(await map_in_steps(add_remote, zip(request.queries, results, strict=True)))
 
     async def _count_skipped(self, request: rpc.CountSkippedRequest) -> rpc.CountSkippedResponse:
         def prepare(query: rpc.RangeQuery) -> Callable[[], rpc.SkippedResult]:
@@ -247,7 +256,38 @@ class ReplicaApis:
             end = min(query.end, bounds.limit)
             return lambda: rpc.SkippedResult(log.count_skipped(query.start, end, bounds.aborted))
 
-        return rpc.CountSkippedResponse(await self._run_lookups(request.queries, prepare, rpc.SkippedResult))
+        async def add_remote(found: tuple[rpc.RangeQuery, rpc.SkippedResult]) -> rpc.SkippedResult:
+            query, result = found
+
+            def count(reader: RemoteLogReader, start: int, end: int) -> int:
+                return reader.count_skipped(start, max(start, min(end, query.end)))
+
+            result.count += await self._look_up_remote(query, query.start, count) or 0
+            return result
+
+        results = await self._run_lookups(request.queries, prepare, rpc.SkippedResult)
+        return rpc.CountSkippedResponse(await map_in_steps(add_remote, zip(request.queries, results, strict=True)))
+
+    async def _look_up_remote(
+        self,
+        query: rpc.RangeQuery | rpc.TimestampQuery,
+        offset: int,
+        read: Callable[[RemoteLogReader, int, int], Result],
+    ) -> Result | None:
+        """Runs the part of a lookup that is below the local log. Returns None if there is none or the store fails.
+
+        Monitoring must continue while the store is down. It then shows the local figures, and `status` has the error.
+        """
+        partition = self._manager.partitions.get((query.topic_id, query.partition))
+        if partition is None or partition.remote is None or partition.leader is None or partition.log is None:
+            return None
+        start, end = max(offset, partition.log_start_offset), partition.log.start_offset
+        if start >= end:
+            return None
+        try:
+            return await partition.remote_log.query(lambda reader: read(reader, start, end), REMOTE_LOOKUP_TIMEOUT_S)
+        except RayQueueError:
+            return None
 
     async def _run_lookups(
         self,
@@ -305,7 +345,7 @@ class ReplicaApis:
     async def _describe_producers(self, request: rpc.DescribeProducersRequest) -> rpc.DescribeProducersResponse:
         async def describe(query: rpc.ProducerQuery) -> rpc.ProducerResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
-            log = partition.leader_log()
+            partition.leader_log()
             next_sequence, end_offset = partition.unified_log.producers.position(query.producer_id)
             if end_offset > partition.high_watermark:
                 # The next leader may lack these records, so the caller must not skip them yet.
@@ -314,7 +354,8 @@ class ReplicaApis:
                 )
             entry = partition.unified_log.producers.entries.get(query.producer_id)
             epoch = -1 if entry is None else entry.producer_epoch
-            return rpc.ProducerResult(next_sequence, deleted=0 < end_offset <= log.start_offset, producer_epoch=epoch)
+            is_deleted = 0 < end_offset <= partition.log_start_offset
+            return rpc.ProducerResult(next_sequence, deleted=is_deleted, producer_epoch=epoch)
 
         return rpc.DescribeProducersResponse(await _run_queries(request.queries, describe, rpc.ProducerResult))
 
@@ -323,8 +364,7 @@ class ReplicaApis:
 
         async def measure(query: rpc.RangeQuery) -> rpc.MeasureResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
-            isolation = FetchIsolation.of_consumer(query.read_committed)
-            return await _search(partition, query.start, isolation, partial(_measure_range, query, splits, partition))
+            return await _measure_range(partition, query, splits)
 
         return rpc.MeasureResponse(await _run_queries(request.queries, measure, rpc.MeasureResult))
 
@@ -335,8 +375,13 @@ class ReplicaApis:
             end, aborted = partition.high_watermark, partition.read_bounds(FetchIsolation.TXN_COMMITTED).aborted
             unstable = partition.unified_log.producers.transactions.unstable or ()
             undecided = [one.producer_id for one in unstable if one.marker_offset >= end]
-            search = partial(_find_intervals, partial(_written_batches, query, aborted, undecided), end)
-            return await _search(partition, query.offset, FetchIsolation.HIGH_WATERMARK, search)
+            return await _find_intervals(
+                partition,
+                query.offset,
+                end,
+                lambda reader, start, stop: reader.find_written(query.first, query.last, start, stop),
+                partial(_written_batches, query, aborted, undecided),
+            )
 
         return rpc.IntervalsResponse(await _run_queries(request.queries, find, rpc.IntervalsResult))
 
@@ -344,26 +389,12 @@ class ReplicaApis:
         async def find(query: rpc.RangeQuery) -> rpc.IntervalsResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
             partition.leader_log()
-            isolation = FetchIsolation.of_consumer(query.read_committed)
-            end = min(query.end, partition.last_marker_offset + 1)
-            search = partial(_find_intervals, partial(_gap_batches, partition.read_bounds(isolation).aborted), end)
-            return await _search(partition, query.start, isolation, search)
+            bounds = partition.read_bounds(FetchIsolation.of_consumer(query.read_committed))
+            end = min(query.end, bounds.limit, partition.last_marker_offset + 1)
+            select = partial(_gap_batches, bounds.aborted)
+            return await _find_intervals(partition, query.start, end, RemoteLogReader.find_gaps, select)
 
         return rpc.IntervalsResponse(await _run_queries(request.queries, find, rpc.IntervalsResult))
-
-
-async def _search(
-    partition: Partition, offset: int, isolation: FetchIsolation, search: Callable[[int, ReadBounds, Log], Result]
-) -> Result:
-    """Runs `search` on the readable range from `offset` on, and repeats it if retention interferes."""
-    while True:
-        log = partition.leader_log()
-        start = max(offset, log.start_offset)
-        try:
-            return await partition.read_log(partial(search, start, partition.read_bounds(isolation)))
-        except (OffsetOutOfRange, StorageError):
-            if log.start_offset <= start:
-                raise
 
 
 async def _run_queries(
@@ -392,18 +423,36 @@ def _look_up(lookups: list[Callable[[], Result] | RayQueueError], result_type: C
     return results
 
 
-def _measure_range(
-    query: rpc.RangeQuery, splits: int, partition: Partition, start: int, bounds: ReadBounds, log: Log
-) -> rpc.MeasureResult:
-    end = min(query.end, bounds.limit)
-    if start >= end:
-        return rpc.MeasureResult([start], [0], [0])
-    has_markers = partition.last_marker_offset >= start
-    points = log.measure(start, end, splits, bounds.aborted if has_markers else None)
-    return rpc.MeasureResult(points.offsets, points.records, points.sizes, _column_widths(log, start, bounds.limit))
+async def _measure_range(partition: Partition, query: rpc.RangeQuery, splits: int) -> rpc.MeasureResult:
+    partition.leader_log()
+    bounds = partition.read_bounds(FetchIsolation.of_consumer(query.read_committed))
+    end, last_marker_offset = min(query.end, bounds.limit), partition.last_marker_offset
+
+    def measure_remote(reader: RemoteLogReader, start: int, stop: int) -> rpc.MeasureResult:
+        if start >= end:
+            return rpc.MeasureResult([start], [0], [0])
+        points = reader.measure(start, min(stop, end), splits)
+        return rpc.MeasureResult(*points, _column_widths(reader.read(start), start, stop))
+
+    def measure_local(log: Log, start: int) -> rpc.MeasureResult:
+        if start >= end:
+            return rpc.MeasureResult([start], [0], [0])
+        points = log.measure(start, end, splits, bounds.aborted if last_marker_offset >= start else None)
+        return rpc.MeasureResult(*points, _column_widths(log, start, bounds.limit))
+
+    remote, local = await search_both(partition, max(query.start, bounds.log_start), measure_remote, measure_local)
+    if remote is None:
+        return local
+    offsets = remote.offsets + local.offsets[1:]
+    records = remote.records + [remote.records[-1] + count for count in local.records[1:]]
+    sizes = remote.sizes + [remote.sizes[-1] + size for size in local.sizes[1:]]
+    targets = np.arange(splits) * (sizes[-1] / splits)
+    chosen = sorted({*np.searchsorted(sizes, targets).tolist(), len(sizes) - 1})
+    columns = ([values[row] for row in chosen] for values in (offsets, records, sizes))
+    return rpc.MeasureResult(*columns, widths=local.widths or remote.widths)  # type: ignore[misc]
 
 
-def _column_widths(log: Log, offset: int, high_watermark: int) -> dict[str, float]:
+def _column_widths(log: BatchSource, offset: int, high_watermark: int) -> dict[str, float]:
     """Returns the bytes per record of each stored column, in the first batch from `offset` on that has records."""
     while (found := log.read(offset, 1, high_watermark)) is not None:
         entries, current = unpack_entries(found.entries), log.schemas.current
@@ -435,11 +484,32 @@ def _gap_batches(aborted: AbortedTransactions, entries: Entries) -> BatchMask:
     return is_marker | aborted.mask(entries)
 
 
-def _find_intervals(
-    select: Callable[[Entries], BatchMask], end: int, start: int, bounds: ReadBounds, log: Log
+async def _find_intervals(
+    partition: Partition,
+    offset: int,
+    end: int,
+    find_remote: Callable[[RemoteLogReader, int, int], Iterator[tuple[list[Interval], int]]],
+    select: Callable[[Entries], BatchMask],
 ) -> rpc.IntervalsResult:
-    """Returns the offsets of the selected batches between `start` and `end`, or the first part of a long result."""
-    end = min(end, bounds.limit)
+    """Returns the selected offsets between `offset` and `end`, or the first part of a long result."""
+
+    def search_remote(reader: RemoteLogReader, start: int, stop: int) -> rpc.IntervalsResult:
+        intervals: list[Interval] = []
+        for count, (found, next_offset) in enumerate(find_remote(reader, start, max(start, min(stop, end))), 1):
+            intervals += found
+            if count >= MAX_SEARCHED_ROW_GROUPS or len(intervals) >= MAX_INTERVALS:
+                return rpc.IntervalsResult(intervals, next_offset)
+        return rpc.IntervalsResult(intervals)
+
+    remote, local = await search_both(partition, offset, search_remote, partial(_find_local_intervals, select, end))
+    if remote is None or remote.next_offset >= 0:
+        return remote or local
+    return rpc.IntervalsResult(remote.intervals + local.intervals, local.next_offset)
+
+
+def _find_local_intervals(
+    select: Callable[[Entries], BatchMask], end: int, log: Log, start: int
+) -> rpc.IntervalsResult:
     intervals: list[tuple[int, int]] = []
     searched = 0
     for entries in log.entries_from(start) if start < end else ():

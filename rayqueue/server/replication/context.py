@@ -31,6 +31,7 @@ WRITE_THREADS = 3
 READ_THREADS = 3
 VALIDATION_THREADS = 2
 CONVERSION_THREADS = 2
+REMOTE_THREADS = 4
 CLEANER_NICENESS = 10
 
 
@@ -143,10 +144,11 @@ class ReplicaContext:
         self.validation_pool = ThreadPoolExecutor(VALIDATION_THREADS, "log-validator")
         # Converting the batches of Kafka producers is much slower, and must not delay the validation of native ones.
         self.conversion_pool = ThreadPoolExecutor(CONVERSION_THREADS, "kafka-converter")
+        self.remote_pool = ThreadPoolExecutor(REMOTE_THREADS, "remote-reader")  # Only these threads wait for the store.
         self.recovery_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # Long recoveries leave a thread for fsyncs.
         self.deletion_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # So do the deletions that clients request.
         self.copy_slot = asyncio.Lock()  # A full disk has room for the copy of only one segment.
-        self.cleaner_pool = ThreadPoolExecutor(1, "log-cleaner", initializer=_lower_thread_priority)
+        self.cleaner_pool = ThreadPoolExecutor(1, "log-cleaner", initializer=lower_thread_priority)
         self._clock = clock
         self._deferred_work_scheduled = False
         self._ticking: dict[Callable[[float], bool], None] = {}
@@ -217,7 +219,8 @@ class ReplicaContext:
         if self._tick_timer is not None:
             self._tick_timer.cancel()
         self.client_reads.close()
-        for pool in (self.write_pool, self.read_pool, self.validation_pool, self.conversion_pool, self.cleaner_pool):
+        pools = self.write_pool, self.read_pool, self.validation_pool, self.conversion_pool, self.cleaner_pool
+        for pool in (*pools, self.remote_pool):
             pool.shutdown(wait=False, cancel_futures=True)
 
 
@@ -225,7 +228,8 @@ def _reject_transaction(batch: ProduceBatch, on_verified: OnVerified) -> None:
     raise NotLeaderOrFollower("This replica actor is starting, and cannot verify transactions yet.")
 
 
-def _lower_thread_priority() -> None:
+def lower_thread_priority() -> None:
+    """Lets the calling thread yield to the record path."""
     if sys.platform == "linux":  # Other systems have only one priority per process.
         thread = threading.get_native_id()
         os.setpriority(os.PRIO_PROCESS, thread, max(CLEANER_NICENESS, os.getpriority(os.PRIO_PROCESS, thread)))

@@ -20,6 +20,7 @@ from rayqueue.protocol.controller import (
     Resignation,
     ResignRequest,
 )
+from rayqueue.protocol.tiering import COMMIT_REMOTE_LOG, CommitRemoteLogRequest
 from rayqueue.server.replication.context import ReplicaContext
 
 log = logging.getLogger(__name__)
@@ -68,6 +69,10 @@ class ControllerChannel:
         """Reports that a log is open and healthy, and where it ends."""
         self._reports[log_end.topic_id, log_end.partition] = log_end
         self._start()
+
+    async def commit_remote_log(self, request: CommitRemoteLogRequest) -> None:
+        """Makes one attempt to advance the pointer of a tiered partition. Raises a `RayQueueError` if it fails."""
+        await self._call(COMMIT_REMOTE_LOG, request, REQUEST_TIMEOUT_S)
 
     def withdraw(self, key: PartitionKey) -> None:
         """Drops the partition's unsent resignation and report, because its state has changed."""

@@ -86,6 +86,10 @@ class PartitionSubscription(ABC):
             if error is not None:
                 self.session.send_final_part(self.error_part(error))
 
+    def prepare_read(self) -> bool:
+        """Returns whether `read` can start. Otherwise the subscription is woken when its batches have arrived."""
+        return True
+
     def without_aborted(self, batches: LogSlice) -> LogSlice:
         """Returns recent batches as the reader may receive them."""
         return batches
@@ -260,7 +264,8 @@ class FetchSession(Generic[S]):
             if (fits or len(batches.entries) == ENTRY_SIZE) and not is_throttled and not lacks_memory:
                 has_aborts = subscription.partition.unified_log.producers.transactions.aborted.ordered
                 return subscription.without_aborted(batches) if has_aborts else batches
-        self._behind[subscription] = None
+        if subscription.prepare_read():
+            self._behind[subscription] = None
         return None
 
     def is_throttled(self, subscription: Any) -> bool:
@@ -319,6 +324,7 @@ class ConsumerSubscription(PartitionSubscription):
         # A mapped consumer has received the aborted transactions whose markers are below this offset, or needs none.
         self._aborted_end = request.offset
         self._counts = session.subscription_counts
+        self._awaits_store = False
 
     def limit(self) -> int:
         partition, log = self.partition, self.partition.unified_log.log
@@ -357,13 +363,24 @@ class ConsumerSubscription(PartitionSubscription):
         knows_offset = bool(self.sent_state) or self.offset <= log_end
         return self.mapped and self.partition.is_in_sync_follower and knows_offset
 
+    def prepare_read(self) -> bool:
+        if not self._awaits_store:
+            self._awaits_store = not self.partition.prepare_read(self.offset, self._store_responded)
+        return not self._awaits_store
+
+    def _store_responded(self) -> None:
+        self._awaits_store = False
+        self.wake()
+
     async def read(self, max_bytes: int) -> LogSlice | None:
         return await self.session.manager.read(self.partition, self.offset, max_bytes, self._isolation, self._end)
 
     def part(self, batches: LogSlice | None) -> FetchPart | None:
         partition, log = self.partition, self.partition.unified_log.log
         assert log is not None
-        state = self._bounds.limit, log.start_offset, partition.leader_epoch, log.generation
+        # A mapped consumer continues over the connection below the start that it receives.
+        start = max(log.start_offset, self._bounds.log_start) if self.mapped else self._bounds.log_start
+        state = self._bounds.limit, start, partition.leader_epoch, log.generation
         if batches is None and state == self.sent_state:
             return None
         self.sent_state = state
@@ -395,7 +412,7 @@ class ConsumerSubscription(PartitionSubscription):
 
     def error_part(self, error: RayQueueError) -> FetchPart:
         partition = self.partition
-        start = -1 if partition.log is None else partition.log.start_offset
+        start = -1 if partition.log is None else partition.log_start_offset
         return FetchPart(
             self.id, self._bounds.limit, start, partition.leader_epoch, error=error.code, message=str(error)
         )

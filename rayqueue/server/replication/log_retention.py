@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import NamedTuple
 
 from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError
 from rayqueue.server.replication.context import ReplicaContext
@@ -12,9 +13,16 @@ from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.partition_state import PartitionState
 from rayqueue.server.replication.unified_log import UnifiedLog
 from rayqueue.server.storage.log import Log
-from rayqueue.server.storage.retention import Expiry, find_expired
+from rayqueue.server.storage.retention import find_expired
 
 logger = logging.getLogger(__name__)
+
+
+class Deletion(NamedTuple):
+    """The offset below which the local records are deleted, and the reason for the log."""
+
+    offset: int
+    reason: str
 
 
 class LogRetention:
@@ -62,14 +70,12 @@ class LogRetention:
             if log is None or not self._unified.is_usable(log) or self._unified.busy:
                 return
             try:
-                expiry, is_low = await self._disk.run(
-                    self._find_expired, log, self._context.wall_ms(), self._unified.high_watermark
-                )
+                expiry, is_low = await self._disk.run(self._find_expired, log)
                 leader_start = min(self._leader_log_start(), self._unified.high_watermark)
                 if leader_start > expiry.offset:
                     await self._delete_before(log, leader_start, "the leader has deleted them")
                 else:
-                    await self._delete_before(log, expiry.offset, f"they exceeded {' and '.join(expiry.limits)}")
+                    await self._delete_before(log, expiry.offset, expiry.reason)
                 if is_low and log.starts_within_segment and not self._health.suspect:
                     await self._trim_first_segment(log)
             except (CorruptRecord, CorruptLog) as error:
@@ -77,10 +83,27 @@ class LogRetention:
             except StorageError as error:
                 self._health.handle_disk_error(log, "delete old records", error)
 
-    def _find_expired(self, log: Log, wall_ms: int, high_watermark: int) -> tuple[Expiry, bool]:
+    def _find_expired(self, log: Log) -> tuple[Deletion, bool]:
         """Returns what retention deletes, and whether the disk is low on space. This runs on the write pool."""
         is_low = self._context.disk_space.is_low()
-        return find_expired(log, wall_ms, high_watermark, by_batch=is_low), is_low
+        return self.find_deletion(log, is_low), is_low
+
+    def find_deletion(self, log: Log, is_disk_low: bool) -> Deletion:
+        """Returns what retention deletes from the disk. It changes nothing, and it can block.
+
+        While a topic uploads its records, only those that are in the store can expire. A disk that is almost full keeps
+        none of them, because they remain readable.
+        """
+        remote, limit = self._partition.remote, self._unified.high_watermark
+        is_uploading = remote is not None and self._partition.config.uploads
+        if remote is not None and is_uploading:
+            limit = min(limit, remote.pointer.end_offset)
+        if is_uploading and is_disk_low:
+            return Deletion(limit, "they are in the object store, and the disk is almost full")
+        expiry = find_expired(log, self._context.wall_ms(), limit, by_batch=is_disk_low)
+        if remote is not None and min(limit, remote.pointer.start_offset) > expiry.offset:
+            return Deletion(min(limit, remote.pointer.start_offset), "they were deleted from the object store")
+        return Deletion(expiry.offset, f"they exceeded {' and '.join(expiry.limits)}")
 
     async def _trim_first_segment(self, log: Log) -> None:
         """Frees the space of deleted records whose segment also has later ones."""

@@ -9,17 +9,22 @@ The parts of a replica are listed from the bottom up. Each uses only earlier one
 * `UnifiedLog` appends and flushes, and has the producer states and the high watermark.
 * `LogHealth` opens and closes the log, and handles full disks, suspect logs and the quarantine.
 * `LogRetention` deletes records from the start of the log.
+* `RemoteLog` reads the records that a tiered topic has in the object store.
 * `Leader` and `Follower` are the roles. Each object lives for one leader epoch, so no state leaks into the next.
+
+A partition has two start offsets. `Log.start_offset` is the first offset on the disk, and only replication and local
+retention use it. `Partition.log_start_offset` is the first offset that a client can read.
 """
 
 from __future__ import annotations
 
 import asyncio
 import enum
+import logging
 from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -31,24 +36,33 @@ from rayqueue.errors import (
     NotLeaderOrFollower,
     OffsetOutOfRange,
     RayQueueError,
+    RequestTimeout,
     StorageError,
     UnknownLeaderEpoch,
 )
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
+from rayqueue.format.log_schema import SchemaHistory
+from rayqueue.format.segment import LogSlice
 from rayqueue.format.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.protocol.controller import RemotePointer
 from rayqueue.protocol.replica import LogDescription, ProduceBatch
+from rayqueue.protocol.tiering import CommitRemoteLogRequest
 from rayqueue.server.coordination.metadata import NO_LEADER, PartitionRecord
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.disk_operations import DiskOperations
 from rayqueue.server.replication.follower import Fetcher, Follower
-from rayqueue.server.replication.leader import Leader
+from rayqueue.server.replication.leader import DELETION_POLL_INTERVAL_S, Leader
 from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import NO_EPOCH, Assignment, SubscribedConsumer, TopicMetadata
 from rayqueue.server.replication.pending_appends import PendingBatch
+from rayqueue.server.replication.producer_state import ProducerStateManager
+from rayqueue.server.replication.remote_log import RemoteCache, RemoteLog
 from rayqueue.server.replication.unified_log import UnifiedLog, end_of_epoch
 from rayqueue.server.storage.log import Log
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -89,6 +103,15 @@ class ReadBounds(msgspec.Struct, frozen=True, gc=False):
     aborted: AbortedTransactions = NO_ABORTED_TRANSACTIONS
 
 
+class BatchSource(Protocol):
+    """The local log, or a row group from the object store. The members are those of `Log`."""
+
+    schemas: SchemaHistory
+    end_offset: int
+
+    def read(self, offset: int, max_bytes: int, limit: int) -> LogSlice | None: ...
+
+
 class Partition:
     """One replica of a partition. All methods must be called on the event loop.
 
@@ -96,6 +119,7 @@ class Partition:
         context: The services of the replica actor.
         controller: The channel to the controller.
         fetcher: The connections to other leaders.
+        remote_cache: What the process keeps of the object store.
         topic: The partition's topic.
         directory: The directory of the log.
         assignment: The current metadata. It must have been committed after this process registered. Otherwise the
@@ -108,6 +132,7 @@ class Partition:
         unified_log: The log with its producer states and its offsets.
         health: Opens the log and handles its failures.
         retention: Deletes old records.
+        remote_log: Reads from the object store.
         pending: The batches that wait to be appended, in the order of their arrival.
         recent_batches: Uncommitted writes by their first offset, which subscribers at the tail receive from memory.
 
@@ -119,6 +144,7 @@ class Partition:
         context: ReplicaContext,
         controller: ControllerChannel,
         fetcher: Fetcher,
+        remote_cache: RemoteCache,
         topic: TopicMetadata,
         directory: str,
         assignment: Assignment,
@@ -131,6 +157,8 @@ class Partition:
         self.record = assignment.record
         self.config = assignment.config
         self.endpoints = assignment.endpoints
+        self.remote = assignment.remote
+        self.remote_log = RemoteLog(context, self, remote_cache)
         self.leader_epoch = NO_EPOCH
         self.leader: Leader | None = None
         self.follower: Follower | None = None
@@ -188,6 +216,15 @@ class Partition:
         return self.unified_log.high_watermark
 
     @property
+    def log_start_offset(self) -> int:
+        """The first offset that a client can read. The log must be open."""
+        log, remote = self.unified_log.log, self.remote
+        assert log is not None
+        if remote is None or remote.pointer.end_offset < log.start_offset:
+            return log.start_offset  # The records in the store, if any, are older than some that have expired.
+        return remote.pointer.start_offset
+
+    @property
     def is_in_sync_follower(self) -> bool:
         """Whether this replica may serve committed records to consumers on its host (KIP-392)."""
         return self.follower is not None and self._context.broker_id in self.record.isr
@@ -202,12 +239,13 @@ class Partition:
     def problem(self) -> str:
         """The reason why this replica cannot hold the records that it should, or ""."""
         follower = self.follower  # Other threads read this property.
-        return self.health.problem or ("" if follower is None else follower.problem)
+        return self.health.problem or ("" if follower is None else follower.problem) or self.remote_log.problem
 
     @property
     def last_marker_offset(self) -> int:
-        """An offset above which the log has no marker, or -1 if it has never had one."""
-        return self.unified_log.producers.transactions.last_marker_offset
+        """An offset above which the partition has no marker, or -1 if it has never had one."""
+        local = self.unified_log.producers.transactions.last_marker_offset
+        return local if self.remote is None else max(local, self.remote.pointer.last_gap_offset)
 
     def describe_log(self, log: Log, path: str, size: int) -> LogDescription:
         """Describes the open log, with the given path and size in bytes."""
@@ -216,12 +254,13 @@ class Partition:
             path=path,
             size=size,
             segments=log.segment_count,
-            log_start=log.start_offset,
+            log_start=self.log_start_offset,
             log_end=log.end_offset,
             high_watermark=self.high_watermark,
             leader_epoch=self.leader_epoch,
             last_stable_offset=max(log.start_offset, self.unified_log.last_stable_offset),
             last_marker_offset=self.last_marker_offset,
+            local_start=max(log.start_offset, self.log_start_offset),
         )
 
     def not_leader_error(self) -> RayQueueError:
@@ -311,11 +350,12 @@ class Partition:
         log = self.unified_log.log
         if log is None:
             raise self.not_leader_error()
+        start = log.start_offset if self.remote is None else self.log_start_offset  # This saves a call for each fetch.
         if isolation is FetchIsolation.TXN_COMMITTED:
-            limit = max(log.start_offset, self.unified_log.last_stable_offset)
-            return ReadBounds(log.start_offset, limit, log.end_offset, self.unified_log.producers.transactions.aborted)
+            limit = max(log.start_offset, start, self.unified_log.last_stable_offset)
+            return ReadBounds(start, limit, log.end_offset, self.unified_log.producers.transactions.aborted)
         limit = log.end_offset if isolation is FetchIsolation.LOG_END else self.unified_log.high_watermark
-        return ReadBounds(log.start_offset, limit, log.end_offset)
+        return ReadBounds(start, limit, log.end_offset)
 
     def add_consumer(self, subscription: SubscribedConsumer) -> None:
         """Wakes the subscription whenever the watermarks, the files or the role of this replica change."""
@@ -333,6 +373,32 @@ class Partition:
             consumer.wake()
         if self.leader is not None:
             self.leader.wake_followers()
+
+    def is_remote(self, offset: int) -> bool:
+        """Returns whether only the object store has the record at an offset."""
+        log = self.unified_log.log
+        return self.remote is not None and log is not None and self.log_start_offset <= offset < log.start_offset
+
+    def prepare_read(self, offset: int, on_ready: Callable[[], None]) -> bool:
+        """Returns whether `read_at` would not wait for the store. Otherwise `on_ready` is called when that changes."""
+        return not self.is_remote(offset) or self.remote_log.prepare(offset, on_ready)
+
+    async def read_at(self, offset: int, read: Callable[[BatchSource], T]) -> T:
+        """Runs a function that reads from an offset on, with the local log or with a row group from the store.
+
+        Raises:
+            RayQueueError: See `read_log` and `RemoteLog.query`.
+        """
+        if not self.is_remote(offset):
+            try:
+                return await self.read_log(read)
+            except OffsetOutOfRange:
+                if not self.is_remote(offset):  # Otherwise the local retention has just deleted the records.
+                    raise
+        if self.leader is None or self.log is None:
+            raise self.not_leader_error()
+        row_group = await self.remote_log.row_group(offset, self.log.start_offset)
+        return await self._context.loop.run_in_executor(self._context.conversion_pool, read, row_group)
 
     async def read_log(self, read: Callable[[Log], T], *, for_follower: bool = False) -> T:
         """Runs a function that reads the leader's log on the read pool.
@@ -434,9 +500,25 @@ class Partition:
                 f"Cannot delete the records of partition {self} before offset {offset}. Use an offset from 0 to "
                 f"{self.high_watermark}, or -1 to delete all records."
             )
-        if self.leader is None or not await self.leader.delete_records(offset, deadline_s):
+        leader = self.leader
+        await self._delete_remote_records(offset, deadline_s)
+        if leader is None or not await leader.delete_records(offset, deadline_s) or log is not self.log:
             raise self.not_leader_error()
-        return log.start_offset
+        return self.log_start_offset
+
+    async def _delete_remote_records(self, offset: int, deadline_s: float) -> None:
+        """Commits the new start offset of a tiered partition. The uploader then deletes the files."""
+        remote, loop = self.remote, self._context.loop
+        if remote is None or offset <= remote.pointer.start_offset:
+            return
+        pointer = RemotePointer(start_offset=offset)
+        await self._controller.commit_remote_log(
+            CommitRemoteLogRequest(*self.key, self.leader_epoch, remote.uri, pointer)
+        )
+        while self.remote is not None and self.remote.pointer.start_offset < offset:
+            if loop.time() >= deadline_s:
+                raise RequestTimeout(f"The leader of partition {self} has not learned of the new start offset yet.")
+            await asyncio.sleep(DELETION_POLL_INTERVAL_S)
 
     # Events of the log
 
@@ -470,11 +552,14 @@ class Partition:
         """Applies a change of the partition's metadata or of its topic's settings."""
         self._count_changes(self.record, assignment.record)
         self.record, self.endpoints = assignment.record, assignment.endpoints
+        has_new_pointer, self.remote = assignment.remote not in (None, self.remote), assignment.remote
         if self.log is not None:
             self.log.max_segment_bytes = self._context.disk_space.max_segment_bytes()
         if assignment.config != self.config:
             self.config = assignment.config
             self.unified_log.apply_config()
+        if has_new_pointer:
+            self.retention.schedule()
         self._apply_metadata()
 
     def _count_changes(self, old: PartitionRecord, new: PartitionRecord) -> None:
@@ -495,6 +580,8 @@ class Partition:
         if not self.health.reconcile():
             return
         if record.leader_epoch > self.leader_epoch and (record.leader == broker_id or not self.health.suspect):
+            if record.leader == broker_id and self._skips_to_remote_end():
+                return
             self.leader_epoch = record.leader_epoch
             if record.leader == broker_id:
                 self._become_leader()
@@ -504,6 +591,33 @@ class Partition:
             self.leader.apply_metadata()
         self.health.release_quarantine()
         self.wake_subscribers()
+
+    def _skips_to_remote_end(self) -> bool:
+        """Starts to empty a log that ends before the records in the store do, and returns whether it does.
+
+        This happens after a restore or an unclean election. The leader would otherwise assign those offsets again.
+        """
+        log = self.log
+        if log is None or self.remote is None or log.end_offset >= self.remote.pointer.end_offset:
+            return False
+        self.unified_log.busy = True
+        self._context.spawn(self._reset_log(log, self.remote.pointer.end_offset))
+        return True
+
+    async def _reset_log(self, log: Log, offset: int) -> None:
+        unified = self.unified_log
+        try:
+            async with self._disk.lock:
+                await self._disk.run(log.reset, offset)
+            logger.info("Partition %s continues at offset %d, where its records in the store end", self, offset)
+        except StorageError as error:
+            self.health.handle_disk_error(log, "reset the log", error)
+            await asyncio.sleep(self._context.config.replica_fetch_backoff_ms / 1000)
+        if log.start_offset == log.end_offset:
+            unified.producers = ProducerStateManager()
+        unified.busy = False
+        unified.adopt_offsets(log, unified.high_watermark)
+        self._apply_metadata()
 
     def _become_leader(self) -> None:
         assert self.log is not None

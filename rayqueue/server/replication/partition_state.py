@@ -9,7 +9,7 @@ import msgspec
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RayQueueError
 from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.controller import Endpoint, RemotePointer
 from rayqueue.protocol.metrics import Traffic
 from rayqueue.server.coordination.metadata import PartitionRecord
 from rayqueue.server.replication.log_validator import LogValidator
@@ -27,16 +27,25 @@ class TopicMetadata(msgspec.Struct, frozen=True):
     traffic: Traffic = msgspec.field(default_factory=Traffic)
 
 
+class RemoteState(msgspec.Struct, frozen=True):
+    """The directory of a tiered topic, and the committed state of one partition in it."""
+
+    uri: str
+    pointer: RemotePointer
+
+
 class Assignment(msgspec.Struct, frozen=True):
     """The state of a partition in the metadata log.
 
     Attributes:
         endpoints: The registered replica actors of the partition, by broker id.
+        remote: The state in the object store, or None if the topic is not tiered.
     """
 
     record: PartitionRecord
     endpoints: dict[int, Endpoint]
     config: TopicConfig
+    remote: RemoteState | None = None
 
 
 class SubscribedConsumer(Protocol):
@@ -56,6 +65,7 @@ class PartitionState(Protocol):
         directory: The directory of the log.
         record: The latest metadata, which may be ahead of the role.
         endpoints: The registered replica actors of the partition, by broker id.
+        remote: The state in the object store, or None if the topic is not tiered.
         leader_epoch: The epoch of the current or last role, or -1 before the first.
         consumers: The subscriptions of consumers.
         streaming_consumers: The number of those that do not map the segment files.
@@ -68,6 +78,7 @@ class PartitionState(Protocol):
     record: PartitionRecord
     endpoints: dict[int, Endpoint]
     config: TopicConfig
+    remote: RemoteState | None
     leader_epoch: int
     consumers: dict[SubscribedConsumer, None]
     streaming_consumers: int

@@ -2,73 +2,23 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
+from collections.abc import Hashable
 
 from rayqueue.format.segment import LogSlice
 from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.expiring_cache import ExpiringCache
 from rayqueue.server.replication.partition import Partition
-
-V = TypeVar("V")
 
 MAX_WRITES_BYTES = 16 << 20
 WRITE_LIFETIME_S = 2.0
 # A partition keeps its small writes for this time after a reader has last been at its end.
 SUBSCRIPTION_LIFETIME_S = 30.0
 MAX_SUBSCRIPTIONS_BYTES = 16 << 20
-ENTRY_BYTES = 512  # The memory that an entry of a cache takes in addition to its records.
 
 
 def content_of(partition: Partition) -> Hashable:
     """Returns a value that identifies a partition for as long as its committed records stay the same."""
     return partition, partition.leader_epoch, None if partition.log is None else partition.log.compaction_count
-
-
-class ExpiringCache(Generic[V]):
-    """Keeps values for a fixed time. If their sizes exceed a limit, the oldest ones are removed earlier."""
-
-    def __init__(
-        self, context: ReplicaContext, max_bytes: int, lifetime_s: float, on_expiry: Callable[[V], None] | None = None
-    ) -> None:
-        self._context = context
-        self._max_bytes = max_bytes
-        self._lifetime_s = lifetime_s
-        self._on_expiry = on_expiry
-        self._entries: OrderedDict[Hashable, tuple[V, int, float]] = OrderedDict()  # With the size and the deadline.
-        self._size = 0
-
-    def get(self, key: Hashable) -> V | None:
-        entry = self._entries.get(key)
-        return None if entry is None else entry[0]
-
-    def take(self, key: Hashable) -> V | None:
-        """Removes and returns a value."""
-        if key not in self._entries:
-            return None
-        value, size, _ = self._entries.pop(key)
-        self._size -= size
-        return value
-
-    def put(self, key: Hashable, value: V, size: int) -> None:
-        self.take(key)
-        size += ENTRY_BYTES
-        while self._entries and self._size + size > self._max_bytes:
-            self._expire_oldest()
-        self._entries[key] = value, size, self._context.loop.time() + self._lifetime_s
-        self._size += size
-        self._context.tick(self._tick)
-
-    def _tick(self, now_s: float) -> bool:
-        while self._entries and next(iter(self._entries.values()))[2] <= now_s:
-            self._expire_oldest()
-        return bool(self._entries)
-
-    def _expire_oldest(self) -> None:
-        _, (value, size, _) = self._entries.popitem(last=False)
-        self._size -= size
-        if self._on_expiry is not None:
-            self._on_expiry(value)
 
 
 class _TailSubscription:

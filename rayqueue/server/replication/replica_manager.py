@@ -50,6 +50,8 @@ from rayqueue.server.coordination.metadata import (
     ConfigRecord,
     PartitionRecord,
     Record,
+    RemoteLogRecord,
+    RemotePointerRecord,
     RemoveTopicRecord,
     ReplicaActorRecord,
     SchemaRecord,
@@ -59,13 +61,13 @@ from rayqueue.server.coordination.metadata import (
 from rayqueue.server.replication.context import ReplicaContext, TokenBucket
 from rayqueue.server.replication.controller_channel import CallController, ControllerChannel, PartitionKey
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
-from rayqueue.server.replication.partition import FetchIsolation, Partition
-from rayqueue.server.replication.partition_state import NO_EPOCH, Assignment, TopicMetadata
+from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition
+from rayqueue.server.replication.partition_state import NO_EPOCH, Assignment, RemoteState, TopicMetadata
 from rayqueue.server.replication.pending_appends import ACKS_ALL, AppendOrigin, DelayedProduce, PendingBatch
+from rayqueue.server.replication.remote_log import RemoteCache
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcherManager
 from rayqueue.server.storage.cleaner import LogCleaner, needs_cleaning
 from rayqueue.server.storage.log import Log, delete_log, marker_path
-from rayqueue.server.storage.retention import find_expired
 
 logger = logging.getLogger(__name__)
 
@@ -150,6 +152,7 @@ class ReplicaManager:
         self._slot = slot
         self._controller = ControllerChannel(context, slot, call_controller)
         self._fetchers = ReplicaFetcherManager(context, connector)
+        self._remote_cache = RemoteCache(context)
         self._on_log_failure = on_log_failure
         self._topics: dict[bytes, TopicMetadata] = {}
         self._state = ClusterState()
@@ -367,12 +370,15 @@ class ReplicaManager:
             CorruptRecord: The only copy of the log is corrupt at this offset.
             NotLeaderOrFollower: This replica does not lead the partition.
         """
-        bounds, for_follower = partition.read_bounds(isolation), isolation is FetchIsolation.LOG_END
+        if isolation is FetchIsolation.LOG_END:
+            # The end of the log may advance while the read waits for a thread.
+            return await partition.read_log(
+                lambda log: log.read_for_follower(offset, max_bytes, log.end_offset), for_follower=True
+            )
+        bounds = partition.read_bounds(isolation)
         limit = bounds.limit
 
-        def read(log: Log) -> LogSlice | None:
-            if for_follower:  # The end of the log may have advanced while the read waited for a thread.
-                return log.read_for_follower(offset, max_bytes, log.end_offset)
+        def read(log: BatchSource) -> LogSlice | None:
             if 0 <= end < limit:
                 # If no batch ends below `end`, only the batch that contains `end` is returned.
                 found = log.read(offset, max_bytes, end) or log.read(offset, 1, limit)
@@ -380,7 +386,7 @@ class ReplicaManager:
                 found = log.read(offset, max_bytes, limit)
             return found and bounds.aborted.remove_from(found, log.schemas)
 
-        return await partition.read_log(read, for_follower=for_follower)
+        return await partition.read_at(offset, read)
 
     # Metadata
 
@@ -430,7 +436,8 @@ class ReplicaManager:
             else:
                 if topic.topic_id not in configs:
                     configs[topic.topic_id] = state.topic_config(topic)
-                self._host(topic, Assignment(record, _endpoints(state, record), configs[topic.topic_id]))
+                remote = _remote_state(state, topic, record.partition)
+                self._host(topic, Assignment(record, _endpoints(state, record), configs[topic.topic_id], remote))
         if self._unapplied:
             self._next_metadata_step = self.context.loop.call_soon(self._apply_next_partitions)
             return
@@ -460,9 +467,9 @@ class ReplicaManager:
         keys: dict[PartitionKey, None] = {}
         topic_ids, broker_ids = set(), set()
         for record in records:
-            if isinstance(record, PartitionRecord):
+            if isinstance(record, (PartitionRecord, RemotePointerRecord)):
                 keys[record.topic_id, record.partition] = None
-            elif isinstance(record, (ConfigRecord, RemoveTopicRecord)):
+            elif isinstance(record, (ConfigRecord, RemoteLogRecord, RemoveTopicRecord)):
                 topic_ids.add(record.topic_id)
             elif isinstance(record, ReplicaActorRecord):
                 broker_ids.add(record.broker_id)
@@ -488,6 +495,7 @@ class ReplicaManager:
             self.context,
             self._controller,
             self._fetchers,
+            self._remote_cache,
             self._topic_metadata(topic),
             directory,
             assignment,
@@ -700,16 +708,21 @@ def _endpoints(state: ClusterState, record: PartitionRecord) -> dict[int, Endpoi
     return endpoints
 
 
+def _remote_state(state: ClusterState, topic: Topic, partition: int) -> RemoteState | None:
+    remote = state.remote_logs.get(topic.topic_id)
+    return None if remote is None else RemoteState(remote.uri, topic.remote_pointer(partition))
+
+
 def _retention_due(context: ReplicaContext, partitions: Iterable[Partition]) -> list[Partition]:
     """Returns the partitions that may have records to delete. This runs on the read pool and changes nothing."""
-    due, wall_ms = [], context.wall_ms()
+    due = []
     is_disk_low = cache(context.disk_space.is_low)
     for partition in partitions:
         log = partition.log
         if log is None or log.failed or log.start_offset == log.end_offset:
             continue
         try:
-            expiry = find_expired(log, wall_ms, partition.high_watermark, by_batch=is_disk_low())
+            expiry = partition.retention.find_deletion(log, is_disk_low())
             if expiry.offset > log.start_offset or (is_disk_low() and log.starts_within_segment):
                 due.append(partition)
         except RayQueueError:

@@ -28,6 +28,7 @@ from rayqueue.protocol.share import (
     WriteShareStateRequest,
 )
 from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
+from rayqueue.server.replication.log_queries import offset_for_timestamp
 from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.shard_client import CoordinatorCaller
 from rayqueue.server.share.share_partition import Now, SharePartition
@@ -190,12 +191,12 @@ class ActiveSharePartition:
                 self.group_id, self.key, self._owner, partition.leader_epoch, partition_count, start
             )
             state = await self._services.store.call(LOAD_SHARE_STATE, request)
-            bounds = partition.leader_log().start_offset, partition.leader_log().end_offset
+            log_end = partition.leader_log().end_offset
             machine = SharePartition(self._config, state, partition.leader_epoch, self.now())
             self.stored_start_offset = machine.start_offset
             # After an unclean election, the log can have other records at offsets that the group has finished.
-            machine.truncate(bounds[1] if state.leader_epoch < 0 else partition.end_of_epoch(state.leader_epoch)[1])
-            machine.skip(0, bounds[0])
+            machine.truncate(log_end if state.leader_epoch < 0 else partition.end_of_epoch(state.leader_epoch)[1])
+            machine.skip(0, partition.log_start_offset)
             return machine
 
         try:
@@ -208,13 +209,14 @@ class ActiveSharePartition:
     async def _initial_offset(self) -> int:
         """Returns the offset at which the group starts if it has no state."""
         partition, reset = self.partition, self._config.share_auto_offset_reset
-        log_start, end = partition.leader_log().start_offset, self.readable_end
+        partition.leader_log()
+        log_start, end = partition.log_start_offset, self.readable_end
         if reset == "earliest" or partition.config.queue_enable:
             return log_start
         if reset == "latest":
             return end
         since_ms = self._context.wall_ms() - int(reset.removeprefix(f"{BY_DURATION}:"))
-        found = await partition.read_log(lambda stored: stored.offset_for_timestamp(since_ms, end))
+        found = await offset_for_timestamp(partition, since_ms, end)
         return end if found is None else found[0]
 
     async def _retry(self, action: str, attempt: Callable[[], Awaitable[T]]) -> T:

@@ -30,9 +30,9 @@ from rayqueue.format.batches import decode, encode_batch, message_size, offsets_
 from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.format.segment import LogSlice
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.server.replication.partition import FetchIsolation, Partition, ReadBounds
-from rayqueue.server.replication.read_cache import ExpiringCache, RecentWrites, content_of
-from rayqueue.server.storage.log import Log
+from rayqueue.server.replication.expiring_cache import ExpiringCache
+from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition, ReadBounds
+from rayqueue.server.replication.read_cache import RecentWrites, content_of
 
 READ_AHEAD_BYTES = 1 << 20
 MAX_CACHED_BYTES = 256 << 20
@@ -162,7 +162,7 @@ class ShareReader:
         """Returns the next piece of a range of committed offsets, as `StoredBatches.cut` does.
 
         Raises:
-            RayQueueError: See `Partition.read_log`.
+            RayQueueError: See `Partition.read_at`.
         """
         bounds, content = partition.read_bounds(isolation), (content_of(partition), isolation)
         if first < bounds.log_start:
@@ -178,7 +178,7 @@ class ShareReader:
             piece = stored.cut(first, end, max_bytes)
         else:
             try:
-                stored, piece = await partition.read_log(partial(_cut, stored, first, end, max_bytes, bounds))
+                stored, piece = await partition.read_at(first, partial(_cut, stored, first, end, max_bytes, bounds))
             except OffsetOutOfRange:
                 if (log_start := partition.read_bounds(FetchIsolation.HIGH_WATERMARK).log_start) <= first:
                     raise
@@ -189,7 +189,7 @@ class ShareReader:
 
 
 def _cut(
-    stored: StoredBatches | None, first: int, end: int, max_bytes: int, bounds: ReadBounds, log: Log
+    stored: StoredBatches | None, first: int, end: int, max_bytes: int, bounds: ReadBounds, log: BatchSource
 ) -> tuple[StoredBatches, Piece]:
     """Reads the batches from `first` on, unless `stored` has them, and cuts a piece. This runs on the read pool."""
     if stored is None:

@@ -418,10 +418,10 @@ class Log:
         config, age_ms = self.config, now_ms - segment.created_ms
         if age_ms >= config.segment_ms or (config.compacted and age_ms > config.max_compaction_lag_ms):
             return True
-        records = segment.next_offset - segment.base_offset
-        return config.deleted and (
-            0 <= config.retention_records <= records * _SEGMENTS_PER_RETENTION_LIMIT
-            or 0 <= config.retention_bytes <= segment.size * _SEGMENTS_PER_RETENTION_LIMIT
+        records, limits = segment.next_offset - segment.base_offset, config.local_retention
+        return (
+            0 <= limits.records <= records * _SEGMENTS_PER_RETENTION_LIMIT
+            or 0 <= limits.bytes <= segment.size * _SEGMENTS_PER_RETENTION_LIMIT
         )
 
     # Flushing and checkpoints

@@ -2,6 +2,8 @@
 
 Retention deletes committed records, oldest first. It normally deletes whole segments, because only that frees space
 without a copy. On a disk that is almost full it also deletes single batches, including those of the active segment.
+
+In a tiered topic, the limits of the local retention apply instead.
 """
 
 from __future__ import annotations
@@ -9,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord
 from rayqueue.format.segment import Segment
 from rayqueue.server.storage.log import Log
@@ -50,8 +51,8 @@ def find_expired(log: Log, now_ms: int, high_watermark: int, by_batch: bool = Fa
         CorruptRecord: The index of that segment is corrupt and cannot be rebuilt.
     """
     log.check_open()
-    config, segments, start = log.config, log.segments, log.start_offset
-    if not config.deleted or not segments:
+    retention, segments, start = log.config.local_retention, log.segments, log.start_offset
+    if max(retention.ms, retention.bytes, retention.records) < 0 or not segments:
         return Expiry(start, [])
     end_offset, remaining_bytes = segments[-1].next_offset, sum(segment.size for segment in segments)
     limits: dict[str, None] = {}
@@ -59,7 +60,7 @@ def find_expired(log: Log, now_ms: int, high_watermark: int, by_batch: bool = Fa
     def expire(span: _Span) -> bool:
         nonlocal start, remaining_bytes
         age_ms = now_ms - span.newest_timestamp
-        limit = _exceeded_limit(config, remaining_bytes - span.size, end_offset - span.next_offset, age_ms)
+        limit = retention.exceeded(remaining_bytes - span.size, end_offset - span.next_offset, age_ms)
         if not limit or span.next_offset > high_watermark:
             return False
         start, remaining_bytes, limits[limit] = max(start, span.next_offset), remaining_bytes - span.size, None
@@ -67,7 +68,7 @@ def find_expired(log: Log, now_ms: int, high_watermark: int, by_batch: bool = Fa
 
     for segment in segments:
         next_offset, size = segment.next_offset, segment.size
-        has_age = config.retention_ms >= 0 and next_offset <= high_watermark
+        has_age = retention.ms >= 0 and next_offset <= high_watermark
         if expire(_Span(next_offset, size, _newest_timestamp(log, segment) if has_age else now_ms)):
             continue
         if by_batch:
@@ -76,17 +77,6 @@ def find_expired(log: Log, now_ms: int, high_watermark: int, by_batch: bool = Fa
                     break
         break
     return Expiry(start, list(limits))
-
-
-def _exceeded_limit(config: TopicConfig, later_bytes: int, later_records: int, age_ms: int) -> str:
-    """Returns the limit under which a span expires, given what the log has after it, or ""."""
-    if 0 <= config.retention_ms < age_ms:
-        return f"retention.ms={config.retention_ms}"
-    if 0 <= config.retention_bytes <= later_bytes:
-        return f"retention.bytes={config.retention_bytes}"
-    if 0 <= config.retention_records <= later_records:
-        return f"retention.records={config.retention_records}"
-    return ""
 
 
 def _newest_timestamp(log: Log, segment: Segment) -> int:

@@ -1,0 +1,65 @@
+"""The result of `AdminClient.restore_topic`."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from rayqueue.protocol.tiering import RestoreTopicResponse
+
+
+@dataclass(frozen=True)
+class RestoredPartition:
+    """How far the records of a restored partition reach.
+
+    Attributes:
+        partition: The partition number.
+        start_offset: The first available offset.
+        end_offset: The offset after the last restored record. The next record gets this offset.
+        uploaded_ms: The time of the partition's last upload in milliseconds since the epoch, or `None`. The records
+            that the old cluster received after this time are not restored.
+    """
+
+    partition: int
+    start_offset: int
+    end_offset: int
+    uploaded_ms: int | None
+
+
+@dataclass(frozen=True)
+class TopicRestore:
+    """A topic that has been restored from an object store.
+
+    Attributes:
+        name: The name of the topic.
+        uri: The topic's directory in the store.
+        partitions: The partitions, in order.
+        groups: The groups whose offsets were restored.
+        skipped_groups: For each other group in the store, the reason. A group that has members rejects the offsets.
+    """
+
+    name: str
+    uri: str
+    partitions: list[RestoredPartition]
+    groups: list[str]
+    skipped_groups: dict[str, str]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+def describe_restore(name: str, response: RestoreTopicResponse) -> TopicRestore:
+    """Converts a broker's response."""
+    return TopicRestore(
+        name=name,
+        uri=response.uri,
+        partitions=[
+            RestoredPartition(
+                number, one.start_offset, one.end_offset, None if one.uploaded_ms < 0 else one.uploaded_ms
+            )
+            for number, one in enumerate(response.pointers)
+        ],
+        groups=[group for group, reason in response.groups.items() if not reason],
+        skipped_groups={group: reason for group, reason in response.groups.items() if reason},
+    )

@@ -1,0 +1,77 @@
+"""Searches in the whole log of a partition. Each combines the results from the local log and from the store.
+
+The functions raise the errors of `Partition.read_log` and of `RemoteLog.query`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
+
+from rayqueue.errors import OffsetOutOfRange, StorageError
+from rayqueue.remote.reader import RemoteLogReader
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.storage.log import Log
+
+T = TypeVar("T")
+Found = tuple[int, int] | None  # An offset and the timestamp of its record.
+
+
+async def search_both(
+    partition: Partition,
+    offset: int,
+    search_remote: Callable[[RemoteLogReader, int, int], T],
+    search_local: Callable[[Log, int], T],
+) -> tuple[T | None, T]:
+    """Runs a search from `offset` on, and returns the results from the store and from the local log.
+
+    The local search comes first, and is repeated if retention interferes. The store then has all that it left out.
+
+    Args:
+        partition: A partition that this process leads.
+        offset: The first offset of the search.
+        search_remote: Searches from its first offset up to its second one. It is not called for an empty range.
+        search_local: Searches from its offset on.
+    """
+    while True:
+        log = partition.leader_log()
+        boundary = max(offset, log.start_offset)
+        try:
+            local = await partition.read_log(partial(_search_from, search_local, boundary))
+        except (OffsetOutOfRange, StorageError):
+            if log.start_offset <= boundary:
+                raise
+            continue
+        if partition.remote is None or log.start_offset <= boundary:
+            break
+    start = max(offset, partition.log_start_offset)
+    if start >= boundary:
+        return None, local
+    return await partition.remote_log.query(lambda reader: search_remote(reader, start, boundary)), local
+
+
+def _search_from(search: Callable[[Log, int], T], offset: int, log: Log) -> T:
+    return search(log, offset)
+
+
+async def offset_for_timestamp(partition: Partition, timestamp: int, limit: int) -> Found:
+    """Works like `Log.offset_for_timestamp`."""
+    remote, local = await search_both(
+        partition,
+        0,
+        lambda reader, start, end: reader.offset_for_timestamp(timestamp, start, min(end, limit)),
+        lambda log, _: log.offset_for_timestamp(timestamp, limit),
+    )
+    return remote or local
+
+
+async def offset_of_largest_timestamp(partition: Partition, limit: int) -> Found:
+    """Works like `Log.offset_of_largest_timestamp`."""
+    results = await search_both(
+        partition,
+        0,
+        lambda reader, start, end: reader.offset_of_largest_timestamp(start, min(end, limit)),
+        lambda log, _: log.offset_of_largest_timestamp(limit),
+    )
+    return max(filter(None, results), key=lambda found: found[1], default=None)

@@ -1,0 +1,68 @@
+"""The RPCs with which the broker of a replica actor reads the records that it uploads."""
+
+from __future__ import annotations
+
+from rayqueue.errors import CorruptRecord
+from rayqueue.format import codec
+from rayqueue.format.batch_header import ENTRY_SIZE, entry_at
+from rayqueue.net.scheduler import in_steps
+from rayqueue.net.server import Server
+from rayqueue.protocol import tiering as rpc
+from rayqueue.protocol.api import Empty
+from rayqueue.server.replication.partition import FetchIsolation
+from rayqueue.server.replication.replica_manager import ReplicaManager
+from rayqueue.server.storage.log import Log
+
+
+class UploadApis:
+    """Handles these requests for one replica actor."""
+
+    def __init__(self, manager: ReplicaManager) -> None:
+        self._manager = manager
+
+    def register(self, server: Server) -> None:
+        """Starts to serve the requests."""
+        server.register(rpc.DESCRIBE_UPLOADS, self.describe_uploads)
+        server.register(rpc.READ_FOR_UPLOAD, self.read_for_upload)
+
+    async def describe_uploads(self, _: Empty) -> rpc.DescribeUploadsResponse:
+        """Describes the tiered partitions that this process leads."""
+        context, statuses = self._manager.context, []
+        async for partition in in_steps(self._manager.partitions.values()):
+            if partition.remote is not None and partition.leader is not None and (log := partition.log) is not None:
+                limit = partition.read_bounds(FetchIsolation.TXN_COMMITTED).limit
+                pending = _size_between(log, partition.remote.pointer.end_offset, limit)
+                statuses.append(
+                    rpc.UploadStatus(*partition.key, partition.leader_epoch, log.start_offset, limit, pending)
+                )
+        is_disk_low = await context.loop.run_in_executor(context.read_pool, context.disk_space.is_low)
+        return rpc.DescribeUploadsResponse(statuses, is_disk_low)
+
+    async def read_for_upload(self, request: rpc.ReadForUploadRequest) -> rpc.ReadForUploadResponse:
+        """Reads batches and checks them, so that a replica with a corrupt batch resigns as it does for a consumer."""
+        partition = self._manager.get_partition(request.topic_id, request.partition)
+        partition.leader_for_follower(request.leader_epoch)
+        bounds = partition.read_bounds(FetchIsolation.TXN_COMMITTED)
+
+        def read(log: Log) -> rpc.ReadForUploadResponse:
+            found = log.read(request.offset, request.max_bytes, bounds.limit)
+            if found is None:
+                return rpc.ReadForUploadResponse()
+            found = bounds.aborted.remove_from(found, log.schemas)
+            if (intact := codec.count_intact_batches(found.data, found.entries)) < len(found.entries) // ENTRY_SIZE:
+                offset = entry_at(found.entries, intact).base_offset
+                raise CorruptRecord(f"The batch at offset {offset} is corrupt.", offset=offset)
+            return rpc.ReadForUploadResponse(found.entries, bytes(found.data), found.base_offset, found.next_offset)
+
+        return await partition.read_log(read)
+
+
+def _size_between(log: Log, start: int, end: int) -> int:
+    """Estimates the bytes of a range of offsets from the sizes of its segments."""
+    size = 0
+    for segment in reversed(log.segments):
+        if segment.next_offset <= start:
+            break
+        offsets = min(end, segment.next_offset) - max(start, segment.base_offset)
+        size += segment.size * max(0, offsets) // (segment.next_offset - segment.base_offset)
+    return size

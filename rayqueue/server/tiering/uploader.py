@@ -1,0 +1,321 @@
+"""Keeps the files of one partition up to date: it uploads, merges and deletes them.
+
+Every change has the same four steps, and a crash can end it after any of them::
+
+    write the new files -> append a manifest -> commit its pointer in the metadata log -> delete the garbage
+
+An uploader lives for one leader epoch. It starts from the newest manifest in the store:
+
+* A manifest of a later epoch or generation means that this uploader has been replaced.
+* A manifest of its own epoch is from an attempt whose outcome is unknown, so the uploader commits it again.
+* A manifest of an earlier epoch counts only if the metadata points to it. The controller can no longer commit another
+  one, and after an unclean election it may have records that the log has lost. The uploader then continues from the
+  committed manifest, with the next free number.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import CorruptRemoteObject, FencedLeaderEpoch
+from rayqueue.format.log_schema import SchemaHistory
+from rayqueue.format.segment import LogSlice
+from rayqueue.protocol import tiering as rpc
+from rayqueue.protocol.controller import RemotePointer
+from rayqueue.remote.manifests import DataFile, Manifest, RemoteTopic, RetiredFile, TopicDescriptor, data_file_name
+from rayqueue.remote.parquet_files import FileReader, FileWriter, rows_between, to_file_rows
+from rayqueue.server.tiering.policies import choose_merge, count_expired
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# A partition uploads before its interval has passed if it has this many new bytes. It is also the limit for one upload.
+UPLOAD_BYTES = 64 << 20
+READ_BYTES = 4 << 20
+# An upload starts after this fraction of `remote.upload.interval.ms`, so that it can end within the interval.
+UPLOAD_START_FRACTION = 0.75
+
+
+class UploadServices(Protocol):
+    """What an uploader needs from its process. The simulator has its own implementation."""
+
+    def wall_ms(self) -> int:
+        """Returns the time since the epoch, in milliseconds."""
+
+    def random_id(self) -> int:
+        """Returns 64 random bits."""
+
+    def run(self, function: Callable[..., T], *args: Any) -> Awaitable[T]:
+        """Runs a blocking function on another thread."""
+
+    async def read(self, request: rpc.ReadForUploadRequest) -> rpc.ReadForUploadResponse:
+        """Sends a request to the partition's leader."""
+
+    async def commit(self, request: rpc.CommitRemoteLogRequest) -> None:
+        """Sends a request to the controller."""
+
+
+@dataclass(frozen=True)
+class UploadState:
+    """A partition as the metadata and its leader describe it at one moment.
+
+    Attributes:
+        pointer: The committed pointer. It is from metadata that has the uploader's leader epoch.
+        descriptor: The first descriptor of the topic, in case the store has none yet.
+    """
+
+    config: TopicConfig
+    pointer: RemotePointer
+    descriptor: TopicDescriptor
+    status: rpc.UploadStatus
+    is_disk_low: bool
+
+
+class PartitionUploader:
+    """The uploader of one partition in one leader epoch. Only one call of `step` may run at a time.
+
+    Args:
+        services: The services of the process.
+        topic: The topic's directory.
+        generation: The generation in which this cluster owns the directory.
+        status: Identifies the partition and the leader epoch.
+    """
+
+    def __init__(self, services: UploadServices, topic: RemoteTopic, generation: int, status: rpc.UploadStatus) -> None:
+        self.topic = topic
+        self.generation = generation
+        self.leader_epoch = status.leader_epoch
+        self._services = services
+        self._topic_id, self._partition = status.topic_id, status.partition
+        self._journal = topic.manifests(status.partition)
+        self._schemas = SchemaHistory()
+        self._manifest: Manifest | None = None  # The committed manifest, or None if it must be loaded.
+        self._next_sequence = 0
+        self._has_orphans = False  # Whether a failed attempt has left files that only the next commit makes garbage.
+        self._may_merge = True  # Whether the files or the settings have changed since the last search for a merge.
+        self._config: TopicConfig | None = None
+        # The records of an earlier leader may have been waiting for some time, so the first upload starts immediately.
+        self._waiting_since_ms: int | None = 0
+
+    def has_work(self, state: UploadState) -> bool:
+        """Returns whether `step` should run. The caller must call this regularly, because it notices new records."""
+        manifest, now_ms = self._manifest, self._services.wall_ms()
+        if state.config != self._config:
+            self._config, self._may_merge = state.config, True
+        if manifest is None:
+            return True
+        if state.status.last_stable_offset <= manifest.end_offset:
+            self._waiting_since_ms = None
+        elif self._waiting_since_ms is None or self._waiting_since_ms > now_ms:
+            self._waiting_since_ms = now_ms
+        return (
+            self._has_orphans
+            or self._may_merge
+            or self._is_upload_due(manifest, state)
+            or self._start_offset(manifest, state) > manifest.start_offset
+            or any(self._may_delete(file, state) for file in manifest.retired[:1])
+        )
+
+    async def step(self, state: UploadState) -> None:
+        """Makes at most one change. After an error, the next call starts again from what the store has.
+
+        Raises:
+            RayQueueError: The change has failed, or its outcome is unknown.
+        """
+        self._schemas.update(state.descriptor.schema)
+        manifest, self._manifest = self._manifest, None
+        manifest = manifest or await self._load(state)
+        changed = self._without_deleted(manifest, state)
+        if self._is_upload_due(changed, state):
+            changed = await self._upload(changed, state)
+        elif self._may_merge or changed != manifest:
+            changed = await self._merge(changed, state)
+        if changed != manifest or self._has_orphans:
+            has_garbage = self._has_orphans or not set(manifest.retired) <= set(changed.retired)
+            manifest = await self._append(changed)
+            await self._commit(manifest)
+            await self._services.run(self._journal.prune, manifest.sequence)
+            if has_garbage:
+                await self._collect_garbage(manifest)
+            self._may_merge = True
+        self._manifest = manifest
+
+    # The manifests
+
+    async def _load(self, state: UploadState) -> Manifest:
+        run, committed = self._services.run, state.pointer.sequence
+        await run(self.topic.check_owner, self.generation, state.descriptor)
+        newest = await run(self._journal.newest) or Manifest()
+        if newest.generation > self.generation:
+            raise self.topic.fenced_error()
+        if (newest.generation, newest.leader_epoch) > (self.generation, self.leader_epoch):
+            raise FencedLeaderEpoch(f"A later leader has written to partition {self._partition} in {self.topic.uri}.")
+        if newest.sequence < committed:
+            raise CorruptRemoteObject(
+                f"Manifest {committed} of partition {self._partition} is missing from {self.topic.uri}. Restore it "
+                "from a backup of the store."
+            )
+        manifest = newest
+        if newest.sequence > committed:
+            if (newest.generation, newest.leader_epoch) == (self.generation, self.leader_epoch):
+                await self._commit(newest)
+            else:
+                manifest = await run(self._journal.read, committed) if committed else Manifest()
+        self._next_sequence = newest.sequence + 1
+        await self._collect_garbage(manifest)
+        self._has_orphans |= manifest is not newest
+        return manifest
+
+    async def _append(self, changed: Manifest) -> Manifest:
+        manifest = replace(
+            changed,
+            sequence=self._next_sequence,
+            generation=self.generation,
+            leader_epoch=self.leader_epoch,
+            schema=self._schemas.definition,
+        )
+        await self._services.run(self._journal.append, manifest)
+        self._next_sequence += 1
+        return manifest
+
+    async def _commit(self, manifest: Manifest) -> None:
+        await self._services.commit(
+            rpc.CommitRemoteLogRequest(
+                self._topic_id, self._partition, self.leader_epoch, self.topic.uri, pointer_to(manifest)
+            )
+        )
+
+    async def _collect_garbage(self, committed: Manifest) -> None:
+        self._has_orphans = await self._services.run(self.topic.collect_garbage, self._partition, committed)
+
+    # Retention
+
+    def _start_offset(self, manifest: Manifest, state: UploadState) -> int:
+        """Returns the offset below which a client or retention has deleted the records."""
+        status, start = state.status, max(manifest.start_offset, state.pointer.start_offset)
+        if status.local_start_offset > manifest.end_offset:
+            # Retention has deleted later records while nothing was being uploaded, so the earlier ones have expired.
+            return max(start, status.local_start_offset)
+        expired = count_expired(manifest.files, state.config, status.last_stable_offset, self._services.wall_ms())
+        return max(start, manifest.files[expired - 1].end_offset) if expired else start
+
+    def _may_delete(self, file: RetiredFile, state: UploadState) -> bool:
+        return self._services.wall_ms() - file.retired_ms >= state.config.file_delete_delay_ms
+
+    def _without_deleted(self, manifest: Manifest, state: UploadState) -> Manifest:
+        start = self._start_offset(manifest, state)
+        remaining = replace(
+            manifest,
+            start_offset=start,
+            end_offset=max(start, manifest.end_offset),
+            retired=tuple(file for file in manifest.retired if not self._may_delete(file, state)),
+        )
+        return self._replace_files(remaining, [file for file in manifest.files if file.end_offset <= start], [])
+
+    def _replace_files(self, manifest: Manifest, old: Sequence[DataFile], new: Sequence[DataFile]) -> Manifest:
+        names, now_ms = {file.name for file in old}, self._services.wall_ms()
+        files = [*(file for file in manifest.files if file.name not in names), *new]
+        return replace(
+            manifest,
+            files=tuple(sorted(files, key=lambda file: file.start_offset)),
+            retired=(*manifest.retired, *(RetiredFile(name=file.name, retired_ms=now_ms) for file in old)),
+        )
+
+    # Uploads
+
+    def _is_upload_due(self, manifest: Manifest, state: UploadState) -> bool:
+        config, status = state.config, state.status
+        if config.remote_log_copy_disable or status.last_stable_offset <= manifest.end_offset:
+            return False
+        local_limit = config.local_retention.bytes
+        max_pending = min(UPLOAD_BYTES, local_limit // 2) if local_limit > 0 else UPLOAD_BYTES
+        waited_ms = 0 if self._waiting_since_ms is None else self._services.wall_ms() - self._waiting_since_ms
+        return (
+            state.is_disk_low
+            or status.pending_bytes >= max_pending
+            or waited_ms >= config.remote_upload_interval_ms * UPLOAD_START_FRACTION
+        )
+
+    async def _upload(self, manifest: Manifest, state: UploadState) -> Manifest:
+        """Writes one file with the next records."""
+        services, started_ms = self._services, self._services.wall_ms()
+        writer: FileWriter | None = None
+        offset, end = manifest.end_offset, state.status.last_stable_offset
+        while offset < end and (writer is None or writer.arrow_bytes < UPLOAD_BYTES):
+            request = rpc.ReadForUploadRequest(self._topic_id, self._partition, self.leader_epoch, offset, READ_BYTES)
+            found = await services.read(request)
+            if not found.entries:
+                break
+            batches = LogSlice(found.entries, found.data, found.base_offset, found.next_offset, len(found.data))
+            extended = await services.run(self._extend, writer, batches, offset)
+            if extended is None:
+                break
+            writer, offset = extended, extended.end_offset
+        if writer is None:
+            return manifest
+        file = await self._write(writer, started_ms)
+        if offset >= end:
+            self._waiting_since_ms = started_ms
+        return replace(manifest, files=(*manifest.files, file), end_offset=offset)
+
+    def _extend(self, writer: FileWriter | None, batches: LogSlice, offset: int) -> FileWriter | None:
+        """Adds batches to a file, or starts one. Returns None if they need a file with other columns."""
+        layout, rows = to_file_rows(batches, self._schemas, self._partition)
+        writer = writer or FileWriter(layout, offset)
+        columns = layout.log_schema.version, layout.has_raw_times
+        if columns != (writer.layout.log_schema.version, writer.layout.has_raw_times):
+            return None
+        writer.append(rows_between(layout, rows, offset, batches.next_offset), batches.next_offset)
+        return writer
+
+    async def _write(self, writer: FileWriter, created_ms: int) -> DataFile:
+        name = data_file_name(writer.start_offset, self._next_sequence, self._services.random_id())
+        file, data = await self._services.run(writer.finish, name, created_ms)
+        await self._services.run(self.topic.store.create, self.topic.data_key(self._partition, name), data)
+        return file
+
+    # Merges
+
+    async def _merge(self, manifest: Manifest, state: UploadState) -> Manifest:
+        """Replaces small files by one file, or rewrites the first file without the records that a client deleted."""
+        files = manifest.files
+        is_cut = bool(files) and files[0].start_offset < manifest.start_offset
+        old = files[:1] if is_cut else await self._services.run(choose_merge, files, state.config)
+        self._may_merge = False
+        if not old:
+            return manifest
+        writer = await self._services.run(partial(self._copy, old, max(manifest.start_offset, old[0].start_offset)))
+        return self._replace_files(manifest, old, [await self._write(writer, old[-1].created_ms)])
+
+    def _copy(self, files: Sequence[DataFile], start: int) -> FileWriter:
+        writer = None
+        for file in files:
+            reader = FileReader(self.topic.store, self.topic.data_key(self._partition, file.name), file, self._schemas)
+            writer = writer or FileWriter(reader.layout, start)
+            for number in reader.row_groups_between(start, file.end_offset):
+                end = reader.row_groups[number].end_offset
+                writer.append(rows_between(reader.layout, reader.read(number), start, end), end)
+        assert writer is not None
+        return writer
+
+
+def pointer_to(manifest: Manifest) -> RemotePointer:
+    """Returns what the metadata log keeps of a manifest."""
+    files = manifest.files
+    gap_ends = [file.end_offset for file in files if file.records < file.end_offset - file.start_offset]
+    return RemotePointer(
+        sequence=manifest.sequence,
+        start_offset=manifest.start_offset,
+        end_offset=manifest.end_offset,
+        size=sum(file.size for file in files),
+        last_gap_offset=max(gap_ends, default=0) - 1,
+        uploaded_ms=files[-1].created_ms if files else -1,
+    )

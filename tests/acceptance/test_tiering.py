@@ -1,0 +1,442 @@
+"""Tiered storage with a directory as the object store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import confluent_kafka
+import duckdb
+import pyarrow as pa
+import pytest
+
+import rayqueue
+from rayqueue import errors
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.cli_support import Cli
+from tests.acceptance.column_samples import SUPPORTED, nested
+from tests.acceptance.support import TIMEOUT, Env, numbers, take
+from tests.acceptance.transaction_support import open_transaction, write_mixed_transactions
+
+SETTINGS = {"retention.ms": -1, "log.retention.check.interval.ms": 100}
+# Every uploaded record leaves the disks immediately.
+TIERED = {
+    "remote.storage.enable": True,
+    "remote.upload.interval.ms": 100,
+    "local.retention.bytes": 0,
+    "file.delete.delay.ms": 0,
+}
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessCluster]:
+    config = SETTINGS | {"remote.storage.uri": tmp_path_factory.mktemp("store")}
+    with InProcessCluster(tmp_path_factory.mktemp("cluster"), config=config) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Path:
+    return tmp_path / "store"
+
+
+@pytest.fixture
+def start_tiered(start_cluster: Callable[..., Env], store: Path) -> Callable[..., Env]:
+    """A function that starts a cluster for this test only. All of these clusters have the same store."""
+    return lambda **options: start_cluster(config=SETTINGS | {"remote.storage.uri": store}, **options)
+
+
+def wait_until_only_remote(env: Env, topic: str) -> None:
+    def is_done() -> bool:
+        partitions = env.admin.describe_topic(topic).partitions
+        return all(one.local_start_offset == one.tiered_offset == one.end_offset for one in partitions)
+
+    wait_until(is_done, TIMEOUT)
+
+
+def upload_separately(env: Env, topic: str, files: int, records: int, **options: Any) -> None:
+    for number in range(files):
+        env.fill(topic, records, start=number * records, **options)
+        wait_until_only_remote(env, topic)
+
+
+def directory_of(env: Env, topic: str) -> Path:
+    return Path(env.admin.describe_topic(topic).remote_uri)
+
+
+def data_files(env: Env, topic: str) -> list[Path]:
+    return sorted(directory_of(env, topic).glob("data/*/*.parquet"))
+
+
+def problems(env: Env) -> str:
+    return " ".join(env.admin.describe_health().problems)
+
+
+def everything_about(messages: list[rayqueue.Message]) -> list[tuple[Any, ...]]:
+    return [(m.offset(), m.key(), m.value(), m.headers(), m.timestamp()) for m in messages]
+
+
+def read_with_kafka(env: Env, topic: str, count: int) -> list[Any]:
+    with closing(confluent_kafka.Consumer({"bootstrap.servers": env.servers, "group.id": "unused"})) as consumer:
+        consumer.assign([confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)])
+        messages: list[Any] = []
+        wait_until(lambda: messages.extend(consumer.consume(count, 0.1)) or len(messages) >= count, TIMEOUT)
+    assert not any(message.error() for message in messages)
+    return messages
+
+
+@contextmanager
+def outage(store: Path) -> Iterator[None]:
+    """Replaces the store with a file, so that every operation fails."""
+    moved = store.rename(store.with_name("moved"))
+    store.write_text("")
+    try:
+        yield
+    finally:
+        store.unlink()
+        moved.rename(store)
+
+
+# Reading
+
+
+def test_consumer_reads_across_the_boundary(env: Env, mapped_reads):
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 6000, size=1000)
+    wait_until_only_remote(env, topic)
+    env.admin.alter_topic_config(topic, {"local.retention.bytes": -1})
+    env.fill(topic, 10, start=6000)
+
+    partition = env.partition(topic)
+    assert (partition.start_offset, partition.local_start_offset, partition.records) == (0, 6000, 6010)
+    assert partition.remote_size > 0
+    assert env.read_numbers(topic, mapped_reads=mapped_reads) == list(range(6010))
+    assert [message.offset() for message in read_with_kafka(env, topic, 6010)] == list(range(6010))
+
+
+@pytest.mark.parametrize("timestamp_type", ["CreateTime", "LogAppendTime"])
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_keys_headers_tombstones_and_timestamps_come_back(env: Env, is_typed, timestamp_type):
+    schema = pa.schema([pa.field("n", pa.int64(), nullable=False)]) if is_typed else None
+    topic = env.topic(schema=schema, config={"message.timestamp.type": timestamp_type})
+    value = {"n": 1} if is_typed else b""
+    records = [
+        {"value": value},
+        {"value": value, "key": b"", "timestamp": -5},
+        {"value": value, "headers": [("a", b"1"), ("a", None), ("", b"")], "timestamp": 7},
+        {"value": None, "key": b"deleted"},
+    ]
+    for record in records:
+        env.default_producer.produce(topic, **record).result(TIMEOUT)
+    native, kafka = everything_about(env.read(topic)), everything_about(read_with_kafka(env, topic, 4))
+
+    env.admin.alter_topic_config(topic, TIERED)
+    wait_until_only_remote(env, topic)
+    assert everything_about(env.read(topic)) == native
+    assert everything_about(read_with_kafka(env, topic, 4)) == kafka
+
+
+def read_table(env: Env, topic: str, columns: list[str]) -> pa.Table:
+    with env.consumer(topic, stop_at="latest", allow_pickle=True) as consumer:
+        table = pa.concat_tables(consumer.iter_batches(columns=columns))
+    table.validate(full=True)
+    return table
+
+
+def test_every_column_type_comes_back(env: Env):
+    extremes = {
+        "largest second": pa.array([2**63 - 1, None, -(2**63)], pa.timestamp("s")),
+        "negative scale": pa.array([None, None, None], pa.decimal128(5, -2)),
+        "empty struct": pa.array([{}, None, {}], pa.struct([])),
+        "required field": pa.array([{"a": 1}, None, {"a": 2}], pa.struct([pa.field("a", pa.int8(), False)])),
+    }
+    expected = {}
+    for name, column in (SUPPORTED | extremes).items():
+        table = pa.table(nested(column))
+        topic = env.topic(schema=table.schema)
+        env.write_table(topic, table)
+        env.write_table(topic, table.slice(1))
+        expected[name] = topic, read_table(env, topic, table.column_names)
+        env.admin.alter_topic_config(topic, TIERED)
+    for name, (topic, local) in expected.items():
+        wait_until_only_remote(env, topic)
+        remote = read_table(env, topic, local.column_names)
+        assert remote.schema == local.schema, name
+        assert remote.equals(local) or remote.to_pylist() == local.to_pylist(), name
+        env.admin.delete_topic(topic)
+
+
+def test_records_keep_their_values_across_schema_changes(env: Env):
+    topic = env.topic(schema=pa.schema({"id": pa.int32(), "old": pa.string(), "__offset": pa.string()}), config=TIERED)
+    env.write_table(topic, pa.table({"id": pa.array([1], pa.int32()), "old": ["a"], "__offset": ["mine"]}))
+    env.admin.alter_topic_schema(topic, rename={"old": "new"}, widen={"id": pa.int64()}, add={"more": pa.float64()})
+    env.write_table(topic, pa.table({"id": [2**40], "new": ["b"], "more": [0.5]}))
+    wait_until_only_remote(env, topic)
+    assert [message.value() for message in env.read(topic)] == [
+        {"id": 1, "new": "a", "__offset": "mine", "more": None},
+        {"id": 2**40, "new": "b", "__offset": None, "more": 0.5},
+    ]
+
+
+def test_store_has_only_committed_records(env: Env):
+    topic = env.topic(config=TIERED)
+    write_mixed_transactions(env, topic)
+    wait_until(lambda: env.partition(topic).local_start_offset == 10, TIMEOUT)
+    producer = open_transaction(env, topic, f"{topic}-open")
+    env.fill(topic, 1)
+    assert env.partition(topic).upload_lag == 0
+    producer.abort_transaction()
+    wait_until(lambda: env.partition(topic).local_start_offset == 13, TIMEOUT)
+
+    assert [message.offset() for message in env.read(topic)] == [0, 1, 6, 11]
+    assert [message.offset() for message in read_with_kafka(env, topic, 4)] == [0, 1, 6, 11]
+    assert env.partition(topic).records == 4
+
+
+def test_search_by_time_includes_the_store(env: Env):
+    topic = env.topic(config=TIERED)
+    for number, timestamp in enumerate([1000, 3000, 2000]):
+        env.fill(topic, 1, start=number, timestamp=timestamp)
+    wait_until_only_remote(env, topic)
+    env.admin.alter_topic_config(topic, {"local.retention.bytes": -1})
+    env.fill(topic, 1, start=3, timestamp=4000)
+    consumer, partition = env.consumer(), (topic, 0)
+    found = [consumer.offsets_for_times({partition: at})[partition] for at in (0, 1500, 3001)]
+    assert found == [0, 1, 3]
+
+
+def test_share_group_reads_from_the_store(env: Env, group):
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 20)
+    wait_until_only_remote(env, topic)
+    env.admin.alter_group_config(group, {"share.auto.offset.reset": "earliest"})
+    received: list[rayqueue.Message] = []
+    with rayqueue.ShareConsumer(topic, group_id=group, bootstrap_servers=env.servers) as consumer:
+        wait_until(lambda: received.extend(consumer.consume(timeout=0.1)) or len(received) >= 20, TIMEOUT)
+    assert numbers(received) == list(range(20))
+
+
+def test_duckdb_reads_the_files(env: Env):
+    topic = env.topic(2, schema=pa.schema({"fare": pa.int64()}), config=TIERED)
+    env.write_table(topic, pa.table({"fare": range(100)}))
+    wait_until_only_remote(env, topic)
+    query = f"SELECT count(*), sum(fare), max(__partition) FROM '{directory_of(env, topic)}/data/*/*.parquet'"
+    assert duckdb.sql(query).fetchall() == [(100, 4950, 1)]
+
+
+# Merges and deletions
+
+
+def test_small_files_are_merged(env: Env):
+    topic = env.topic(config=TIERED)
+    upload_separately(env, topic, files=8, records=5)
+    wait_until(lambda: len(data_files(env, topic)) < 8, TIMEOUT)
+    assert env.read_numbers(topic) == list(range(40))
+
+
+def test_retention_deletes_files(env: Env):
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 5, timestamp=1000)
+    wait_until_only_remote(env, topic)
+    expired = data_files(env, topic)
+    env.fill(topic, 5, start=5)
+    wait_until_only_remote(env, topic)
+    env.admin.alter_topic_config(topic, {"retention.ms": 3_600_000})
+    wait_until(lambda: not any(path.exists() for path in expired), TIMEOUT)
+    assert env.read_numbers(topic) == list(range(5, 10))
+
+
+def test_delete_records_also_removes_them_from_the_files(env: Env):
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 10)
+    wait_until_only_remote(env, topic)
+    before = data_files(env, topic)
+    env.admin.delete_records({(topic, 0): 4})
+    assert env.read_numbers(topic) == list(range(4, 10))
+    wait_until(lambda: not before[0].exists(), TIMEOUT)
+    paths = [str(path) for path in data_files(env, topic)]
+    assert duckdb.read_parquet(paths).min("__offset").fetchall() == [(4,)]
+
+
+def test_deleting_a_topic_deletes_only_its_own_files(env: Env):
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 5)
+    wait_until_only_remote(env, topic)
+    directory = directory_of(env, topic)
+    foreign = directory / "data" / "0" / "mine.parquet"
+    foreign.write_text("")
+    env.admin.delete_topic(topic)
+    wait_until(lambda: not (directory / "topic").exists(), TIMEOUT)
+    assert [path for path in directory.rglob("*") if path.is_file()] == [foreign]
+
+
+def test_turning_tiering_off_needs_a_choice(env: Env):
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 5)
+    wait_until_only_remote(env, topic)
+    directory = directory_of(env, topic)
+    with pytest.raises(errors.ConfigError):
+        env.admin.alter_topic_config(topic, {"remote.storage.enable": False})
+
+    env.admin.alter_topic_config(topic, {"remote.log.copy.disable": True})
+    env.fill(topic, 5, start=5)
+    assert env.read_numbers(topic) == list(range(10))
+
+    env.admin.alter_topic_config(topic, {"remote.storage.enable": False, "remote.log.delete.on.disable": True})
+    assert env.read_numbers(topic) == list(range(5, 10))
+    wait_until(lambda: not directory.exists(), TIMEOUT)
+
+
+# Settings
+
+
+@pytest.mark.parametrize("uri", ["relative", "ftp://host/a", "s3://key:secret@bucket", "/dev/null/store"])
+def test_unusable_uri_is_rejected_when_it_is_set(env: Env, uri):
+    with pytest.raises(errors.ConfigError) as caught:
+        env.admin.alter_cluster_config({"remote.storage.uri": uri})
+    assert "secret" not in str(caught.value)
+
+
+def test_tiering_needs_a_store_and_excludes_compaction(env: Env, single: Env):
+    with pytest.raises(errors.ConfigError):
+        single.topic(config=TIERED)
+    with pytest.raises(errors.ConfigError):
+        env.topic(config=TIERED | {"cleanup.policy": "compact"})
+
+
+# Faults
+
+
+def test_outage_of_the_store_deletes_nothing_and_is_reported(start_tiered, store):
+    env = start_tiered(brokers=3)
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 5)
+    wait_until_only_remote(env, topic)
+    tail = env.consumer()
+    with outage(store):
+        env.fill(topic, 5, start=5)
+        wait_until(lambda: f"{topic}-0" in problems(env), TIMEOUT)
+        tail.assign([(topic, 0, 5)])
+        assert numbers(take(tail, 5)) == list(range(5, 10))
+        partition = env.partition(topic)
+        assert (partition.local_start_offset, partition.upload_lag, len(partition.isr)) == (5, 5, 3)
+        history = env.consumer(topic)
+        assert history.poll(0.3) is None
+    assert numbers(take(history, 10)) == list(range(10))
+    wait_until_only_remote(env, topic)
+    wait_until(lambda: not problems(env), TIMEOUT)
+
+
+@pytest.mark.parametrize("damage", ["missing", "page", "footer"])
+def test_damaged_file_is_an_error_that_names_it(env: Env, damage):
+    topic = env.topic(config=TIERED)
+    env.write_table(topic, pa.table({"value": [b"%d" % number for number in range(1000)]}))
+    wait_until_only_remote(env, topic)
+    (path,) = data_files(env, topic)
+    content = bytearray(path.read_bytes())
+    path.unlink()
+    if damage != "missing":
+        content[400 if damage == "page" else -20] ^= 1
+        path.write_bytes(content)
+    with pytest.raises(errors.CorruptRemoteObject) as caught:
+        env.consumer(topic).poll(TIMEOUT)
+    assert path.name in str(caught.value)
+
+
+def test_new_leader_continues_the_uploads(start_tiered):
+    env = start_tiered(brokers=3)
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 50)
+    env.cluster.kill_broker(env.leader(topic))
+    env.fill(topic, 50, start=50)
+    wait_until_only_remote(env, topic)
+    assert env.read_numbers(topic) == list(range(100))
+
+
+def test_new_replica_copies_only_the_local_records(start_tiered):
+    env = start_tiered(brokers=2)
+    topic = env.topic(replication_factor=1, config=TIERED)
+    env.fill(topic, 100, size=1000)
+    wait_until_only_remote(env, topic)
+    other = 1 - env.leader(topic)
+    env.admin.reassign_partitions({(topic, 0): [other]})
+    wait_until(lambda: env.partition(topic).replicas == [other], TIMEOUT)
+    assert not env.cluster.segment_files(other, topic)
+    assert env.read_numbers(topic) == list(range(100))
+
+
+def test_restart_keeps_the_history(start_tiered):
+    env = start_tiered()
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 10)
+    wait_until_only_remote(env, topic)
+    env.cluster.stop()
+    env.cluster.start()
+    env.fill(topic, 10, start=10)
+    wait_until_only_remote(env, topic)
+    assert env.read_numbers(topic) == list(range(20))
+
+
+# Restores
+
+
+def test_restore_brings_back_offsets_schemas_settings_and_groups(start_tiered, start_cluster, store, group):
+    old = start_tiered()
+    topic = old.topic(2, schema=pa.schema({"n": pa.int64()}), config=TIERED | {"max.message.bytes": 5000})
+    old.write_table(topic, pa.table({"n": range(10)}), partition=0)
+    old.admin.delete_records({(topic, 0): 2})
+    old.admin.alter_topic_schema(topic, rename={"n": "number"})
+    old.admin.reset_group_offsets(group, {(topic, 0): 7})
+    wait_until_only_remote(old, topic)
+    directory = directory_of(old, topic)
+    wait_until(lambda: group in max(directory.glob("topic/*.json")).read_text(), TIMEOUT)
+    old.cluster.stop()
+
+    new = start_cluster(brokers=3, config=SETTINGS)
+    restored = Cli(new.servers).json("topic", "restore", topic, store, "--replication-factor", 3)
+    assert [(one["start_offset"], one["end_offset"]) for one in restored["partitions"]] == [(2, 10), (0, 0)]
+    assert restored["groups"] == [group]
+    described = new.admin.describe_topic(topic)
+    assert (described.schema_version, described.configs["max.message.bytes"]) == (2, "5000")
+
+    new.write_table(topic, pa.table({"number": [10]}), partition=0)
+    wait_until_only_remote(new, topic)
+    assert [(m.offset(), m.value()["number"]) for m in new.read(topic)] == [(n, n) for n in range(2, 11)]
+    assert take(new.consumer(topic, group_id=group), 1)[0].offset() == 7
+    new.wait_for_isr(topic)
+
+
+def test_restore_fences_the_old_cluster(start_tiered):
+    old, new = start_tiered(), start_tiered()
+    topic = old.topic(config=TIERED)
+    old.fill(topic, 5)
+    wait_until_only_remote(old, topic)
+    new.admin.restore_topic(topic)
+
+    old.fill(topic, 5, start=100)
+    wait_until(lambda: "Another cluster" in problems(old), TIMEOUT)
+    assert old.partition(topic).tiered_offset == 5
+    old.admin.delete_topic(topic)
+    wait_until(lambda: not problems(old), TIMEOUT)
+
+    new.fill(topic, 5, start=5)
+    wait_until_only_remote(new, topic)
+    assert new.read_numbers(topic) == list(range(10))
+
+
+def test_rejected_restore_leaves_the_owner_alone(start_tiered):
+    old, new = start_tiered(), start_tiered()
+    topic = old.topic(config=TIERED)
+    old.fill(topic, 5)
+    wait_until_only_remote(old, topic)
+    with pytest.raises(errors.UnknownTopicOrPartition):
+        new.admin.restore_topic("unknown")
+    with pytest.raises(errors.TopicAlreadyExists):
+        old.admin.restore_topic("copy", directory_of(old, topic))
+    new.admin.create_topic(topic)
+    with pytest.raises(errors.TopicAlreadyExists):
+        new.admin.restore_topic(topic)
+    old.fill(topic, 5, start=5)
+    wait_until_only_remote(old, topic)
