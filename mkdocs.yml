@@ -73,6 +73,7 @@ nav:
       - guides/asyncio.md
       - guides/typed-topics.md
       - guides/schema-evolution.md
+      - guides/tiered-storage.md
       - guides/kafka-clients.md
       - guides/ml-data.md
       - guides/ray-data.md

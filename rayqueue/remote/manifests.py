@@ -210,8 +210,16 @@ class Journal(Generic[Entry]):
         line, key = msgspec.json.encode(entry), self._key(entry.sequence)
         self._store.create(key, b"%b\n%08x\n" % (line, google_crc32c.value(line)))
         # The number is also free if its entry has been pruned, which a writer that was paused would not notice.
-        if self._newest_sequence() > entry.sequence:
+        sequences = self._sequences()
+        if max(sequences, default=0) > entry.sequence:
             raise ObjectExists(f"{self._store.uri}/{key} has a successor.")
+        if entry.sequence > 1 and entry.sequence - 1 not in sequences:
+            # The write has probably gone to an empty mount point, where no other node would find it.
+            self._store.delete(key)
+            raise RemoteStorageError(
+                f"The object {self._store.uri}/{self._key(entry.sequence - 1)} has disappeared. Check that the store "
+                "is mounted on this node."
+            )
 
     def prune(self, current: int) -> None:
         """Deletes the entries that are more than `KEPT_ENTRIES` older than the entry with the number `current`."""
@@ -219,9 +227,12 @@ class Journal(Generic[Entry]):
             if sequence < current - KEPT_ENTRIES:
                 self._store.delete(f"{self._directory}/{name}")
 
-    def _newest_sequence(self) -> int:
+    def _sequences(self) -> set[int]:
         names = self._store.list_objects(self._directory)
-        return max((int(match["sequence"]) for match in map(_ENTRY_NAME.fullmatch, names) if match), default=0)
+        return {int(match["sequence"]) for match in map(_ENTRY_NAME.fullmatch, names) if match}
+
+    def _newest_sequence(self) -> int:
+        return max(self._sequences(), default=0)
 
     def _key(self, sequence: int) -> str:
         return f"{self._directory}/{sequence:020d}.json"

@@ -75,7 +75,11 @@ def problems(env: Env) -> str:
 
 
 def everything_about(messages: list[rayqueue.Message]) -> list[tuple[Any, ...]]:
-    return [(m.offset(), m.key(), m.value(), m.headers(), m.timestamp()) for m in messages]
+    return [(m.offset, m.key, m.value, m.headers, m.timestamp) for m in messages]
+
+
+def everything_from_kafka(env: Env, topic: str, count: int) -> list[tuple[Any, ...]]:
+    return [(m.offset(), m.key(), m.value(), m.headers(), m.timestamp()) for m in read_with_kafka(env, topic, count)]
 
 
 def read_with_kafka(env: Env, topic: str, count: int) -> list[Any]:
@@ -130,12 +134,12 @@ def test_keys_headers_tombstones_and_timestamps_come_back(env: Env, is_typed, ti
     ]
     for record in records:
         env.default_producer.produce(topic, **record).result(TIMEOUT)
-    native, kafka = everything_about(env.read(topic)), everything_about(read_with_kafka(env, topic, 4))
+    native, kafka = everything_about(env.read(topic)), everything_from_kafka(env, topic, 4)
 
     env.admin.alter_topic_config(topic, TIERED)
     wait_until_only_remote(env, topic)
     assert everything_about(env.read(topic)) == native
-    assert everything_about(read_with_kafka(env, topic, 4)) == kafka
+    assert everything_from_kafka(env, topic, 4) == kafka
 
 
 def read_table(env: Env, topic: str, columns: list[str]) -> pa.Table:
@@ -145,6 +149,8 @@ def read_table(env: Env, topic: str, columns: list[str]) -> pa.Table:
     return table
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(180)
 def test_every_column_type_comes_back(env: Env):
     extremes = {
         "largest second": pa.array([2**63 - 1, None, -(2**63)], pa.timestamp("s")),
@@ -174,7 +180,7 @@ def test_records_keep_their_values_across_schema_changes(env: Env):
     env.admin.alter_topic_schema(topic, rename={"old": "new"}, widen={"id": pa.int64()}, add={"more": pa.float64()})
     env.write_table(topic, pa.table({"id": [2**40], "new": ["b"], "more": [0.5]}))
     wait_until_only_remote(env, topic)
-    assert [message.value() for message in env.read(topic)] == [
+    assert [message.value for message in env.read(topic)] == [
         {"id": 1, "new": "a", "__offset": "mine", "more": None},
         {"id": 2**40, "new": "b", "__offset": None, "more": 0.5},
     ]
@@ -190,7 +196,7 @@ def test_store_has_only_committed_records(env: Env):
     producer.abort_transaction()
     wait_until(lambda: env.partition(topic).local_start_offset == 13, TIMEOUT)
 
-    assert [message.offset() for message in env.read(topic)] == [0, 1, 6, 11]
+    assert [message.offset for message in env.read(topic)] == [0, 1, 6, 11]
     assert [message.offset() for message in read_with_kafka(env, topic, 4)] == [0, 1, 6, 11]
     assert env.partition(topic).records == 4
 
@@ -202,8 +208,8 @@ def test_search_by_time_includes_the_store(env: Env):
     wait_until_only_remote(env, topic)
     env.admin.alter_topic_config(topic, {"local.retention.bytes": -1})
     env.fill(topic, 1, start=3, timestamp=4000)
-    consumer, partition = env.consumer(), (topic, 0)
-    found = [consumer.offsets_for_times({partition: at})[partition] for at in (0, 1500, 3001)]
+    consumer, partition = env.consumer(), rayqueue.TopicPartition(topic, 0)
+    found = [consumer.offsets_for_times({partition: at})[partition].offset for at in (0, 1500, 3001)]
     assert found == [0, 1, 3]
 
 
@@ -329,6 +335,17 @@ def test_outage_of_the_store_deletes_nothing_and_is_reported(start_tiered, store
     wait_until(lambda: not problems(env), TIMEOUT)
 
 
+def test_upload_to_an_unmounted_directory_is_not_committed(start_tiered, store):
+    env = start_tiered()
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 5)
+    wait_until_only_remote(env, topic)
+    store.rename(store.with_name("unmounted"))
+    env.fill(topic, 5, start=5)
+    wait_until(lambda: f"{topic}-0" in problems(env), TIMEOUT)
+    assert env.partition(topic).tiered_offset == 5
+
+
 @pytest.mark.parametrize("damage", ["missing", "page", "footer"])
 def test_damaged_file_is_an_error_that_names_it(env: Env, damage):
     topic = env.topic(config=TIERED)
@@ -403,8 +420,8 @@ def test_restore_brings_back_offsets_schemas_settings_and_groups(start_tiered, s
 
     new.write_table(topic, pa.table({"number": [10]}), partition=0)
     wait_until_only_remote(new, topic)
-    assert [(m.offset(), m.value()["number"]) for m in new.read(topic)] == [(n, n) for n in range(2, 11)]
-    assert take(new.consumer(topic, group_id=group), 1)[0].offset() == 7
+    assert [(m.offset, m.value["number"]) for m in new.read(topic)] == [(n, n) for n in range(2, 11)]
+    assert take(new.consumer(topic, group_id=group), 1)[0].offset == 7
     new.wait_for_isr(topic)
 
 

@@ -102,8 +102,9 @@ class RemoteLogManager:
         process.server.register(rpc.RESTORE_TOPIC, self._restore_topic)
 
     def problems(self) -> list[str]:
-        """Returns one description for each job that is failing. Any thread may call this method."""
-        return [failure.problem for failure in list(self._failures.values()) if failure.problem]
+        """Returns one description for each job that is failing, with the uploads first. Any thread may call it."""
+        failures = sorted(self._failures.copy().items(), key=lambda item: item[0] not in self._uploaders)
+        return [failure.problem for _, failure in failures if failure.problem]
 
     async def serve(self) -> None:
         """Starts the jobs that are due, until the task is cancelled."""
