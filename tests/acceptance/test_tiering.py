@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import confluent_kafka
 import duckdb
 import pyarrow as pa
 import pytest
@@ -18,16 +17,14 @@ from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.column_samples import SUPPORTED, nested
 from tests.acceptance.support import TIMEOUT, Env, numbers, take
+from tests.acceptance.tiering_support import (
+    SETTINGS,
+    TIERED,
+    read_with_kafka,
+    upload_separately,
+    wait_until_only_remote,
+)
 from tests.acceptance.transaction_support import open_transaction, write_mixed_transactions
-
-SETTINGS = {"retention.ms": -1, "log.retention.check.interval.ms": 100}
-# Every uploaded record leaves the disks immediately.
-TIERED = {
-    "remote.storage.enable": True,
-    "remote.upload.interval.ms": 100,
-    "local.retention.bytes": 0,
-    "file.delete.delay.ms": 0,
-}
 
 
 @pytest.fixture(scope="module")
@@ -48,20 +45,6 @@ def start_tiered(start_cluster: Callable[..., Env], store: Path) -> Callable[...
     return lambda **options: start_cluster(config=SETTINGS | {"remote.storage.uri": store}, **options)
 
 
-def wait_until_only_remote(env: Env, topic: str) -> None:
-    def is_done() -> bool:
-        partitions = env.admin.describe_topic(topic).partitions
-        return all(one.local_start_offset == one.tiered_offset == one.end_offset for one in partitions)
-
-    wait_until(is_done, TIMEOUT)
-
-
-def upload_separately(env: Env, topic: str, files: int, records: int, **options: Any) -> None:
-    for number in range(files):
-        env.fill(topic, records, start=number * records, **options)
-        wait_until_only_remote(env, topic)
-
-
 def directory_of(env: Env, topic: str) -> Path:
     return Path(env.admin.describe_topic(topic).remote_uri)
 
@@ -80,15 +63,6 @@ def everything_about(messages: list[rayqueue.Message]) -> list[tuple[Any, ...]]:
 
 def everything_from_kafka(env: Env, topic: str, count: int) -> list[tuple[Any, ...]]:
     return [(m.offset(), m.key(), m.value(), m.headers(), m.timestamp()) for m in read_with_kafka(env, topic, count)]
-
-
-def read_with_kafka(env: Env, topic: str, count: int) -> list[Any]:
-    with closing(confluent_kafka.Consumer({"bootstrap.servers": env.servers, "group.id": "unused"})) as consumer:
-        consumer.assign([confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)])
-        messages: list[Any] = []
-        wait_until(lambda: messages.extend(consumer.consume(count, 0.1)) or len(messages) >= count, TIMEOUT)
-    assert not any(message.error() for message in messages)
-    return messages
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import socket
 import subprocess
 import tempfile
 import uuid
@@ -163,3 +164,8 @@ def _show_output(arguments: list[str], *streams: str) -> None:
     print("$", *arguments)
     for text in streams:
         print(text[-20_000:])
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]

@@ -39,6 +39,7 @@ PYTHON_PACKAGES = (
 FRANZ_GO = "github.com/twmb/franz-go@v1.22.4"
 KAFKAJS = "kafkajs@2.2.4"
 CONDA_KCAT = "kafkacat=1.7.1"
+CONDA_SEAWEEDFS = "seaweedfs=4.18"
 
 # The fixtures replace this with a function that writes to the terminal.
 report_progress: Callable[[str], None] = print
@@ -124,17 +125,28 @@ def kcat() -> list[str]:
         for package in directory.glob("*.deb"):
             _run(["dpkg-deb", "--extract", package, "."], directory)
 
-    def install_from_conda_forge(directory: Path) -> None:
-        _require("micromamba", "Install kcat with your system's package manager, or install micromamba.")
-        channel = ["--override-channels", "--channel", "conda-forge"]
-        _run(["micromamba", "create", "--yes", "--prefix", directory / "usr", *channel, CONDA_KCAT], directory)
-
     if _apt_has("kcat"):
         directory = _cached("kcat", ["kcat"], unpack_debian_packages)
     else:
-        directory = _cached("kcat", [CONDA_KCAT], install_from_conda_forge)
+        directory = _from_conda_forge("kcat", CONDA_KCAT)
     libraries = os.pathsep.join(map(str, directory.glob("usr/lib/*-linux-*")))
     return ["env", f"LD_LIBRARY_PATH={libraries}", str(directory / "usr/bin/kcat")]
+
+
+def seaweedfs() -> str:
+    """Returns the program of SeaweedFS, which has an S3 server. It comes from `PATH` or from conda-forge."""
+    return shutil.which("weed") or str(_from_conda_forge("seaweedfs", CONDA_SEAWEEDFS) / "usr/bin/weed")
+
+
+def _from_conda_forge(name: str, package: str) -> Path:
+    """Returns a directory that has a package below `usr`."""
+
+    def install(directory: Path) -> None:
+        _require("micromamba", f"Put {name} on the PATH, or install micromamba.")
+        channel = ["--override-channels", "--channel", "conda-forge"]
+        _run(["micromamba", "create", "--yes", "--prefix", directory / "usr", *channel, package], directory)
+
+    return _cached(name, [package], install)
 
 
 @functools.cache

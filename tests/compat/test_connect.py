@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -12,14 +11,9 @@ import pytest
 
 from rayqueue.testing import wait_until
 from tests.compat import install
-from tests.compat.harness import TIMEOUT_S, Cluster, running, unique_name, write_properties
+from tests.compat.harness import TIMEOUT_S, Cluster, free_port, running, unique_name, write_properties
 
 pytestmark = pytest.mark.compat
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return server.getsockname()[1]
 
 
 def create_connector(url: str, name: str, config: dict[str, str]) -> None:

@@ -269,8 +269,8 @@ class AdminCore:
         alive = [broker for broker in (await self._refresh([])).brokers if broker.alive]
         if not alive:
             raise BrokerNotAvailable("No broker is available. Run `rayqueue status` to check the cluster.")
-        call = self._network.call(Endpoint(-1, alive[0].host, alive[0].port, ""), RESTORE_TOPIC, request)
-        response = await self._scheduler.with_timeout(call, RESTORE_TIMEOUT_S)
+        endpoint = Endpoint(-1, alive[0].host, alive[0].port, "")
+        response = await self._network.call(endpoint, RESTORE_TOPIC, request, RESTORE_TIMEOUT_S)
         await self._await_brokers(response.index)
         return describe_restore(name, response)
 

@@ -15,7 +15,9 @@ from rayqueue.remote.manifests import mark_store
 from rayqueue.remote.store import ObjectExists, ObjectMissing, open_store
 from rayqueue.server.coordination.metadata import BrokerRecord
 
-CHECK_TIMEOUT_S = 10.0
+CHECK_TIMEOUT_S = 15.0
+# The admin client waits slightly longer than this for a change.
+TOTAL_TIMEOUT_S = 30.0
 
 _CONTENT = b"rayqueue checks its access to this store. This object can be deleted.\n"
 
@@ -45,7 +47,7 @@ async def check_store(
         return ""
 
     try:
-        async with asyncio.timeout(2 * CHECK_TIMEOUT_S):
+        async with asyncio.timeout(TOTAL_TIMEOUT_S):
             await run(_create, uri, key)
             problem = next(filter(None, await asyncio.gather(*map(check_broker, brokers))), "")
             await run(open_store(uri).delete, key)
@@ -54,7 +56,7 @@ async def check_store(
     except StorageError as error:
         problem = f"{error} Check the URI, and the credentials in the environment of Ray's nodes."
     except TimeoutError:
-        problem = f"It did not respond within {2 * CHECK_TIMEOUT_S:g} s."
+        problem = f"It did not respond within {TOTAL_TIMEOUT_S:g} s."
     if problem:
         raise ConfigError(f"Cannot use remote.storage.uri={uri}. {problem}")
 
@@ -73,7 +75,8 @@ def check_on_broker(request: CheckStoreRequest) -> None:
             "Its node does not see the files of the other nodes. Use a bucket, or a directory that every node mounts "
             "at the same path."
         ) from None
-    _create(request.uri, key)
+    store.create(key, _CONTENT)
+    store.list_objects("")
     store.delete(key)
 
 

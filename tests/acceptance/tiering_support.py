@@ -1,0 +1,43 @@
+"""Settings and helpers for tests of tiered storage."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+
+import confluent_kafka
+
+from rayqueue.testing import wait_until
+from tests.acceptance.support import TIMEOUT, Env
+
+SETTINGS = {"retention.ms": -1, "log.retention.check.interval.ms": 100}
+# Every uploaded record leaves the disks immediately.
+TIERED = {
+    "remote.storage.enable": True,
+    "remote.upload.interval.ms": 100,
+    "local.retention.bytes": 0,
+    "file.delete.delay.ms": 0,
+}
+
+
+def wait_until_only_remote(env: Env, topic: str) -> None:
+    def is_done() -> bool:
+        partitions = env.admin.describe_topic(topic).partitions
+        return all(one.local_start_offset == one.tiered_offset == one.end_offset for one in partitions)
+
+    wait_until(is_done, TIMEOUT)
+
+
+def upload_separately(env: Env, topic: str, files: int, records: int, **options: Any) -> None:
+    for number in range(files):
+        env.fill(topic, records, start=number * records, **options)
+        wait_until_only_remote(env, topic)
+
+
+def read_with_kafka(env: Env, topic: str, count: int) -> list[Any]:
+    with closing(confluent_kafka.Consumer({"bootstrap.servers": env.servers, "group.id": "unused"})) as consumer:
+        consumer.assign([confluent_kafka.TopicPartition(topic, 0, confluent_kafka.OFFSET_BEGINNING)])
+        messages: list[Any] = []
+        wait_until(lambda: messages.extend(consumer.consume(count, 0.1)) or len(messages) >= count, TIMEOUT)
+    assert not any(message.error() for message in messages)
+    return messages

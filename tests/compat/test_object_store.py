@@ -1,0 +1,91 @@
+"""Tiered storage against a real S3 server, which is SeaweedFS."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import obstore.store
+import pytest
+
+from rayqueue import errors
+from rayqueue.remote.store import open_store
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.support import Env
+from tests.acceptance.tiering_support import (
+    SETTINGS,
+    TIERED,
+    read_with_kafka,
+    upload_separately,
+    wait_until_only_remote,
+)
+from tests.compat import install
+from tests.compat.harness import free_port
+
+pytestmark = pytest.mark.compat
+
+CREDENTIALS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "not-a-real-secret", "AWS_REGION": "us-east-1"}
+START_TIMEOUT_S = 120
+
+
+@pytest.fixture(scope="module")
+def bucket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The URI of a bucket. The environment has the address and the credentials of its server."""
+    program, directory = install.seaweedfs(), tmp_path_factory.mktemp("seaweedfs")
+    ports = {name: free_port() for name in ("s3.port", "master.port")}
+    options = [f"-{name}={port}" for name, port in ports.items()]
+    options += [f"-dir={directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
+    with pytest.MonkeyPatch.context() as patch, open(directory / "server.log", "w") as log:
+        for name, value in (CREDENTIALS | {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{ports['s3.port']}"}).items():
+            patch.setenv(name, value)
+        patch.setenv("WEED_MASTER_VOLUME_GROWTH_COPY_1", "1")  # Each further volume would stall writes for seconds.
+        server = subprocess.Popen([program, "mini", *options], stdout=log, stderr=log)
+
+        def has_bucket() -> bool:
+            shell = [program, "shell", f"-master=127.0.0.1:{ports['master.port']}"]
+            subprocess.run(shell, input="s3.bucket.create -name events\n", text=True, stdout=log, stderr=log)
+            try:
+                open_store("s3://events").create("ready", bytes(1 << 20))  # The first large write makes it allocate a volume.
+            except errors.RemoteStorageError:
+                return False
+            return True
+
+        try:
+            wait_until(has_bucket, START_TIMEOUT_S)
+            yield "s3://events"
+        finally:
+            server.kill()
+            server.wait()
+
+
+def parquet_files(uri: str) -> list[str]:
+    objects = obstore.store.from_url(uri, client_options={"allow_http": True}).list().collect()
+    return [one["path"] for one in objects if one["path"].endswith(".parquet")]
+
+
+def test_topic_is_tiered_merged_restored_and_deleted(bucket: str, tmp_path: Path):
+    uri = f"{bucket}/history"
+    config = SETTINGS | {"remote.storage.uri": uri}
+    with InProcessCluster(tmp_path / "old", config=config) as cluster, closing(Env(cluster)) as old:
+        topic = old.topic(config=TIERED)
+        upload_separately(old, topic, files=9, records=1000, size=1000)
+        wait_until(lambda: len(parquet_files(uri)) < 8, START_TIMEOUT_S)
+        assert [message.offset() for message in read_with_kafka(old, topic, 9000)] == list(range(9000))
+
+    with InProcessCluster(tmp_path / "new", config=config) as cluster, closing(Env(cluster)) as new:
+        assert new.admin.restore_topic(topic).partitions[0].end_offset == 9000
+        new.fill(topic, 10, start=9000)
+        wait_until_only_remote(new, topic)
+        assert new.read_numbers(topic) == list(range(9010))
+        new.admin.delete_topic(topic)
+        wait_until(lambda: not parquet_files(uri), START_TIMEOUT_S)
+
+
+def test_wrong_credentials_fail_when_the_uri_is_set(bucket: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "the-wrong-secret")
+    with InProcessCluster(tmp_path) as cluster, closing(Env(cluster)) as env:
+        with pytest.raises(errors.ConfigError) as caught:
+            env.admin.alter_cluster_config({"remote.storage.uri": f"{bucket}/denied"})
+        assert "the-wrong-secret" not in str(caught.value)
