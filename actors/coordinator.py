@@ -730,6 +730,7 @@ class Coordinator(Actor[CoordinatorOptions]):
 
 def _enables_tiering(request: Any) -> bool:
     """Returns whether a client's request sets `remote.storage.enable`. The controller reports an invalid value."""
+    settings: list[tuple[str, str | None]]
     if isinstance(request, rpc.CreateTopicsRequest):
         settings = [item for topic in request.topics for item in topic.configs.items()]
     else:

@@ -47,7 +47,9 @@ def bucket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
             shell = [program, "shell", f"-master=127.0.0.1:{ports['master.port']}"]
             subprocess.run(shell, input="s3.bucket.create -name events\n", text=True, stdout=log, stderr=log)
             try:
-                open_store("s3://events").create("ready", bytes(1 << 20))  # The first large write makes it allocate a volume.
+                open_store("s3://events").create(
+                    "ready", bytes(1 << 20)
+                )  # The first large write makes it allocate a volume.
             except errors.RemoteStorageError:
                 return False
             return True

@@ -448,8 +448,8 @@ async def _measure_range(partition: Partition, query: rpc.RangeQuery, splits: in
     sizes = remote.sizes + [remote.sizes[-1] + size for size in local.sizes[1:]]
     targets = np.arange(splits) * (sizes[-1] / splits)
     chosen = sorted({*np.searchsorted(sizes, targets).tolist(), len(sizes) - 1})
-    columns = ([values[row] for row in chosen] for values in (offsets, records, sizes))
-    return rpc.MeasureResult(*columns, widths=local.widths or remote.widths)  # type: ignore[misc]
+    offsets, records, sizes = ([values[row] for row in chosen] for values in (offsets, records, sizes))
+    return rpc.MeasureResult(offsets, records, sizes, local.widths or remote.widths)
 
 
 def _column_widths(log: BatchSource, offset: int, high_watermark: int) -> dict[str, float]:

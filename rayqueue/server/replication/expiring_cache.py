@@ -17,7 +17,7 @@ class ExpiringCache(Generic[V]):
     """Keeps values for a fixed time. If their sizes exceed a limit, the oldest ones are removed earlier."""
 
     def __init__(
-        self, context: ReplicaContext, max_bytes: int, lifetime_s: float, on_expiry: Callable[[V], None] | None = None
+        self, context: ReplicaContext, max_bytes: int, lifetime_s: float, on_expiry: Callable[[V], object] | None = None
     ) -> None:
         self._context = context
         self._max_bytes = max_bytes

@@ -113,7 +113,9 @@ class RemoteLog:
 
     async def row_group(self, offset: int, local_start_offset: int) -> RemoteBatches:
         """Returns the row group with an offset, and starts to download the next one. See `query` for the errors."""
-        found = self._cached(offset) or await asyncio.shield(self._download(offset))
+        found: RemoteBatches | RayQueueError | None = self._cached(offset)
+        if found is None:
+            found = await asyncio.shield(self._download(offset))
         if isinstance(found, RayQueueError):
             raise found.with_traceback(None)
         if found.end_offset < local_start_offset and self._cached(found.end_offset) is None:
