@@ -49,6 +49,9 @@ from rayqueue.server.coordination.metadata import (
     LoweredMinIsrRecord,
     MetadataImage,
     Record,
+    RemoteDeletionRecord,
+    RemoteLogRecord,
+    RemotePointerRecord,
     SchemaRecord,
     UnregisterCoordinatorRecord,
     decode_record,
@@ -501,6 +504,7 @@ def test_random_snapshots_cover_every_record_type() -> None:
     # A snapshot omits an unregistered coordinator, and test_drains covers the snapshots of a recovery.
     # A snapshot has the schema changes of a topic in its TopicRecord.
     kinds: set[type] = {UnregisterCoordinatorRecord, LoweredMinIsrRecord, SchemaRecord}
+    kinds |= {RemoteLogRecord, RemotePointerRecord, RemoteDeletionRecord}  # test_tiering covers these.
     for seed in range(25):
         kinds |= {type(record) for record in random_cluster(seed).state.snapshot_records()}
     assert {kind.__name__ for kind in get_args(Record)} == {kind.__name__ for kind in kinds}
