@@ -358,6 +358,8 @@ def path(value: Any) -> str:
 def storage_uri(value: Any) -> str:
     """Validates the location of an object store. A directory becomes an absolute path without a scheme."""
     uri = path(value).removeprefix("file://").rstrip("/")
+    if "\0" in uri:
+        raise ValueError("a location without null characters")
     if "://" not in uri and os.path.isabs(uri):
         return os.path.normpath(uri)
     if "://" in uri and ("?" in uri or re.search("://[^/]*:[^/]*@", uri)):

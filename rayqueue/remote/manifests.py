@@ -273,10 +273,15 @@ class RemoteTopic:
         Raises:
             RemoteLogFenced: Another cluster has restored the topic, or the files are being deleted.
             RemoteStorageError: This node does not see the store that the cluster has checked.
+            CorruptRemoteObject: The topic was restored, and its descriptors are missing.
         """
         descriptor = self.descriptors.newest()
         if descriptor is None:
             self._check_marker()
+            if generation != initial.generation:  # No cluster would own the new descriptor, or ever delete it.
+                raise CorruptRemoteObject(
+                    f"The objects in {self.uri}/topic are missing. Restore them from a backup of the store."
+                )
             self.descriptors.append(initial)
             return initial
         if descriptor.generation != generation or descriptor.is_deleted:

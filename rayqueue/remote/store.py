@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any, Protocol
-from urllib.parse import urlsplit
 
 from rayqueue._internal.files import OsFiles
 from rayqueue.errors import CorruptRemoteObject, RemoteStorageError
@@ -166,7 +165,7 @@ class CloudStore:
         self.uri = uri
         options: dict[str, Any] = {"connect_timeout": CONNECT_TIMEOUT, "timeout": REQUEST_TIMEOUT}
         endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT") or ""
-        if urlsplit(uri).scheme == "s3" and endpoint.startswith("http://"):
+        if uri.startswith("s3://") and endpoint.startswith("http://"):
             options["allow_http"] = True  # The user has chosen this endpoint, and AWS's own tools accept it too.
         keywords: dict[str, Any] = {"client_options": options, "retry_config": {"max_retries": MAX_RETRIES}}
         with self._errors("open", ""):

@@ -94,13 +94,13 @@ class LogRetention:
         While a topic uploads its records, only those that are in the store can expire. A disk that is almost full keeps
         none of them, because they remain readable.
         """
-        remote, limit = self._partition.remote, self._unified.high_watermark
-        is_uploading = remote is not None and self._partition.config.uploads
-        if remote is not None and is_uploading:
-            limit = min(limit, remote.pointer.end_offset)
-        if is_uploading and is_disk_low:
+        # The loop can change the settings meanwhile. The local limits must never apply without the end of the uploads.
+        config, remote, limit = self._partition.config, self._partition.remote, self._unified.high_watermark
+        if config.uploads:
+            limit = min(limit, 0 if remote is None else remote.pointer.end_offset)
+        if config.uploads and is_disk_low:
             return Deletion(limit, "they are in the object store, and the disk is almost full")
-        expiry = find_expired(log, self._context.wall_ms(), limit, by_batch=is_disk_low)
+        expiry = find_expired(log, self._context.wall_ms(), limit, is_disk_low, config.local_retention)
         if remote is not None and min(limit, remote.pointer.start_offset) > expiry.offset:
             return Deletion(min(limit, remote.pointer.start_offset), "they were deleted from the object store")
         return Deletion(expiry.offset, f"they exceeded {' and '.join(expiry.limits)}")

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from rayqueue.config.topic import RetentionLimits
 from rayqueue.errors import CorruptRecord
 from rayqueue.format.segment import Segment
 from rayqueue.server.storage.log import Log
@@ -33,7 +34,9 @@ class _Span(NamedTuple):
     newest_timestamp: int
 
 
-def find_expired(log: Log, now_ms: int, high_watermark: int, by_batch: bool = False) -> Expiry:
+def find_expired(
+    log: Log, now_ms: int, high_watermark: int, by_batch: bool = False, retention: RetentionLimits | None = None
+) -> Expiry:
     """Returns the offset below which retention deletes the records, and the reason.
 
     A segment or a batch expires when its newest record is older than `retention.ms`, or when the rest of the log
@@ -45,13 +48,14 @@ def find_expired(log: Log, now_ms: int, high_watermark: int, by_batch: bool = Fa
         now_ms: The wall clock, in milliseconds since the epoch.
         high_watermark: No record from this offset on expires.
         by_batch: Whether batches can expire in the first segment that does not expire as a whole.
+        retention: The limits. The default is the local retention in the log's settings.
 
     Raises:
         StorageError: The log has failed or is closed.
         CorruptRecord: The index of that segment is corrupt and cannot be rebuilt.
     """
     log.check_open()
-    retention, segments, start = log.config.local_retention, log.segments, log.start_offset
+    retention, segments, start = retention or log.config.local_retention, log.segments, log.start_offset
     if max(retention.ms, retention.bytes, retention.records) < 0 or not segments:
         return Expiry(start, [])
     end_offset, remaining_bytes = segments[-1].next_offset, sum(segment.size for segment in segments)

@@ -106,8 +106,9 @@ def with_manifests(descriptor: TopicDescriptor, manifests: Sequence[Manifest]) -
     It has the newest schema, and no group is beyond the end of a partition.
     """
     schema = max([descriptor.schema, *(manifest.schema for manifest in manifests)], key=lambda one: one.version)
+    ends = dict(enumerate(manifest.end_offset for manifest in manifests))
     groups = tuple(
-        replace(group, offsets={n: min(at, manifests[n].end_offset) for n, at in group.offsets.items()})
+        replace(group, offsets={n: min(at, ends[n]) for n, at in group.offsets.items() if n in ends})
         for group in descriptor.groups
     )
     return replace(descriptor, schema=schema, groups=groups)

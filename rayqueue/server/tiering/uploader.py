@@ -42,6 +42,8 @@ UPLOAD_BYTES = 64 << 20
 READ_BYTES = 4 << 20
 # An upload starts after this fraction of `remote.upload.interval.ms`, so that it can end within the interval.
 UPLOAD_START_FRACTION = 0.75
+# An uploader that has been replaced can still write objects. Its successor finds them when it loads the manifest again.
+RELOAD_INTERVAL_MS = 3_600_000
 
 
 class UploadServices(Protocol):
@@ -98,6 +100,7 @@ class PartitionUploader:
         self._journal = topic.manifests(status.partition)
         self._schemas = SchemaHistory()
         self._manifest: Manifest | None = None  # The committed manifest, or None if it must be loaded.
+        self._loaded_ms = 0
         self._next_sequence = 0
         self._has_orphans = False  # Whether a failed attempt has left files that only the next commit makes garbage.
         self._may_merge = True  # Whether the files or the settings have changed since the last search for a merge.
@@ -107,10 +110,12 @@ class PartitionUploader:
 
     def has_work(self, state: UploadState) -> bool:
         """Returns whether `step` should run. The caller must call this regularly, because it notices new records."""
-        manifest, now_ms = self._manifest, self._services.wall_ms()
+        now_ms = self._services.wall_ms()
         if state.config != self._config:
             self._config, self._may_merge = state.config, True
-        if manifest is None:
+        if abs(now_ms - self._loaded_ms) >= RELOAD_INTERVAL_MS:
+            self._manifest = None
+        if (manifest := self._manifest) is None:
             return True
         if state.status.last_stable_offset <= manifest.end_offset:
             self._waiting_since_ms = None
@@ -169,7 +174,8 @@ class PartitionUploader:
                 await self._commit(newest)
             else:
                 manifest = await run(self._journal.read, committed) if committed else Manifest()
-        self._next_sequence = newest.sequence + 1
+        self._next_sequence, self._loaded_ms = newest.sequence + 1, self._services.wall_ms()
+        await run(self._journal.prune, manifest.sequence)
         await self._collect_garbage(manifest)
         self._has_orphans |= manifest is not newest
         return manifest
@@ -289,8 +295,8 @@ class PartitionUploader:
         files = manifest.files
         is_cut = bool(files) and files[0].start_offset < manifest.start_offset
         old = files[:1] if is_cut else await self._services.run(choose_merge, files, state.config)
-        self._may_merge = False
         if not old:
+            self._may_merge = False
             return manifest
         writer = await self._services.run(partial(self._copy, old, max(manifest.start_offset, old[0].start_offset)))
         return self._replace_files(manifest, old, [await self._write(writer, old[-1].created_ms)])
