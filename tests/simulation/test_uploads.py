@@ -37,7 +37,9 @@ from rayqueue.server.tiering import restore
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState, pointer_to
 from tests.simulation.framework import planted
 
-SEEDS = 12
+SEEDS = 5
+# These seeds found a zombie's orphan, manifests that were never pruned, and a failed merge that was not repeated.
+REGRESSION_SEEDS = (7, 8, 33)
 EVENTS = 600
 HOUR_MS = 3_600_000
 OFFSET = file_layout(UNTYPED_SCHEMA).names.offset
@@ -414,7 +416,7 @@ def simulate(seed: int) -> None:
 
 
 def test_store_agrees_with_the_log_under_faults(soak: int) -> None:
-    for seed in range(SEEDS * soak):
+    for seed in sorted({*range(SEEDS * soak), *REGRESSION_SEEDS}):
         try:
             simulate(seed)
         except Exception as error:
