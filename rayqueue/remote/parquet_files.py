@@ -59,7 +59,8 @@ def to_file_rows(batches: LogSlice, schemas: SchemaHistory, partition: int) -> t
     layout = first_layout(entries)
     log_schema = schemas.version(layout.schema_version)
     decoded = decode(pa.py_buffer(batches.data), entries, log_schema)
-    batch = decoded[0] if len(decoded) == 1 else pa.concat_batches(decoded)
+    with _unsupported_values(batches.base_offset):
+        batch = decoded[0] if len(decoded) == 1 else pa.concat_batches(decoded)
     offsets = None
     if layout.attributes & SPARSE_BATCH:
         batch, offsets = batch.remove_column(batch.num_columns - 1), batch.column(batch.num_columns - 1)
@@ -149,8 +150,9 @@ class FileWriter:
             self._write_row_group()
         index = self._index or [RowGroup(self.start_offset, self.end_offset, 0, 0, -1)]
         index[-1] = msgspec.structs.replace(index[-1], end_offset=self.end_offset)
-        self._writer.add_key_value_metadata({_INDEX_KEY: msgspec.json.encode(index)})
-        self._writer.close()
+        with _unsupported_values(self.start_offset):
+            self._writer.add_key_value_metadata({_INDEX_KEY: msgspec.json.encode(index)})
+            self._writer.close()
         data = memoryview(self._sink.getvalue()).cast("B")
         footer_size = int.from_bytes(data[-_TRAILER_BYTES:-4], "little") + _TRAILER_BYTES
         file = DataFile(

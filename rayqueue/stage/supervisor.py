@@ -27,6 +27,8 @@ log = logging.getLogger("rayqueue.stage")
 
 CHECK_INTERVAL_S = 1.0
 DESCRIBE_TIMEOUT_S = 5.0
+# A worker may have started to work since its last report. Before it is killed, it has this time for another report.
+REPORT_GRACE_S = 3.0
 # A worker that dies before it is ready is replaced after a growing delay.
 MIN_RESTART_DELAY_S = 0.1
 MAX_RESTART_DELAY_S = 30.0
@@ -74,14 +76,20 @@ class _Worker:
 
     Attributes:
         utilization: The fraction of the time between its last two reports in which it was busy.
+        stopping_since_s: The time at which it was asked to stop, or None.
         polling: The request for its next report.
     """
 
     actor: Any
     report: WorkerReport = field(default_factory=WorkerReport)
     utilization: float = 0.0
-    is_stopping: bool = False
+    stopping_since_s: float | None = None
     polling: asyncio.Task[None] | None = None
+
+    def may_have_work(self) -> bool:
+        """Returns whether the worker is ready, or has not had the time to report its state since it was stopped."""
+        since_s = self.stopping_since_s
+        return self.report.is_ready or since_s is None or time.monotonic() - since_s < REPORT_GRACE_S
 
 
 class StageSupervisor:
@@ -163,15 +171,15 @@ class StageSupervisor:
         is_overdue = self._stop_deadline_s is not None and time.monotonic() >= self._stop_deadline_s
         for slot, task in self._slots.items():
             worker = self._workers.get(slot)
-            if self._is_wanted(slot) or (worker is not None and worker.report.is_ready and not is_overdue):
+            if self._is_wanted(slot) or (worker is not None and worker.may_have_work() and not is_overdue):
                 if worker is not None:
                     self._check_worker(slot, worker)
             else:
                 task.cancel()  # The worker has no work to lose, or has had its time to commit.
 
     def _check_worker(self, slot: int, worker: _Worker) -> None:
-        if not self._is_wanted(slot) and not worker.is_stopping:
-            worker.is_stopping = True
+        if not self._is_wanted(slot) and worker.stopping_since_s is None:
+            worker.stopping_since_s = time.monotonic()
             worker.actor.stop.remote()
         if worker.polling is None or worker.polling.done():
             worker.polling = asyncio.create_task(self._poll(worker))

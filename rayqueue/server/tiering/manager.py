@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import time
 from collections.abc import Awaitable, Callable, Hashable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -66,6 +67,8 @@ MAX_BACKOFF_S = 10.0
 # Each upload or merge holds one file in memory.
 MAX_CONCURRENT_UPLOADS = 4
 THREADS = 8
+# `status` reports an operation on the store that takes longer than this.
+SLOW_OPERATION_S = 30.0
 
 # The other errors are normal while leaders change, or another part of `status` reports their cause.
 _REPORTED_ERRORS = (RemoteStorageError, CorruptRemoteObject, RemoteLogFenced, SchemaMismatch, UnsupportedVersion)
@@ -95,6 +98,7 @@ class RemoteLogManager:
         self._uploaders: dict[tuple[bytes, int], PartitionUploader] = {}
         self._published: dict[str, tuple[TopicDescriptor, float]] = {}  # By location, with the time of the next check.
         self._running: set[Hashable] = set()
+        self._operations: dict[asyncio.Future[Any], float] = {}  # What the pool is doing, with the start times.
         self._failures: dict[Hashable, _Failure] = {}
         self._restoring = asyncio.Lock()
         self._wake = asyncio.Event()
@@ -104,7 +108,14 @@ class RemoteLogManager:
     def problems(self) -> list[str]:
         """Returns one description for each job that is failing, with the uploads first. Any thread may call it."""
         failures = sorted(self._failures.copy().items(), key=lambda item: item[0] not in self._uploaders)
-        return [failure.problem for _, failure in failures if failure.problem]
+        problems = [failure.problem for _, failure in failures if failure.problem]
+        now_s = time.monotonic()
+        if now_s - min(self._operations.copy().values(), default=now_s) > SLOW_OPERATION_S:
+            problems.append(
+                f"An operation on the object store has been running for more than {SLOW_OPERATION_S:g} s. Records that "
+                "are not uploaded stay on the local disks. Check the store and the network."
+            )
+        return problems
 
     async def serve(self) -> None:
         """Starts the jobs that are due, until the task is cancelled."""
@@ -154,9 +165,15 @@ class RemoteLogManager:
         try:
             await write()
         finally:
-            is_deleted = self._metadata.state.remote_logs.get(remote.topic_id) != remote
-            if is_deleted and not _is_cancelling():
-                await self.run(RemoteTopic.open(remote.uri).delete, remote.generation)
+            if self._metadata.state.remote_logs.get(remote.topic_id) != remote and not _is_cancelling():
+                await self._delete_late_objects(remote)
+
+    async def _delete_late_objects(self, remote: RemoteLogRecord) -> None:
+        # Only an explicit deletion removes files. Metadata that merely lacks the topic may be from a backup.
+        state, directory = self._metadata.state, RemoteTopic.open(remote.uri)
+        is_recorded = remote.topic_id in state.deleted or remote.uri in state.remote_deletions
+        if is_recorded or await self.run(directory.descriptors.newest) is None:
+            await self.run(directory.delete, remote.generation)
 
     # Uploads
 
@@ -212,7 +229,10 @@ class RemoteLogManager:
         return secrets.randbits(64)
 
     def run(self, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:
-        return self._process.loop.run_in_executor(self._pool, function, *args)
+        operation = self._process.loop.run_in_executor(self._pool, function, *args)
+        self._operations[operation] = time.monotonic()
+        operation.add_done_callback(self._operations.pop)
+        return operation
 
     async def read(self, request: rpc.ReadForUploadRequest) -> rpc.ReadForUploadResponse:
         state = self._metadata.state
