@@ -27,7 +27,7 @@ CATCHING_RUNS = {
     "damage not reported": (1, ["damage while stopped"]),
     "quarantine without a newer epoch": (0, ["late proposal"]),
     "restart ignored": (0, ["kill all"]),
-    "ISR member of any incarnation": (105, ["late proposal"]),
+    "ISR member of any incarnation": (248, ["late proposal"]),
     "eligible forever": (0, ["kill", "pause"]),
     "logs not compared": (0, ["power loss"]),
     "replica without a log leads": (0, ["lost files"]),

@@ -184,7 +184,7 @@ class ModelPartition:
         self.index, self.key, self.log = index, (TOPIC_ID, index), log
         self.topic = SimpleNamespace(name=TOPIC, traffic=SimpleNamespace(records_out=0, bytes_out=0))
         self.leader: object | None = None
-        self.leader_epoch, self.start_offset, self.end_offset = -1, 0, 0
+        self.leader_epoch, self.log_start_offset, self.end_offset = -1, 0, 0
         self._consumers: list[Any] = []
 
     def __str__(self) -> str:
@@ -216,7 +216,7 @@ class ModelPartition:
         return self
 
     def read_bounds(self, isolation: FetchIsolation) -> ReadBounds:
-        return ReadBounds(self.start_offset, self.end_offset, self.end_offset)
+        return ReadBounds(self.log_start_offset, self.end_offset, self.end_offset)
 
     def end_of_epoch(self, epoch: int) -> tuple[int, int]:
         end_offset = self.leader_log().end_offset
