@@ -96,6 +96,16 @@ groups:
         annotations:
           summary: "Broker {{ $labels.broker }} has {{ $value | humanizePercentage }} of its disk space left."
 
+      - alert: RayqueueUploadsStalled
+        expr: |
+          max by (job, topic) (rayqueue_partition_upload_stall_seconds)
+          > 2 * max by (job, topic) (rayqueue_topic_upload_interval_seconds) + 300
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A partition of {{ $labels.topic }} has waited {{ $value | humanizeDuration }} for an upload."
+
       - alert: RayqueueRequestsRejected
         expr: sum by (job, topic, error) (rate(rayqueue_rejected_requests_total[5m])) > 0
         for: 15m

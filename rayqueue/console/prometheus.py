@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from operator import attrgetter
@@ -20,7 +20,7 @@ from prometheus_client import Metric, generate_latest
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.client.admin.stages import StageDescription
-from rayqueue.console.sample import BrokerSample, Sample, add_known
+from rayqueue.console.sample import BrokerSample, Sample, TieringSample, add_known
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.health.status import PartitionStatus
 from rayqueue.net.addresses import format_address
@@ -110,6 +110,22 @@ def _partition_count(name: str, help: str, matches: Callable[[PartitionStatus], 
 def _log(name: str, help: str, value: Callable[[LogDescription], float]) -> Family:
     def rows(sample: Sample) -> Rows:
         return ((key, value(log)) for key, log in sample.logs.items() if not isinstance(log, str))
+
+    return Family(name, "gauge", ("topic", "partition"), help, rows)
+
+
+def _tiered_topic(name: str, help: str, value: Callable[[TieringSample], float | None]) -> Family:
+    def rows(sample: Sample) -> Rows:
+        return (((topic,), value(one.tiering)) for topic, one in sample.topics.items() if one.tiering)
+
+    return Family(name, "gauge", ("topic",), help, rows)
+
+
+def _tiered_partition(name: str, help: str, values: Callable[[TieringSample], Sequence[float | None]]) -> Family:
+    def rows(sample: Sample) -> Rows:
+        for topic, one in sample.topics.items():
+            for partition, value in enumerate(values(one.tiering) if one.tiering else ()):
+                yield (topic, partition), value
 
     return Family(name, "gauge", ("topic", "partition"), help, rows)
 
@@ -555,8 +571,29 @@ RAYQUEUE_FAMILIES = (
         "rayqueue_topic_size_bytes",
         "gauge",
         ("topic",),
-        "Size of the topic on its leaders.",
+        "Size of the topic on the disks of its leaders.",
         lambda sample: (((name,), topic.size) for name, topic in sample.topics.items()),
+    ),
+    _tiered_topic(
+        "rayqueue_topic_remote_size_bytes",
+        "Size of the tiered topic's files in the object store.",
+        lambda tiering: tiering.remote_size,
+    ),
+    _tiered_topic(
+        "rayqueue_topic_upload_interval_seconds",
+        "The tiered topic's remote.upload.interval.ms, in seconds.",
+        lambda tiering: tiering.upload_interval_s,
+    ),
+    _tiered_partition(
+        "rayqueue_partition_upload_lag",
+        "Number of offsets of a tiered partition that are below the last stable offset and not in the object store.",
+        lambda tiering: tiering.upload_lags,
+    ),
+    _tiered_partition(
+        "rayqueue_partition_upload_stall_seconds",
+        "Time for which a tiered partition has had an upload lag while its tiered offset has not advanced, or 0 "
+        "without lag. A topic with remote.log.copy.disable has no series.",
+        lambda tiering: tiering.stalls_s,
     ),
     _broker("rayqueue_log_size_bytes", "Size of all replicas on the broker.", lambda b: b.log_bytes),
     _broker("rayqueue_disk_free_bytes", "Free space on the broker's file system.", lambda b: b.disk_free_bytes),

@@ -59,11 +59,29 @@ class BrokerSample:
 
 
 @dataclass(frozen=True)
+class TieringSample:
+    """The figures of a tiered topic. `remote_size` is that of `TopicDescription`.
+
+    Attributes:
+        upload_interval_s: The topic's `remote.upload.interval.ms`, in seconds.
+        upload_lags: The `PartitionDescription.upload_lag` of each partition.
+        stalls_s: For each partition, the time for which it has had an upload lag at the same tiered offset. It is None
+            if the lag is unknown or the topic has `remote.log.copy.disable`.
+    """
+
+    remote_size: int | None
+    upload_interval_s: float
+    upload_lags: list[int | None]
+    stalls_s: list[float | None]
+
+
+@dataclass(frozen=True)
 class TopicSample:
     """The figures of a topic. `records` and `size` are those of `TopicDescription`.
 
     Attributes:
         groups: The lag in this topic of each group that consumes it.
+        tiering: The figures of the object store, or None if the topic is not tiered.
     """
 
     info: TopicInfo
@@ -72,6 +90,7 @@ class TopicSample:
     size: int | None
     rates: Rates | None
     groups: dict[str, int | None]
+    tiering: TieringSample | None
 
     @property
     def internal(self) -> bool:

@@ -18,7 +18,14 @@ from aiohttp import web
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin import descriptions, queues, stages, transactions
-from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, RangeKey, RecordKey
+from rayqueue.client.admin.descriptions import (
+    INTERNAL_PREFIX,
+    BrokerDescription,
+    GroupDescription,
+    RangeKey,
+    RecordKey,
+    TopicDescription,
+)
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.console.context import CONTEXT, ConsoleContext
@@ -28,6 +35,7 @@ from rayqueue.console.sample import (
     GroupSample,
     Rates,
     Sample,
+    TieringSample,
     TopicSample,
     add_known,
     add_rates,
@@ -95,6 +103,7 @@ class Sampler:
         self._skipped: dict[RangeKey, int] = {}
         self._traffic = TrafficMeter()
         self._progress = ProgressMeter()
+        self._uploads = UploadMeter()
 
     async def sample(self, max_age_s: float = MAX_AGE_S) -> Sample:
         """Returns the latest sample, or waits for a new one if that was started more than `max_age_s` ago.
@@ -174,6 +183,10 @@ class Sampler:
             for group, topics in consumed
         ]
         groups = self._progress.measure(described, time.monotonic())
+        tiered = [
+            descriptions.describe_topic(one, logs, self._skipped) for one in view.topics.values() if one.remote_uri
+        ]
+        tiering = self._uploads.measure(tiered, time.monotonic())
 
         open_transactions, transactions_complete = view.open_transactions(responses, time_ms)
         status = view.status(responses)
@@ -188,7 +201,7 @@ class Sampler:
             status=status,
             processes=responses,
             brokers=[_broker_sample(broker, responses, totals) for broker in view.brokers],
-            topics=_topic_samples(view, status, logs, self._skipped, rates.values(), described),
+            topics=_topic_samples(view, status, logs, self._skipped, rates.values(), described, tiering),
             groups=groups,
             queues={
                 q.name: queues.describe_queue(q, view.topics, progress, logs, self._timestamps, time_ms)
@@ -388,6 +401,7 @@ def _topic_samples(
     skipped: descriptions.Skipped,
     rates: Iterable[dict[bytes, Rates]],
     groups: list[GroupDescription],
+    tiering: dict[str, TieringSample],
 ) -> dict[str, TopicSample]:
     topic_rates: defaultdict[bytes, list[Rates]] = defaultdict(list)
     for by_topic in rates:
@@ -410,6 +424,7 @@ def _topic_samples(
             size=sum(one.size for one in found) if is_complete else None,
             rates=add_rates(topic_rates[topic.topic_id]) if topic.topic_id in topic_rates else None,
             groups={group: add_known(values) for group, values in lags.get(topic.name, {}).items()},
+            tiering=tiering.get(topic.name),
         )
 
     return {one.name: sample(view.topics[one.name], one) for one in status.topics}
@@ -483,6 +498,35 @@ class ProgressMeter:
                 age_s, (_, old_end, old_position) = oldest
                 return GroupSample(group, lag, group.lag_s, (position - old_position) / age_s, (end - old_end) / age_s)
         return GroupSample(group, lag, group.lag_s, None, None)
+
+
+class UploadMeter:
+    """Measures for how long the partitions of tiered topics have waited for an upload.
+
+    The time of the last upload cannot replace this, because it is also long ago if a quiet topic has a new record.
+    """
+
+    def __init__(self) -> None:
+        # The start of each wait, by topic id, partition and tiered offset.
+        self._since_s: dict[tuple[str, int, int | None], float] = {}
+
+    def measure(self, topics: list[TopicDescription], now_s: float) -> dict[str, TieringSample]:
+        """Records the tiered offsets of all tiered topics, and returns their samples."""
+        previous, self._since_s = self._since_s, {}
+        samples = {}
+        for topic in topics:
+            is_uploading = topic.configs["remote.log.copy.disable"] != "true"
+            lags = [partition.upload_lag for partition in topic.partitions]
+            stalls_s: list[float | None] = []
+            for partition, lag in zip(topic.partitions, lags, strict=True):
+                key = topic.topic_id, partition.partition, partition.tiered_offset
+                # A leader that does not respond neither starts nor ends a wait.
+                if is_uploading and (key in previous if lag is None else lag > 0):
+                    self._since_s[key] = previous.get(key, now_s)
+                stalls_s.append(now_s - self._since_s.get(key, now_s) if is_uploading and lag is not None else None)
+            interval_s = int(topic.configs["remote.upload.interval.ms"]) / 1000
+            samples[topic.name] = TieringSample(topic.remote_size, interval_s, lags, stalls_s)
+        return samples
 
 
 SAMPLER = web.AppKey("sampler", Sampler)

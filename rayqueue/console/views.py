@@ -33,7 +33,7 @@ from rayqueue.console.http import json_response, read_body, read_query, send_eve
 from rayqueue.console.reader import TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import PREVIEW_BYTES, describe_bytes
-from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSample
+from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSample, add_known
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.schemas import describe_columns
 from rayqueue.console.security import not_a_write
@@ -253,12 +253,16 @@ async def describe_topic(request: web.Request) -> web.Response:
 
     def describe(index: int) -> Json:
         partition = describe_partition(topic.info.partitions[index], sample.logs[name, index], sample.skipped)
-        return {**asdict(partition), "offline": topic.status.partitions[index].offline}
+        offline = topic.status.partitions[index].offline
+        return {**asdict(partition), "offline": offline, "upload_lag": partition.upload_lag}
 
     return json_response(
         {
             **_summarize_topic(topic),
             "has_queue_page": name in sample.queues,
+            "tiered": topic.tiering is not None,
+            "remote_size": topic.tiering and topic.tiering.remote_size,
+            "upload_lag": topic.tiering and add_known(topic.tiering.upload_lags),
             "key_column": topic.info.key_column,
             "schema_version": topic.info.schema.version,
             "lenient": topic.info.typed and topic.info.configs.get("schema.validation") == "lenient",

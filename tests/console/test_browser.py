@@ -410,3 +410,20 @@ def test_failed_stage_shows_its_error(env, page):
     cells = [group, "failed", source, "vectors", "0", "3", "2", "0", "0"]
     expect(page.get_by_role("row").filter(has_text=group).get_by_role("cell")).to_have_text(cells)
     expect(page.get_by_text(HOSTILE)).to_be_visible()
+
+
+def test_only_a_tiered_topic_shows_its_tiered_storage(open_page, tmp_path):
+    (tmp_path / "store").mkdir()
+    config = CONFIG | {"remote.storage.uri": tmp_path / "store"}
+    with InProcessCluster(tmp_path / "cluster", config=config, console=True) as cluster, closing(Env(cluster)) as env:
+        local = env.topic()
+        tiered = env.topic(config={"remote.storage.enable": True, "remote.log.copy.disable": True})
+        env.fill(tiered, 3)
+        page = open_page(cluster)
+        page.goto(f"/topics/{tiered}")
+        expect(page.get_by_text("Upload lag 3")).to_be_visible()
+        click(page, "Tiered storage")
+        expect(page.locator("tbody td").nth(3)).to_have_text("3")
+        page.goto(f"/topics/{local}")
+        expect(stat(page, "Records")).to_have_text("0")
+        expect(page.get_by_text(re.compile("Tiered storage|Remote size"))).to_have_count(0)

@@ -104,11 +104,32 @@ def test_alerts_are_documented_and_use_existing_metrics() -> None:
 
 
 @needs_prometheus
+def test_upload_alert_depends_on_the_interval_of_the_topic(tmp_path: Path) -> None:
+    series = {}
+    for topic, interval_s in (("minutely", 60), ("hourly", 3600)):
+        series[f'rayqueue_topic_upload_interval_seconds{{topic="{topic}"}}'] = f"{interval_s}x20"
+        series[f'rayqueue_partition_upload_stall_seconds{{topic="{topic}", partition="0"}}'] = "0x20"
+        series[f'rayqueue_partition_upload_stall_seconds{{topic="{topic}", partition="1"}}'] = "0+60x20"
+    expr = 'count by (topic) (ALERTS{alertname="RayqueueUploadsStalled", alertstate="firing"})'
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [
+            {"expr": expr, "eval_time": "5m", "exp_samples": []},
+            {"expr": expr, "eval_time": "20m", "exp_samples": [{"labels": '{topic="minutely"}', "value": 1}]},
+        ],
+    }
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(EXAMPLES / "alerts.yml")], "tests": [test]}))
+    promtool("test", "rules", tmp_path / "test.yml")
+
+
+@needs_prometheus
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_prometheus_scrapes_and_alerts(tmp_path: Path) -> None:
     promtool("check", "rules", EXAMPLES / "alerts.yml")
-    config = {"token": TOKEN, "offsets.topic.num.partitions": 2}
+    config = {"token": TOKEN, "offsets.topic.num.partitions": 2, "remote.storage.uri": tmp_path / "store"}
+    (tmp_path / "store").mkdir()
     with (
         InProcessCluster(tmp_path / "cluster", brokers=3, config=config, console=True) as cluster,
         run_prometheus(tmp_path, cluster.console_url) as prometheus,
@@ -123,6 +144,7 @@ def test_prometheus_scrapes_and_alerts(tmp_path: Path) -> None:
             consumer.subscribe(["clicks"])
             admin.create_queue("jobs")
             admin.create_topic("prompts")
+            admin.create_topic("archive", config={"remote.storage.enable": True})
             rayqueue.ShareConsumer("prompts", group_id="models", **settings).close()
             commit_stage_progress(settings, "embed", "prompts", 0, target="clicks")
             without_data = dashboard_queries()

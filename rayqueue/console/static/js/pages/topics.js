@@ -108,6 +108,7 @@ function createTopic() {
 // `render` runs after every sample. `load` requests further data, so it runs only if the tab or the schema changes.
 const TABS = {
   partitions: { title: "Partitions", render: partitions },
+  tiering: { title: "Tiered storage", render: tiering, applies: (topic) => topic.tiered },
   groups: { title: "Consumer groups", render: groups },
   schema: { title: "Schema", load: schemaTab },
   rescued: { title: "Rescued records", load: rescuedTab, applies: (topic) => topic.lenient },
@@ -159,7 +160,9 @@ export function topicPage(name, signal) {
     patch(
       summary,
       stat("Partitions", format.number(topic.partitions), `${format.count(topic.replication_factor, "replica")} each`),
-      stat("Records", format.number(topic.records), format.bytes(topic.size)),
+      stat("Records", format.number(topic.records), format.bytes(topic.size) + (topic.tiered ? " local" : "")),
+      topic.tiered &&
+        stat("Remote size", format.bytes(topic.remote_size), `Upload lag ${format.number(topic.upload_lag)}`),
       stat("Produced", format.rate(topic.records_in)),
       stat("Consumed", format.rate(topic.records_out)),
       stat("Largest lag", format.number(topic.lag), format.count(topic.groups.length, "group")),
@@ -176,6 +179,9 @@ export function topicPage(name, signal) {
   ];
 }
 
+const count = (title, name) => ({ title, numeric: true, cell: (partition) => format.number(partition[name]) });
+const size = (title, name) => ({ title, numeric: true, cell: (partition) => format.bytes(partition[name]) });
+
 function partitions(topic) {
   const replica = (partition) => (id) => {
     const role =
@@ -188,7 +194,6 @@ function partitions(topic) {
     partition.adding.length + partition.removing.length > 0 && badge("reassigning"),
     partition.last_stable_offset < partition.end_offset && [" ", blockedBadge(partition.last_stable_offset)],
   ];
-  const count = (title, name) => ({ title, numeric: true, cell: (partition) => format.number(partition[name]) });
   const browse = (partition) => link(url("/messages", { topic: topic.name, partition }), partition);
   return pagedTable(
     [
@@ -199,7 +204,21 @@ function partitions(topic) {
       count("Epoch", "leader_epoch"),
       count("Start offset", "start_offset"),
       count("End offset", "end_offset"),
-      { title: "Size", numeric: true, cell: ({ size }) => format.bytes(size) },
+      size(topic.tiered ? "Local size" : "Size", "size"),
+    ],
+    topic.partition_page,
+  );
+}
+
+function tiering(topic) {
+  return pagedTable(
+    [
+      { title: "Partition", cell: ({ partition }) => String(partition) },
+      count("Local start", "local_start_offset"),
+      count("Tiered end", "tiered_offset"),
+      count("Upload lag", "upload_lag"),
+      size("Local size", "size"),
+      size("Remote size", "remote_size"),
     ],
     topic.partition_page,
   );
