@@ -23,6 +23,7 @@ CALLS = {
     "create_topic": ["t"],
     "create_topics": [[NewTopic("t")]],
     "delete_topic": ["t"],
+    "restore_topic": ["t"],
     "create_partitions": ["t", 2],
     "describe_group_config": ["g"],
     "alter_group_config": ["g", {"share.delivery.count.limit": 2}],
