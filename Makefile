@@ -65,7 +65,7 @@ INSTALL := RAYQUEUE_CODEC=$(filter compiled,$(RAYQUEUE_CODEC)) \
 EXTENSION_SOURCES := $(wildcard $(addprefix rayqueue/format/codec/*.,pyx pxi h))
 $(DEV): pyproject.toml setup.py $(EXTENSION_SOURCES) | $(BIN)/python
 	@echo "Installing rayqueue and its development dependencies. This takes a few minutes."
-	$(INSTALL) '.[demo,dev,serve]'
+	$(INSTALL) '.[demo,dev,iceberg,serve]'
 	@touch $@
 
 $(BENCH): $(DEV)

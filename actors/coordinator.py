@@ -48,7 +48,7 @@ from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol import tiering
-from rayqueue.protocol.api import Api
+from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.health import ControllerReport, ProcessReport
 from rayqueue.server.cluster_service import describe_or_create
 from rayqueue.server.coordination import node as effects
@@ -84,7 +84,8 @@ from rayqueue.server.raft import messages as raft
 from rayqueue.server.raft.raft import QuorumStatus, RaftConfig, RaftNode
 from rayqueue.server.raft.storage import RaftStorage
 from rayqueue.server.raft_transport import CONNECT_TIMEOUT_S, RaftTransport
-from rayqueue.server.tiering.store_check import CHECK_TIMEOUT_S, check_store
+from rayqueue.server.tiering.iceberg_types import check_table_types
+from rayqueue.server.tiering.store_check import CHECK_TIMEOUT_S, check_settings, check_topic_request
 
 log = logging.getLogger(__name__)
 
@@ -410,8 +411,8 @@ class Coordinator(Actor[CoordinatorOptions]):
             future.set_result(response)
 
     async def _handle_command(self, caller: ServerConnection, request: Any) -> Any:
-        if self.active and _enables_tiering(request):
-            await self.check_remote_storage(self._open_node().image.state.config.remote_storage_uri)
+        if self.active:
+            await check_topic_request(self._open_node().image.state, request, self._ask_brokers)
         response = await self._submit_for_client(request)
         if isinstance(response, rpc.TopicsResponse):
             for result in response.results:
@@ -430,29 +431,38 @@ class Coordinator(Actor[CoordinatorOptions]):
             config = BrokerConfig.parse({name: value for name, value in merged.items() if value is not None})
             await self.run_blocking(TlsContexts(config).load)
 
-    async def check_remote_storage(self, uri: str | None) -> None:
-        """Raises `ConfigError` unless all nodes can use an object store. It does nothing for None."""
-        if uri is not None:
-            state = self._open_node().image.state
-            brokers = [broker for broker in state.brokers.values() if broker.broker_id not in state.fenced_brokers]
-            await check_store(uri, brokers, self._check_store_at)
+    async def check_remote_storage(self, given: Mapping[str, str | None]) -> None:
+        """Raises `ConfigError` if a change of settings names an object store or a catalog that a node cannot use."""
+        await check_settings(self._open_node().image.state, given, self._ask_brokers)
 
-    async def _check_store_at(self, broker: BrokerRecord, request: tiering.CheckStoreRequest) -> None:
-        try:
-            connection = await self.connector.connect(
-                broker.host, broker.port, CHECK_TIMEOUT_S, broker_id=broker.broker_id, incarnation=broker.incarnation
-            )
-        except ClusterMismatch as error:
-            raise BrokerNotAvailable(str(error)) from error
-        try:
-            await connection.call(tiering.CHECK_STORE, request, CHECK_TIMEOUT_S)
-        finally:
-            connection.close()
+    async def _ask_brokers(self, api: Api[Any, Empty], request: Any) -> str:
+        """Sends a check to all brokers that are running. Returns the first failure as a sentence, or ""."""
+
+        async def ask(broker: BrokerRecord) -> str:
+            try:
+                connection = await self.connector.connect(
+                    broker.host,
+                    broker.port,
+                    CHECK_TIMEOUT_S,
+                    broker_id=broker.broker_id,
+                    incarnation=broker.incarnation,
+                )
+                with closing(connection):
+                    await connection.call(api, request, CHECK_TIMEOUT_S)
+            except (BrokerNotAvailable, ClusterMismatch):
+                return ""
+            except (StorageError, RequestTimeout) as error:
+                return f"Broker {broker.broker_id} on {broker.host} cannot use it. {error}"
+            return ""
+
+        state = self._open_node().image.state
+        brokers = [broker for broker in state.brokers.values() if broker.broker_id not in state.fenced_brokers]
+        return next(filter(None, await asyncio.gather(*map(ask, brokers))), "")
 
     async def _handle_alter_cluster_config(self, request: rpc.AlterClusterConfigRequest) -> rpc.ClusterConfigResponse:
         if self.active:  # A standby may have outdated settings, and it rejects the request anyway.
             await self.check_tls_files(request.configs)
-            await self.check_remote_storage(BrokerConfig.parse_changes(request.configs).get("remote.storage.uri"))
+            await self.check_remote_storage(request.configs)
         return await self.submit(request)
 
     async def _handle_metadata(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
@@ -728,19 +738,6 @@ class Coordinator(Actor[CoordinatorOptions]):
         return missing
 
 
-def _enables_tiering(request: Any) -> bool:
-    """Returns whether a client's request sets `remote.storage.enable`. The controller reports an invalid value."""
-    settings: list[tuple[str, str | None]]
-    if isinstance(request, rpc.CreateTopicsRequest):
-        settings = [item for topic in request.topics for item in topic.configs.items()]
-    else:
-        settings = list(request.configs.items()) if isinstance(request, rpc.AlterConfigRequest) else []
-    return any(
-        name.replace("_", ".") == "remote.storage.enable" and str(value).strip().lower() == "true"
-        for name, value in settings
-    )
-
-
 class ArrowSchemas:
     """The operations on Arrow schemas that the controller needs. The controller itself does not import pyarrow."""
 
@@ -751,6 +748,10 @@ class ArrowSchemas:
             SchemaMismatch: The bytes are not a schema, or the schema cannot be stored.
         """
         return serialize_schema(parse_columns(user_schema))
+
+    def check_table_types(self, schema: SchemaDefinition) -> None:
+        """Raises `IncompatibleSchema` if a field has a type that Iceberg lacks."""
+        check_table_types(schema)
 
     def columns(self, schema: SchemaDefinition) -> dict[str, bool]:
         """Returns the names of the current columns, and whether each can be the key."""

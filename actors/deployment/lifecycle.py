@@ -200,8 +200,8 @@ def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) ->
         log.info("Waiting for the brokers...")
         call_active(name, "ensure_brokers", request.brokers)
         ready = _wait_until_ready(name)
-        if uri := request.settings.changes.get("remote.storage.uri"):  # The check needs all brokers.
-            call_active(name, "check_remote_storage", uri)
+        if request.settings.changes:  # The check needs all brokers.
+            call_active(name, "check_remote_storage", request.settings.changes)
         return ready
     except BaseException as error:
         # A cluster with data keeps starting. Otherwise a long recovery or one broken disk would keep it down forever.

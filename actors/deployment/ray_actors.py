@@ -12,7 +12,7 @@ import dataclasses
 import logging
 import re
 import time
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -112,12 +112,11 @@ class Coordinator(_RayActor):
 
     def apply_settings(self, request: StartSettings) -> None:
         self._server.call_coroutine(partial(self._server.check_tls_files, request.changes))
-        if uri := request.changes.get("remote.storage.uri"):
-            self.check_remote_storage(uri)
+        self.check_remote_storage(request.changes)
         self._server.call_coroutine(partial(self._server.submit, request), APPLY_SETTINGS_TIMEOUT_S)
 
-    def check_remote_storage(self, uri: str) -> None:
-        self._server.call_coroutine(partial(self._server.check_remote_storage, uri), APPLY_SETTINGS_TIMEOUT_S)
+    def check_remote_storage(self, changes: Mapping[str, str | None]) -> None:
+        self._server.call_coroutine(partial(self._server.check_remote_storage, changes), APPLY_SETTINGS_TIMEOUT_S)
 
     def raise_feature_level(self, level: int) -> None:
         self._server.call_coroutine(partial(self._server.submit, RaiseFeatureLevel(level)))

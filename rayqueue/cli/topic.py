@@ -258,6 +258,8 @@ def _print_topic(topic: TopicDescription) -> None:
 
 def _print_remote_storage(topic: TopicDescription) -> None:
     output.write(f"\nTiered to {topic.remote_uri}: {output.size_text(topic.remote_size)}")
+    if topic.iceberg_table is not None:
+        output.write(f"Iceberg table {topic.iceberg_table} in the catalog {topic.iceberg_catalog}")
     numeric = ("LOCAL START", "TIERED END", "UPLOAD LAG", "LOCAL SIZE", "REMOTE SIZE")
     rows = [
         (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,6 +14,7 @@ from rayqueue.config.settings import (
     Setting,
     boolean,
     byte_size,
+    catalog_uri,
     integer,
     milliseconds,
     one_of,
@@ -56,6 +58,12 @@ KAFKA_TOPIC_DEFAULTS = {
     "log.segment.delete.delay.ms": "file.delete.delay.ms",
     "message.max.bytes": "max.message.bytes",
 }
+
+
+def _namespace(value: Any) -> str:
+    if not re.fullmatch("[a-z0-9_]{1,255}", text(value)):
+        raise ValueError("a name of lowercase letters, digits and underscores")
+    return str(value)
 
 
 @dataclass(frozen=True)
@@ -329,6 +337,21 @@ class BrokerConfig(Config, kind="broker"):
         "Location of the object store for tiered topics: a directory that all nodes share, `s3://bucket/prefix`, "
         "`gs://bucket/prefix` or `az://container/prefix`. A topic that is already tiered keeps its location.",
     )
+    iceberg_catalog_uri: str | None = setting(
+        None,
+        optional(catalog_uri),
+        "Location of the catalog for Iceberg tables: `https://host/path` for a REST catalog, "
+        "`postgresql://host/database`, or `sqlite:////path` in a directory that all nodes share. If the object store "
+        "is a directory, the default is a SQLite file there.",
+    )
+    iceberg_catalog_warehouse: str | None = setting(
+        None, optional(text), "Warehouse that rayqueue selects in a REST catalog, if the catalog has several."
+    )
+    iceberg_namespace: str = setting(
+        "rayqueue",
+        _namespace,
+        "Namespace of the Iceberg tables in their catalog. It consists of lowercase letters, digits and underscores.",
+    )
     topic_defaults: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -362,8 +385,9 @@ class BrokerConfig(Config, kind="broker"):
         defaults = TopicConfig.to_texts(topic)
         for name in sorted(QUEUE_SETTINGS & defaults.keys()):
             raise ConfigError(f"{name} cannot be a default for all topics. Set it on one queue instead.")
-        if defaults.get("remote.storage.enable") == "true":
-            raise ConfigError("remote.storage.enable cannot be a default for all topics. Set it on each topic instead.")
+        for name in ("remote.storage.enable", "iceberg.enable"):
+            if defaults.get(name) == "true":
+                raise ConfigError(f"{name} cannot be a default for all topics. Set it on each topic instead.")
         return cls(**cls.defaults() | cls.normalize(broker), topic_defaults=defaults)
 
     @classmethod

@@ -369,6 +369,16 @@ def storage_uri(value: Any) -> str:
     return uri
 
 
+def catalog_uri(value: Any) -> str:
+    """Validates the location of an Iceberg catalog."""
+    uri = text(value).rstrip("/")
+    if re.search("://[^/]*:[^/]*@|[?&](password|token|credential)", uri, re.IGNORECASE):
+        raise ConfigError("The URI of a catalog cannot have credentials. Set them in the environment.")
+    if not re.fullmatch(r"(https?|postgresql(\+\w+)?)://.+|sqlite:////[^?\0]+", uri):
+        raise ValueError("a URI such as https://host/path, postgresql://host/database or sqlite:////absolute/path")
+    return uri
+
+
 def token(value: Any) -> str:
     """Validates an access token.
 

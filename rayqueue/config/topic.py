@@ -280,6 +280,18 @@ class TopicConfig(Config, kind="topic"):
         "Time for which a merged or expired file of a tiered topic stays in the object store, in milliseconds. Local "
         "segments are deleted without a delay.",
     )
+    iceberg_enable: bool = setting(
+        False,
+        boolean,
+        "Whether the files of a tiered topic also appear as a read-only Iceberg table. The table is updated once in "
+        "each `remote.upload.interval.ms`. Setting it to false drops the table and keeps the records.",
+    )
+    iceberg_snapshot_retention_ms: int = setting(
+        3_600_000,
+        milliseconds(0),
+        "Time for which a replaced snapshot of the topic's Iceberg table and its files are kept, in milliseconds. It "
+        "must exceed the duration of a query.",
+    )
     compression_gzip_level: int = _without_effect(-1, _gzip_level, _DEFAULT_LEVEL)
     compression_lz4_level: int = _without_effect(9, integer(1, 17), _DEFAULT_LEVEL)
     compression_zstd_level: int = _without_effect(3, integer(-131_072, 22), _DEFAULT_LEVEL)
@@ -338,6 +350,11 @@ class TopicConfig(Config, kind="topic"):
         if config.remote_storage_enable and (config.compacted or config.queue_enable):
             raise ConfigError(
                 "remote.storage.enable cannot be set on a compacted topic or a queue. Use cleanup.policy=delete."
+            )
+        if config.iceberg_enable and not config.remote_storage_enable:
+            raise ConfigError(
+                "iceberg.enable requires remote.storage.enable, because the table consists of the tiered files. Set "
+                "both to true, or set iceberg.enable to false."
             )
         if config.partition_by and config.partitioner not in BY_HASH:
             raise ConfigError(

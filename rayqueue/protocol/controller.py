@@ -123,6 +123,8 @@ class TopicInfo(ApiMessage):
         configs: The effective value of every setting, by dotted name.
         overrides: The names of the settings that were set on this topic.
         remote_uri: The topic's directory in the object store, or "" if it is not tiered.
+        iceberg_catalog: The URI of the catalog with the topic's Iceberg table, or "" if it has no table.
+        iceberg_table: The namespace and the name of that table, joined by a dot.
     """
 
     name: str
@@ -132,6 +134,8 @@ class TopicInfo(ApiMessage):
     partitions: list[PartitionInfo]
     overrides: list[str] = []
     remote_uri: str = ""
+    iceberg_catalog: str = ""
+    iceberg_table: str = ""
 
     @property
     def typed(self) -> bool:

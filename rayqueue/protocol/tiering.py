@@ -1,4 +1,4 @@
-"""The RPCs of tiered storage (KIP-405): uploads, their commits, the check of a store, and restores."""
+"""The RPCs of tiered storage (KIP-405): uploads, their commits, the checks of a store and a catalog, and restores."""
 
 from __future__ import annotations
 
@@ -120,6 +120,21 @@ class CheckStoreRequest(ApiMessage):
     key: str
 
 
+class CheckCatalogRequest(ApiMessage):
+    """Checks that the broker can use an Iceberg catalog. The first three fields are those of `CatalogLocation`.
+
+    Attributes:
+        topics: The topics that will get a table.
+        own_uris: The directories of this cluster's topics, including deleted ones. Their tables may exist.
+    """
+
+    uri: str
+    warehouse: str
+    namespace: str
+    topics: list[str]
+    own_uris: list[str]
+
+
 class RestoreTopicRequest(ApiMessage):
     """Attaches a topic from a store to this cluster.
 
@@ -151,3 +166,4 @@ class RestoreTopicResponse(ChangeResponse):
 
 CHECK_STORE = Api(10_620, "CheckStore", CheckStoreRequest, Empty, members_only=True)
 RESTORE_TOPIC = Api(10_621, "RestoreTopic", RestoreTopicRequest, RestoreTopicResponse)
+CHECK_CATALOG = Api(10_622, "CheckCatalog", CheckCatalogRequest, Empty, members_only=True)

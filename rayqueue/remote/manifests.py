@@ -8,6 +8,8 @@
             topic/<sequence>.json                   `TopicDescriptor`: the owner, the settings and the group offsets
             manifests/<partition>/<sequence>.json   `Manifest`: the files of one partition
             data/<partition>/<first offset>-<sequence>-<random id>.parquet
+            iceberg/<sequence>.json                 `TableState`: the Iceberg table's name, and the files that it needs
+            iceberg/<random id>/metadata/           the metadata of that table
 
 The descriptors of a topic form a journal, and so do the manifests of each partition. A writer adds the next number with
 a conditional write, so it has always seen the previous entry. Only the newest entry is needed for a restore.
@@ -23,6 +25,9 @@ The name of a data file has the sequence number of the manifest that is meant to
 manifest N is committed, a file whose number is at most N is garbage unless manifest N lists it. No later manifest can
 add such a file, so the rule needs no clock, and it is safe for a process that has been replaced. Objects with other
 names are never deleted.
+
+A manifest keeps listing a merged or expired file as *retired*, until readers have had time to finish and no snapshot of
+the Iceberg table needs it.
 
 Source: the transaction log of Delta Lake, and the metadata files of Apache Iceberg.
 """
@@ -49,6 +54,10 @@ KEPT_ENTRIES = 8
 
 _ENTRY_NAME = re.compile(r"(?P<sequence>\d{20})\.json")
 _DATA_NAME = re.compile(r"\d{20}-(?P<sequence>\d+)-[0-9a-f]{16}\.parquet")
+_TABLE_DIRECTORY = re.compile(r"[0-9a-f]{16}")
+# The catalog writes the table's metadata files, and rayqueue writes its manifests and manifest lists.
+TABLE_VERSION_NAME = re.compile(r"v?(?P<sequence>\d+)(-[0-9a-f-]{36})?(\.gz)?\.metadata\.json")
+TABLE_MANIFEST_NAME = re.compile(r"(manifest|snapshot)-(?P<sequence>\d+)-[0-9a-f]{16}\.avro")
 _TOPIC_DIRECTORY = re.compile(r"(?P<name>.+)-[0-9a-f]{32}")
 
 
@@ -65,7 +74,7 @@ class DataFile(_Stored, frozen=True):
         min_timestamp: The smallest timestamp of a record, in milliseconds since the epoch. It is -1 without records.
         max_timestamp: The largest one.
         created_ms: The time at which its newest records were uploaded.
-        has_raw_times: Whether its times are stored as integers. See `parquet_columns`.
+        has_raw_times: Whether it has further columns with the exact times. See `parquet_columns`.
         footer_size: The number of bytes at the end of the file that describe its content.
         footer_crc: The CRC32C of those bytes.
     """
@@ -86,10 +95,15 @@ class DataFile(_Stored, frozen=True):
 
 
 class RetiredFile(_Stored, frozen=True):
-    """A file that has expired or was merged. It is kept for a while, because a reader may still be using it."""
+    """A file that has expired or was merged. It is kept for a while, because a reader may still be using it.
+
+    Attributes:
+        sequence: The number of the first manifest in which it is retired.
+    """
 
     name: str
     retired_ms: int
+    sequence: int
 
 
 class Manifest(_Stored, frozen=True):
@@ -157,7 +171,26 @@ class TopicDescriptor(_Stored, frozen=True):
     version: int = VERSION
 
 
-Entry = TypeVar("Entry", Manifest, TopicDescriptor)
+class TableState(_Stored, frozen=True):
+    """The Iceberg table of a topic. The first entry is written before the table is created.
+
+    Attributes:
+        identifier: The namespace and the name of the table in the catalog.
+        oldest_manifests: By partition, the number of the oldest manifest that a snapshot of the table shows or can
+            still show. No snapshot needs a file that is retired in that manifest.
+    """
+
+    sequence: int
+    identifier: tuple[str, str]
+    oldest_manifests: tuple[int, ...] = ()
+    version: int = VERSION
+
+    def oldest_manifest(self, partition: int) -> int:
+        """Returns an item of `oldest_manifests`, or 0 for a partition that the table does not have yet."""
+        return self.oldest_manifests[partition] if partition < len(self.oldest_manifests) else 0
+
+
+Entry = TypeVar("Entry", Manifest, TopicDescriptor, TableState)
 
 
 class Journal(Generic[Entry]):
@@ -223,7 +256,7 @@ class Journal(Generic[Entry]):
 
     def prune(self, current: int) -> None:
         """Deletes the entries that are more than `KEPT_ENTRIES` older than the entry with the number `current`."""
-        for name, sequence in _own_objects(self._store, self._directory, _ENTRY_NAME):
+        for name, sequence in own_objects(self._store, self._directory, _ENTRY_NAME):
             if sequence < current - KEPT_ENTRIES:
                 self._store.delete(f"{self._directory}/{name}")
 
@@ -244,12 +277,14 @@ class RemoteTopic:
     Attributes:
         uri: The location of the directory.
         descriptors: The journal of the topic.
+        table_states: The journal of its Iceberg table. It is empty without a table.
     """
 
     def __init__(self, store: ObjectStore, directory: str) -> None:
         self.store = store
         self.uri = f"{store.uri}/{directory}"
         self.descriptors = Journal(store, f"{directory}/topic", TopicDescriptor)
+        self.table_states = Journal(store, f"{directory}/iceberg", TableState)
         self._directory = directory
 
     @classmethod
@@ -272,24 +307,33 @@ class RemoteTopic:
             raise CorruptRemoteObject(f"A manifest in {self.uri} has the invalid file name {name!r}.")
         return f"{self._directory}/data/{partition}/{name}"
 
+    def table_key(self, table_id: str) -> str:
+        """Returns the key of the directory that is the location of a table. Each new table has a new random id."""
+        return f"{self._directory}/iceberg/{table_id}"
+
+    def stored_tables(self) -> list[str]:
+        """Returns the ids of the tables that have any object."""
+        return list(filter(_TABLE_DIRECTORY.fullmatch, self.store.list_directories(f"{self._directory}/iceberg")))
+
     def stored_partitions(self) -> list[int]:
         """Returns the partitions that have any object."""
         directories = (f"{self._directory}/{kind}" for kind in ("manifests", "data"))
         names = {name for directory in directories for name in self.store.list_directories(directory)}
         return sorted(int(name) for name in names if name.isdecimal())
 
-    def check_owner(self, generation: int, initial: TopicDescriptor) -> TopicDescriptor:
+    def check_owner(self, generation: int, initial: TopicDescriptor | None = None) -> TopicDescriptor:
         """Returns the newest descriptor. For a new topic, it writes `initial` first.
 
         Raises:
             RemoteLogFenced: Another cluster has restored the topic, or the files are being deleted.
             RemoteStorageError: This node does not see the store that the cluster has checked.
-            CorruptRemoteObject: The topic was restored, and its descriptors are missing.
+            CorruptRemoteObject: The descriptors are missing, and the topic was restored or `initial` is None.
         """
         descriptor = self.descriptors.newest()
         if descriptor is None:
-            self._check_marker()
-            if generation != initial.generation:  # No cluster would own the new descriptor, or ever delete it.
+            check_marker(self.store)
+            # With another generation, no cluster would own the new descriptor, or ever delete it.
+            if initial is None or generation != initial.generation:
                 raise CorruptRemoteObject(
                     f"The objects in {self.uri}/topic are missing. Restore them from a backup of the store."
                 )
@@ -306,15 +350,6 @@ class RemoteTopic:
             "the topic here, or turn its tiering off. Neither deletes the files of the other cluster."
         )
 
-    def _check_marker(self) -> None:
-        try:
-            self.store.read(STORE_MARKER)
-        except ObjectMissing:
-            raise RemoteStorageError(
-                f"This node does not see {self.store.uri}/{STORE_MARKER}. Mount the store at the same path on every "
-                "node. If the store was emptied, set remote.storage.uri again."
-            ) from None
-
     def collect_garbage(self, partition: int, committed: Manifest) -> bool:
         """Deletes the data files that no manifest from `committed` on can list.
 
@@ -323,28 +358,33 @@ class RemoteTopic:
         """
         directory, has_later_files = f"{self._directory}/data/{partition}", False
         listed = {file.name for file in committed.files} | {file.name for file in committed.retired}
-        for name, sequence in _own_objects(self.store, directory, _DATA_NAME):
+        for name, sequence in own_objects(self.store, directory, _DATA_NAME):
             if sequence > committed.sequence:
                 has_later_files = True
             elif name not in listed:
                 self.store.delete(f"{directory}/{name}")
         return has_later_files
 
-    def delete(self, generation: int) -> None:
-        """Deletes all objects of the topic, unless another cluster has restored it. It can be repeated after a crash.
+    def start_deletion(self, generation: int) -> bool:
+        """Marks the topic as deleted. Returns False instead if another cluster has restored it.
 
         Raises:
             ObjectExists: Another process has changed the descriptor in the meantime. The caller must try again.
         """
         descriptor = self.descriptors.newest()
         if descriptor is None:
-            self._check_marker()
+            check_marker(self.store)
         elif descriptor.generation != generation:
-            return
+            return False
         elif not descriptor.is_deleted:  # From this entry on, a restore is rejected.
             self.descriptors.append(
                 msgspec.structs.replace(descriptor, sequence=descriptor.sequence + 1, is_deleted=True)
             )
+        return True
+
+    def delete(self) -> None:
+        """Deletes all objects of the topic after `start_deletion`. Both can be repeated after a crash."""
+        self.delete_tables()
         for partition in self.stored_partitions():
             self._delete_directory(f"{self._directory}/manifests/{partition}", _ENTRY_NAME)
             self._delete_directory(f"{self._directory}/data/{partition}", _DATA_NAME)
@@ -352,9 +392,21 @@ class RemoteTopic:
         for directory in (f"{self._directory}/manifests", f"{self._directory}/data", self._directory):
             self.store.delete_directory(directory)
 
+    def delete_tables(self) -> None:
+        """Deletes all objects of the Iceberg table. The caller must have dropped the table from its catalog."""
+        for table_id in self.stored_tables():
+            self.delete_table(table_id)
+        self._delete_directory(f"{self._directory}/iceberg", _ENTRY_NAME)
+
+    def delete_table(self, table_id: str) -> None:
+        """Deletes the metadata of a table that the catalog does not have."""
+        for pattern in (TABLE_MANIFEST_NAME, TABLE_VERSION_NAME):
+            self._delete_directory(f"{self.table_key(table_id)}/metadata", pattern)
+        self.store.delete_directory(self.table_key(table_id))
+
     def _delete_directory(self, directory: str, pattern: re.Pattern[str]) -> None:
         # The newest entry of a journal goes last, so that an older one never becomes the newest.
-        for name, _ in sorted(_own_objects(self.store, directory, pattern), key=lambda found: found[1]):
+        for name, _ in sorted(own_objects(self.store, directory, pattern), key=lambda found: found[1]):
             self.store.delete(f"{directory}/{name}")
         self.store.delete_directory(directory)
 
@@ -387,7 +439,18 @@ def mark_store(store: ObjectStore) -> None:
         store.create(STORE_MARKER, b"rayqueue keeps the history of its topics in this directory.\n")
 
 
-def _own_objects(store: ObjectStore, directory: str, pattern: re.Pattern[str]) -> list[tuple[str, int]]:
+def check_marker(store: ObjectStore) -> None:
+    """Raises `RemoteStorageError` unless this node sees the store that the cluster has checked."""
+    try:
+        store.read(STORE_MARKER)
+    except ObjectMissing:
+        raise RemoteStorageError(
+            f"This node does not see {store.uri}/{STORE_MARKER}. Mount that directory at the same path on every "
+            "node. If it was emptied, set its URI again."
+        ) from None
+
+
+def own_objects(store: ObjectStore, directory: str, pattern: re.Pattern[str]) -> list[tuple[str, int]]:
     """Returns the name and the sequence number of each object that rayqueue has written or started to write."""
     matches = ((name, pattern.fullmatch(intended_name(name))) for name in store.list_objects(directory))
     return [(name, int(match["sequence"])) for name, match in matches if match]

@@ -10,17 +10,21 @@ are `key`, `value` and `headers`. Headers are a list of structs, because their k
 
 A column has the Parquet type that most engines read and that can represent all of its values. A reader converts it back
 to the type in the topic's schema. Every field is optional, except the key of a map. Times are stored in microseconds
-unless they have nanoseconds. A file in which a time does not fit into that unit stores its times as integers instead.
+unless they have nanoseconds. If a time does not fit into that unit, its column has the nearest time that fits. Such a
+file ends with a copy of each column with times, named `__raw_<field id>`, which has the exact times as integers.
 
 Source: the Apache Iceberg table specification ("Appendix A: Format-specific Requirements").
 """
 
 from __future__ import annotations
 
+import itertools
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from rayqueue.format.batch_header import LOG_APPEND_TIME, OPTIONAL_COLUMNS
 from rayqueue.format.batches import Entries
@@ -31,10 +35,17 @@ from rayqueue.format.schemas import TIMESTAMP_TYPE, metadata_column
 
 # The system columns have the field ids from here on. The ids of the user's fields are lower.
 FIRST_SYSTEM_FIELD_ID = 1_000_000
+_FIRST_RAW_FIELD_ID = 1_100_000
+# The fields inside an extension type have no ids in the topic's schema, so each user field has a range of ids for them.
+_FIRST_EXTENSION_FIELD_ID = 2_000_000
+_IDS_PER_EXTENSION = 100_000
 
 _FIELD_ID = b"PARQUET:field_id"
 _MICROSECONDS = pa.timestamp("us", tz="UTC")
-_MAX_DECIMAL128_DIGITS = 38
+MAX_DECIMAL128_DIGITS = 38
+# The largest magnitudes that the types in a file can represent, in the units of the topic's types.
+_MAX_TIMESTAMPS = {"s": (2**63 - 1) // 1_000_000, "ms": (2**63 - 1) // 1000}
+_MAX_DATE64 = (2**31 - 1) * 86_400_000
 
 
 class SystemColumns(NamedTuple):
@@ -57,10 +68,10 @@ class FileLayout:
 
     Attributes:
         log_schema: The schema version.
-        has_raw_times: Whether dates, times and timestamps of the user's columns are stored as integers.
+        has_raw_times: Whether the file has copies of the user's columns with their exact dates and timestamps.
         names: The names of the system columns.
         schema: The columns, with their field ids.
-        file_names: For each column of a stored batch, its name in the file.
+        file_names: For each column of a stored batch, the column of the file that has its exact values.
     """
 
     def __init__(self, log_schema: LogSchema, has_raw_times: bool) -> None:
@@ -72,7 +83,8 @@ class FileLayout:
         names, stored_names = self.names, log_schema.names
         self.file_names = {name: name for name in log_schema.declared} | {stored_names.timestamp: names.timestamp}
         fields = [
-            self._user_field(field, log_schema.declared[field.name].storage) for field in log_schema.root.children
+            _user_field(field.name, log_schema.declared[field.name].storage, field)
+            for field in log_schema.root.children
         ]
         types = {
             names.partition: pa.int32(),
@@ -94,29 +106,15 @@ class FileLayout:
         else:
             fields[-1] = fields[-1].with_type(_headers_type())
         fields += [_field(name, kind, FIRST_SYSTEM_FIELD_ID + names.index(name)) for name, kind in types.items()]
+        self._raw_names: dict[str, str] = {}
+        raw_ids = itertools.count(_FIRST_RAW_FIELD_ID)
+        for field in log_schema.root.children if has_raw_times else ():
+            column = log_schema.declared[field.name]
+            if any(_time_limit(nested.storage) for nested in column.walk()):
+                self._raw_names[field.name] = metadata_column(f"__raw_{field.id}", log_schema.declared)
+                fields.append(_numbered_field(self._raw_names[field.name], column.storage, raw_ids, is_raw=True))
+        self.file_names |= self._raw_names
         self.schema = pa.schema(fields)
-
-    def _user_field(self, field: SchemaField, storage: pa.DataType, name: str | None = None) -> pa.Field:
-        kind = self._parquet_type(storage, field)
-        return _field(field.name if name is None else name, kind, field.id)
-
-    def _parquet_type(self, kind: pa.DataType, field: SchemaField | None) -> pa.DataType:
-        """Returns the type in a file. `field` is None inside an extension type, whose nested fields have no ids."""
-
-        def child(index: int, name: str, storage: pa.DataType) -> pa.Field:
-            if field is not None and field.children:
-                return self._user_field(field.children[index], storage, name)
-            return pa.field(name, self._parquet_type(storage, None))
-
-        if pa.types.is_struct(kind):
-            children = [child(index, one.name, one.type) for index, one in enumerate(kind)]
-            return pa.struct(children) if children else pa.bool_()  # Parquet has no empty structs.
-        if pa.types.is_map(kind):
-            return pa.map_(child(0, "key", kind.key_type).with_nullable(False), child(1, "value", kind.item_type))
-        if pa.types.is_nested(kind):
-            item = child(0, "element", kind.value_type)
-            return pa.large_list(item) if pa.types.is_large_list(kind) else pa.list_(item)
-        return _leaf_type(kind, self.has_raw_times)
 
     def to_rows(self, batch: pa.RecordBatch, entries: Entries, partition: int) -> pa.RecordBatch:
         """Returns the rows of a file for stored batches.
@@ -144,6 +142,8 @@ class FileLayout:
                 columns.append(pa.Array.from_buffers(field.type, rows, [None, pa.py_buffer(numbers[field.name])]))
             elif field.name in stored:
                 columns.append(convert(stored[field.name], field.type))
+            elif field.name in self._raw_names:
+                columns.append(convert(stored[self._raw_names[field.name]], field.type, rounds_times=True))
             elif field.name == names.tombstone:
                 columns.append(pa.Array.from_buffers(field.type, rows, [None, _bitmap(np.zeros(rows, np.bool_))]))
             else:
@@ -179,8 +179,48 @@ def file_layout(log_schema: LogSchema, has_raw_times: bool = False) -> FileLayou
     return log_schema.conversion(FileLayout, has_raw_times)
 
 
+def system_field_id(name: str) -> int:
+    """Returns the field id of a system column. `name` is an attribute of `SystemColumns`."""
+    return FIRST_SYSTEM_FIELD_ID + SystemColumns._fields.index(name)
+
+
 def _field(name: str, kind: pa.DataType, field_id: int) -> pa.Field:
     return pa.field(name, kind, metadata={_FIELD_ID: b"%d" % field_id})
+
+
+def _user_field(name: str, storage: pa.DataType, field: SchemaField) -> pa.Field:
+    """Returns the field in a file for a field of the topic's schema."""
+    if field.children:
+        nested = zip(_nested_fields(storage), field.children, strict=True)
+        return _field(name, _nested_type(storage, [_user_field(*one, child) for one, child in nested]), field.id)
+    inner_ids = itertools.count(_FIRST_EXTENSION_FIELD_ID + field.id * _IDS_PER_EXTENSION)
+    return _numbered_field(name, storage, itertools.chain([field.id], inner_ids), is_raw=False)
+
+
+def _numbered_field(name: str, storage: pa.DataType, ids: Iterator[int], is_raw: bool) -> pa.Field:
+    """Returns a field of a file. It takes the next of `ids`, and its nested fields take the following ones."""
+    field_id = next(ids)
+    if not pa.types.is_nested(storage):
+        return _field(name, pa.int64() if is_raw and _time_limit(storage) else _leaf_type(storage), field_id)
+    children = [_numbered_field(*one, ids, is_raw) for one in _nested_fields(storage)]
+    return _field(name, _nested_type(storage, children), field_id)
+
+
+def _nested_fields(kind: pa.DataType) -> list[tuple[str, pa.DataType]]:
+    """Returns the fields of a nested type, with the names that Parquet prescribes."""
+    if pa.types.is_struct(kind):
+        return [(field.name, field.type) for field in kind]
+    if pa.types.is_map(kind):
+        return [("key", kind.key_type), ("value", kind.item_type)]
+    return [("element", kind.value_type)]
+
+
+def _nested_type(kind: pa.DataType, children: list[pa.Field]) -> pa.DataType:
+    if pa.types.is_struct(kind):
+        return pa.struct(children) if children else pa.bool_()  # Parquet has no empty structs.
+    if pa.types.is_map(kind):
+        return pa.map_(children[0].with_nullable(False), children[1])
+    return pa.large_list(children[0]) if pa.types.is_large_list(kind) else pa.list_(children[0])
 
 
 def _headers_type() -> pa.DataType:
@@ -189,12 +229,12 @@ def _headers_type() -> pa.DataType:
     return pa.list_(_field("element", header, first_id))
 
 
-def _leaf_type(kind: pa.DataType, has_raw_times: bool) -> pa.DataType:
+def _leaf_type(kind: pa.DataType) -> pa.DataType:
     types = pa.types
     if _is_stored_as_bytes(kind):
         return pa.binary(kind.byte_width)
-    if types.is_duration(kind) or (has_raw_times and types.is_temporal(kind)):
-        return pa.int32() if kind.bit_width == 32 else pa.int64()
+    if types.is_duration(kind):
+        return pa.int64()
     if types.is_timestamp(kind):
         return pa.timestamp("ns" if kind.unit == "ns" else "us", kind.tz and "UTC")
     if types.is_time32(kind):
@@ -203,7 +243,7 @@ def _leaf_type(kind: pa.DataType, has_raw_times: bool) -> pa.DataType:
         return pa.date32()
     if types.is_uint32(kind):
         return pa.int64()
-    if types.is_decimal(kind) and kind.precision <= _MAX_DECIMAL128_DIGITS:
+    if types.is_decimal(kind) and kind.precision <= MAX_DECIMAL128_DIGITS:
         return pa.decimal128(kind.precision, kind.scale)
     if types.is_fixed_size_binary(kind) and not kind.byte_width:
         return pa.binary()
@@ -215,11 +255,18 @@ def _is_stored_as_bytes(kind: pa.DataType) -> bool:
     return bool(pa.types.is_interval(kind) or (pa.types.is_decimal(kind) and not 0 <= kind.scale <= kind.precision))
 
 
-def convert(array: pa.Array, kind: pa.DataType) -> pa.Array:
+def _time_limit(kind: pa.DataType) -> int | None:
+    """Returns the largest magnitude that a file can store as a time, or None if every value of the type fits."""
+    if pa.types.is_timestamp(kind):
+        return _MAX_TIMESTAMPS.get(kind.unit)
+    return _MAX_DATE64 if pa.types.is_date64(kind) else None
+
+
+def convert(array: pa.Array, kind: pa.DataType, rounds_times: bool = False) -> pa.Array:
     """Converts an array from a storage type to its type in a file, or back.
 
     Raises:
-        pa.ArrowInvalid: A value does not fit.
+        pa.ArrowInvalid: A value does not fit. With `rounds_times`, such a time becomes the nearest one that fits.
     """
     source, types = array.type, pa.types
     if types.is_struct(source) != types.is_struct(kind):  # An empty struct is a boolean that is true or null.
@@ -227,25 +274,28 @@ def convert(array: pa.Array, kind: pa.DataType) -> pa.Array:
         return pa.Array.from_buffers(kind, len(array), [present] if types.is_struct(kind) else [present, present])
     if types.is_struct(kind):
         # Flattening makes the fields of a null struct null, so that the values hidden there are not converted.
-        children = [convert(child, field.type) for child, field in zip(array.flatten(), kind, strict=True)]
-        return with_children(array, kind, children)
+        fields = zip(array.flatten(), kind, strict=True)
+        return with_children(array, kind, [convert(child, field.type, rounds_times) for child, field in fields])
     if types.is_nested(kind):
-        return _convert_lists(array, kind)
+        return _convert_lists(array, kind, rounds_times)
     if source == kind:
         return array
+    if rounds_times and (limit := _time_limit(source)):
+        at_most = pc.min_element_wise(array.view(pa.int64()), limit, skip_nulls=False)
+        return pc.max_element_wise(at_most, -limit, skip_nulls=False).view(source).cast(kind, safe=False)
     return array.view(kind) if _is_stored_as_bytes(source) or _is_stored_as_bytes(kind) else array.cast(kind)
 
 
-def _convert_lists(array: pa.Array, kind: pa.DataType) -> pa.Array:
+def _convert_lists(array: pa.Array, kind: pa.DataType, rounds_times: bool) -> pa.Array:
     """Converts lists or maps. A null list has no items in Parquet, whereas a null list of a fixed size has all."""
     (items,) = children_of(array)
     if not array.null_count:
-        return with_children(array, kind, [convert(items, kind.field(0).type)])
+        return with_children(array, kind, [convert(items, kind.field(0).type, rounds_times)])
     is_valid, lengths = validity(array), np.diff(value_offsets(array))
     if lengths[~is_valid].any():
         is_kept = _bitmap(np.repeat(is_valid, lengths))
         items = items.filter(pa.Array.from_buffers(pa.bool_(), len(items), [None, is_kept]))
-    items, buffers = convert(items, kind.field(0).type), [_bitmap(is_valid)]
+    items, buffers = convert(items, kind.field(0).type, rounds_times), [_bitmap(is_valid)]
     if pa.types.is_fixed_size_list(kind):
         has_item = np.repeat(is_valid, kind.list_size)
         positions = pa.py_buffer(np.maximum(np.cumsum(has_item, dtype=np.int64) - 1, 0))

@@ -20,6 +20,9 @@ from tests.acceptance.support import TIMEOUT, Env, numbers, take
 from tests.acceptance.tiering_support import (
     SETTINGS,
     TIERED,
+    data_files,
+    directory_of,
+    problems,
     read_with_kafka,
     upload_separately,
     wait_until_only_remote,
@@ -43,18 +46,6 @@ def store(tmp_path: Path) -> Path:
 def start_tiered(start_cluster: Callable[..., Env], store: Path) -> Callable[..., Env]:
     """A function that starts a cluster for this test only. All of these clusters have the same store."""
     return lambda **options: start_cluster(config=SETTINGS | {"remote.storage.uri": store}, **options)
-
-
-def directory_of(env: Env, topic: str) -> Path:
-    return Path(env.admin.describe_topic(topic).remote_uri)
-
-
-def data_files(env: Env, topic: str) -> list[Path]:
-    return sorted(directory_of(env, topic).glob("data/*/*.parquet"))
-
-
-def problems(env: Env) -> str:
-    return " ".join(env.admin.describe_health().problems)
 
 
 def everything_about(messages: list[rayqueue.Message]) -> list[tuple[Any, ...]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import confluent_kafka
@@ -18,6 +19,18 @@ TIERED = {
     "local.retention.bytes": 0,
     "file.delete.delay.ms": 0,
 }
+
+
+def directory_of(env: Env, topic: str) -> Path:
+    return Path(env.admin.describe_topic(topic).remote_uri)
+
+
+def data_files(env: Env, topic: str) -> list[Path]:
+    return sorted(directory_of(env, topic).glob("data/*/*.parquet"))
+
+
+def problems(env: Env) -> str:
+    return " ".join(env.admin.describe_health().problems)
 
 
 def wait_until_only_remote(env: Env, topic: str) -> None:

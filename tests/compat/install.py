@@ -40,6 +40,8 @@ FRANZ_GO = "github.com/twmb/franz-go@v1.22.4"
 KAFKAJS = "kafkajs@2.2.4"
 CONDA_KCAT = "kafkacat=1.7.1"
 CONDA_SEAWEEDFS = "seaweedfs=4.18"
+PYSPARK = "pyspark==4.1.4"
+ICEBERG_FOR_SPARK = "org.apache.iceberg:iceberg-spark-runtime-4.1_2.13:1.12.0"
 
 # The fixtures replace this with a function that writes to the terminal.
 report_progress: Callable[[str], None] = print
@@ -136,6 +138,19 @@ def kcat() -> list[str]:
 def seaweedfs() -> str:
     """Returns the program of SeaweedFS, which has an S3 server. It comes from `PATH` or from conda-forge."""
     return shutil.which("weed") or str(_from_conda_forge("seaweedfs", CONDA_SEAWEEDFS) / "usr/bin/weed")
+
+
+def spark() -> tuple[Path, Path]:
+    """Returns the interpreter of a virtual environment with PySpark, and Iceberg's library for Spark."""
+
+    def install(directory: Path) -> None:
+        _require("mvn", "On Debian or Ubuntu, run: sudo apt install default-jdk-headless maven")
+        _run([sys.executable, "-m", "venv", "."], directory)
+        _run(["bin/python", "-m", "pip", "install", PYSPARK], directory)
+        _run(["mvn", "--quiet", "dependency:copy", f"-Dartifact={ICEBERG_FOR_SPARK}", "-DoutputDirectory=."], directory)
+
+    directory = _cached("spark", [PYSPARK, ICEBERG_FOR_SPARK], install)
+    return directory / "bin/python", next(directory.glob("iceberg-*.jar"))
 
 
 def _from_conda_forge(name: str, package: str) -> Path:

@@ -1,4 +1,4 @@
-"""Tiered storage against a real S3 server, which is SeaweedFS."""
+"""Tiered storage against a real S3 server and a real Iceberg REST catalog. SeaweedFS provides both."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 from rayqueue import errors
 from rayqueue.remote.store import open_store
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.iceberg_support import WITH_TABLE, catalog_of, offsets_in, wait_for_table
 from tests.acceptance.support import Env
 from tests.acceptance.tiering_support import (
     SETTINGS,
@@ -28,13 +29,18 @@ pytestmark = pytest.mark.compat
 
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "not-a-real-secret", "AWS_REGION": "us-east-1"}
 START_TIMEOUT_S = 120
+CREATE_BUCKETS = "s3.bucket.create -name events\ns3tables.bucket -create -name tables -account admin\n"
 
 
 @pytest.fixture(scope="module")
-def bucket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def ports() -> dict[str, int]:
+    return {name: free_port() for name in ("s3.port", "s3.port.iceberg", "master.port")}
+
+
+@pytest.fixture(scope="module")
+def bucket(ports: dict[str, int], tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The URI of a bucket. The environment has the address and the credentials of its server."""
     program, directory = install.seaweedfs(), tmp_path_factory.mktemp("seaweedfs")
-    ports = {name: free_port() for name in ("s3.port", "master.port")}
     options = [f"-{name}={port}" for name, port in ports.items()]
     options += [f"-dir={directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
     with pytest.MonkeyPatch.context() as patch, open(directory / "server.log", "w") as log:
@@ -45,11 +51,10 @@ def bucket(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
         def has_bucket() -> bool:
             shell = [program, "shell", f"-master=127.0.0.1:{ports['master.port']}"]
-            subprocess.run(shell, input="s3.bucket.create -name events\n", text=True, stdout=log, stderr=log)
+            subprocess.run(shell, input=CREATE_BUCKETS, text=True, stdout=log, stderr=log)
             try:
-                open_store("s3://events").create(
-                    "ready", bytes(1 << 20)
-                )  # The first large write makes it allocate a volume.
+                # The first large write makes it allocate a volume.
+                open_store("s3://events").create("ready", bytes(1 << 20))
             except errors.RemoteStorageError:
                 return False
             return True
@@ -91,3 +96,36 @@ def test_wrong_credentials_fail_when_the_uri_is_set(bucket: str, tmp_path: Path,
         with pytest.raises(errors.ConfigError) as caught:
             env.admin.alter_cluster_config({"remote.storage.uri": f"{bucket}/denied"})
         assert "the-wrong-secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("kind", ["rest", "sqlite"])
+def test_table_is_updated_and_dropped(bucket: str, ports: dict[str, int], tmp_path: Path, kind: str):
+    uri, properties = f"{bucket}/{kind}", {"s3.endpoint": f"http://127.0.0.1:{ports['s3.port']}"}
+    properties |= {"s3.region": CREDENTIALS["AWS_REGION"]}
+    catalog = {"iceberg.catalog.uri": f"sqlite:///{tmp_path}/catalog.db"}
+    if kind == "rest":
+        catalog = {"iceberg.catalog.uri": f"http://127.0.0.1:{ports['s3.port.iceberg']}"}
+        catalog["iceberg.catalog.warehouse"] = properties["warehouse"] = "s3://tables/"
+    config = SETTINGS | {"remote.storage.uri": uri}
+    with InProcessCluster(tmp_path / "cluster", config=config) as cluster, closing(Env(cluster)) as env:
+        with pytest.raises(errors.ConfigError, match="iceberg.catalog.uri"):  # A bucket has no default catalog.
+            env.topic(config=WITH_TABLE)
+        env.admin.alter_cluster_config(catalog)
+        topic = env.topic(config=WITH_TABLE | {"iceberg.snapshot.retention.ms": 0})
+        upload_separately(env, topic, files=9, records=10)
+        wait_until(lambda: len(parquet_files(uri)) < 8, START_TIMEOUT_S)
+        env.admin.alter_topic_config(topic, {"iceberg.snapshot.retention.ms": 60_000})
+        env.fill(topic, 10, start=90)
+        table = wait_for_table(env, topic, 100, **properties)
+        assert offsets_in(table) == list(range(100))
+        assert len(table.snapshots()) <= 3
+
+        reader = catalog_of(env, topic, **properties)
+        env.admin.alter_topic_config(topic, {"iceberg.enable": False})
+        wait_until(lambda: not reader.table_exists(table.name()), START_TIMEOUT_S)
+        assert env.read_numbers(topic) == list(range(100))
+        env.admin.alter_topic_config(topic, {"iceberg.enable": True})
+        assert offsets_in(wait_for_table(env, topic, 100, **properties)) == list(range(100))
+        env.admin.delete_topic(topic)
+        wait_until(lambda: not open_store(uri).list_directories(""), START_TIMEOUT_S)
+        assert not reader.table_exists(table.name())

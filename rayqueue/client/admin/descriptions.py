@@ -134,6 +134,8 @@ class TopicDescription:
         overrides: The names of the settings that were set on this topic.
         schema_version: The version of `schema`, which starts at 1, or `None` for an untyped topic.
         remote_uri: The topic's directory in the object store, or `None` if the topic is not tiered.
+        iceberg_catalog: The URI of the catalog with the topic's Iceberg table, or `None` without `iceberg.enable`.
+        iceberg_table: The name of that table with its namespace, such as `rayqueue.rides`, or `None`.
     """
 
     name: str
@@ -145,6 +147,8 @@ class TopicDescription:
     overrides: list[str]
     schema_version: int | None = None
     remote_uri: str | None = None
+    iceberg_catalog: str | None = None
+    iceberg_table: str | None = None
 
     @property
     def replication_factor(self) -> int:
@@ -184,6 +188,8 @@ class TopicDescription:
             "records": self.records,
             "size": self.size,
             "remote_uri": self.remote_uri,
+            "iceberg_catalog": self.iceberg_catalog,
+            "iceberg_table": self.iceberg_table,
             "remote_size": self.remote_size,
             "schema": None if self.schema is None else {f.name: str(ColumnType(f)) for f in self.schema},
             "schema_version": self.schema_version,
@@ -632,6 +638,8 @@ def describe_topic(topic: TopicInfo, logs: Logs, skipped: Skipped) -> TopicDescr
         overrides=sorted(topic.overrides),
         schema_version=topic.schema.version if topic.typed else None,
         remote_uri=topic.remote_uri or None,
+        iceberg_catalog=topic.iceberg_catalog or None,
+        iceberg_table=topic.iceberg_table or None,
     )
 
 

@@ -20,6 +20,7 @@ import msgspec
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.group import GroupConfig
+from rayqueue.config.iceberg import catalog_location
 from rayqueue.config.settings import to_text
 from rayqueue.config.topic import BY_HASH, TopicConfig
 from rayqueue.errors import ConfigError, CorruptRecord, UnknownTopicOrPartition, UnsupportedVersion
@@ -39,6 +40,7 @@ from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
 from rayqueue.server.raft.messages import Voter
 
 NO_LEADER = -1
+ICEBERG_ENABLE = "iceberg.enable"
 MIN_INSYNC_REPLICAS = "min.insync.replicas"
 # The number of deleted topic ids that the state remembers.
 DELETED_MAX = 10_000
@@ -256,6 +258,11 @@ class RemoteLogRecord(_Record, frozen=True, tag=32):
     topic_id: bytes
     uri: str
     generation: int
+
+    @property
+    def store_uri(self) -> str:
+        """The root of the store that has the directory."""
+        return self.uri.rpartition("/")[0]
 
 
 class RemotePointerRecord(_Record, frozen=True, tag=33):
@@ -853,6 +860,12 @@ class ClusterState:
         """Returns the parsed effective settings of a share group."""
         return _parse_group_config(tuple(self.group_overrides.get(group_id, {}).items()))
 
+    def store_uri(self, name: str) -> str | None:
+        """Returns the root of the store in which the topic with this name is tiered, or would be."""
+        topic = self.topics.get(name)
+        remote = None if topic is None else self.remote_logs.get(topic.topic_id)
+        return self.config.remote_storage_uri if remote is None else remote.store_uri
+
     def is_queue(self, name: str) -> bool:
         """Returns whether a topic with this name exists and is a queue. Its share group has the same name."""
         return name in self.topics and self.topics[name].overrides.get("queue.enable") == "true"
@@ -1152,10 +1165,12 @@ def _describe_broker(state: ClusterState, broker: BrokerRecord) -> BrokerInfo:
 def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
     """Describes a topic with its effective settings and its partitions."""
     partitions = [_describe_partition(state, partition) for partition in topic.partitions]
-    remote = state.remote_logs.get(topic.topic_id)
+    remote, catalog = state.remote_logs.get(topic.topic_id), None
     if remote is not None:
         for partition in partitions:
             partition.remote = topic.remote_pointer(partition.partition)
+        if topic.overrides.get(ICEBERG_ENABLE) == "true":
+            catalog = catalog_location(state.config, remote.store_uri)
     return TopicInfo(
         topic.name,
         topic.topic_id,
@@ -1164,6 +1179,8 @@ def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
         partitions,
         sorted(topic.overrides),
         "" if remote is None else remote.uri,
+        "" if catalog is None else catalog.uri,
+        "" if catalog is None else ".".join(catalog.identifier(topic.name)),
     )
 
 

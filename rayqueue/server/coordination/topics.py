@@ -11,9 +11,11 @@ from functools import partial
 from typing import Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
 from rayqueue.config.group import DEAD_LETTER_SETTING
+from rayqueue.config.iceberg import catalog_location, missing_catalog_message, table_name
 from rayqueue.config.names import INTERNAL_TOPICS, check_topic_name
 from rayqueue.config.settings import INT64_MAX
 from rayqueue.config.topic import TopicConfig
@@ -55,6 +57,7 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.server.coordination.brokers import SessionTimeouts
 from rayqueue.server.coordination.metadata import (
+    ICEBERG_ENABLE,
     MIN_INSYNC_REPLICAS,
     ActorKey,
     ClusterState,
@@ -127,6 +130,10 @@ class Schemas(Protocol):
         """Checks changes, and returns the new name of each column that remains. Raises `IncompatibleSchema`."""
         ...
 
+    def check_table_types(self, schema: SchemaDefinition) -> None:
+        """Raises `IncompatibleSchema` if a field has a type that Iceberg lacks."""
+        ...
+
 
 @dataclass(frozen=True)
 class ControllerContext:
@@ -196,6 +203,7 @@ class TopicCreator:
         self._ids = set(state.topics_by_id)
         self._partition_count = state.partition_count
         self._schema_bytes = 0
+        self._with_tables: list[str] = []  # The new topics with an Iceberg table.
 
     def add(self, spec: TopicSpec) -> None:
         """Creates a user's topic. A known topic id identifies a retry, which succeeds without a change."""
@@ -251,8 +259,13 @@ class TopicCreator:
 
         topic_id = spec.topic_id or self._context.new_topic_id()
         partitions = _new_partitions(self._placer, topic_id, range(count), factor, spec.assignments or None)
+        is_restored = remote is not None
         if remote is None and overrides.get(REMOTE_STORAGE_ENABLE) == "true":
             remote = _new_remote_log(self._state, spec.name, topic_id, self._context)
+        # A problem with the table must not prevent a restore. The table's committer reports it instead.
+        if remote is not None and overrides.get(ICEBERG_ENABLE) == "true" and not is_restored:
+            _check_new_table(self._state, spec.name, schema, remote.store_uri, schemas, self._with_tables)
+            self._with_tables.append(spec.name)
         self.records.append(TopicRecord(spec.name, topic_id, schema))
         self.records += [remote] if remote else []
         self.records += [ConfigRecord(topic_id, name, value) for name, value in sorted(overrides.items())]
@@ -278,6 +291,30 @@ def _new_remote_log(state: ClusterState, name: str, topic_id: bytes, context: Co
             "remote.storage.uri=URI` with a directory or a bucket."
         )
     return RemoteLogRecord(topic_id, f"{root}/{name[:MAX_TOPIC_NAME_IN_URI]}-{context.new_topic_id().hex()}", 1)
+
+
+def _check_new_table(
+    state: ClusterState,
+    name: str,
+    schema: SchemaDefinition,
+    store_uri: str | None,
+    schemas: Schemas,
+    new_topics: Sequence[str] = (),
+) -> None:
+    """Raises `ConfigError` unless a topic can get an Iceberg table. `new_topics` get one in the same request."""
+    if catalog_location(state.config, store_uri) is None:
+        raise ConfigError(missing_catalog_message(name))
+    tiered = (state.topics_by_id[topic_id] for topic_id in state.remote_logs)
+    for other in [*new_topics, *(topic.name for topic in tiered if topic.overrides.get(ICEBERG_ENABLE) == "true")]:
+        if table_name(other) == table_name(name):
+            raise ConfigError(
+                f"The topics {other!r} and {name!r} cannot both have an Iceberg table, because both tables would have "
+                f"the name {table_name(name)}. Use another name for one of the topics."
+            )
+    try:
+        schemas.check_table_types(schema)
+    except IncompatibleSchema as error:
+        raise ConfigError(f"Topic {name!r} cannot have an Iceberg table. {error}") from error
 
 
 def topic_size(state: ClusterState, spec: TopicSpec) -> tuple[int, int]:
@@ -425,7 +462,10 @@ def config_records(state: ClusterState, request: AlterConfigRequest, context: Co
     if MIN_INSYNC_REPLICAS in changed:
         effective = effective_configs(overrides, state.topic_defaults, topic.smallest_factor)
         records += clear_elrs(topic.partitions, int(effective[MIN_INSYNC_REPLICAS]))
-    return records + _tiering_records(state, topic, configs, context)
+    records += _tiering_records(state, topic, configs, context)
+    if ICEBERG_ENABLE in changed and overrides.get(ICEBERG_ENABLE) == "true":
+        _check_new_table(state, topic.name, topic.schema, state.store_uri(topic.name), context.schemas)
+    return records
 
 
 def _tiering_records(
@@ -498,9 +538,10 @@ def _schema_records(
             f"{topic.name!r}. Change the setting partition.by first."
         )
     key_column = schema.key_column and new_names[schema.key_column]
-    records: list[Record] = [
-        SchemaRecord(topic.topic_id, SchemaUpdate(request.changes, key_column, request.timestamp_ms))
-    ]
+    update = SchemaUpdate(request.changes, key_column, request.timestamp_ms)
+    if topic.overrides.get(ICEBERG_ENABLE) == "true":
+        context.schemas.check_table_types(replace(schema, updates=(*schema.updates, update)))
+    records: list[Record] = [SchemaRecord(topic.topic_id, update)]
     if partition_by and new_names[partition_by] != partition_by:
         records.append(ConfigRecord(topic.topic_id, "partition.by", new_names[partition_by]))
     return records

@@ -2,7 +2,7 @@
 
 A broker uploads the partitions that its replica actors lead. The work is done in the broker's own process, so it does
 not compete with the record path for the interpreter. The broker that leads partition 0 of a topic also publishes the
-topic's descriptor. The broker with the lowest id deletes the files of deleted topics.
+topic's descriptor, and commits its Iceberg table. The broker with the lowest id deletes the files of deleted topics.
 
 Each of these is a *job* that is derived from the metadata. A job that fails is tried again, and `status` reports it.
 """
@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import wall_ms
+from rayqueue.config.iceberg import catalog_location
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.settings import storage_uri
 from rayqueue.errors import (
@@ -43,12 +44,13 @@ from rayqueue.protocol.controller import RemotePointer
 from rayqueue.remote.manifests import Manifest, RemoteTopic, TopicDescriptor
 from rayqueue.remote.store import ObjectExists
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService
-from rayqueue.server.coordination.metadata import MIN_INSYNC_REPLICAS, RemoteLogRecord, Topic
+from rayqueue.server.coordination.metadata import MIN_INSYNC_REPLICAS, ClusterState, RemoteLogRecord, Topic
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import lower_thread_priority
 from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.tiering import restore
+from rayqueue.server.tiering.committer import TableCommitter, check_catalog_on_broker, drop_table
 from rayqueue.server.tiering.group_offsets import GroupProgress
 from rayqueue.server.tiering.store_check import check_on_broker
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState, pointer_to
@@ -67,6 +69,7 @@ MAX_BACKOFF_S = 10.0
 # Each upload or merge holds one file in memory.
 MAX_CONCURRENT_UPLOADS = 4
 THREADS = 8
+CATALOG_THREADS = 2
 # `status` reports an operation on the store that takes longer than this.
 SLOW_OPERATION_S = 30.0
 
@@ -84,7 +87,10 @@ class _Failure:
 
 
 class RemoteLogManager:
-    """Runs the jobs of a broker, and serves restores. It implements `UploadServices`. It must be used on the loop."""
+    """Runs the jobs of a broker, and serves restores. It must be used on the loop.
+
+    It implements `UploadServices` and `CommitServices`.
+    """
 
     def __init__(self, process: ServerProcess, cluster: ClusterService) -> None:
         self._process = process
@@ -94,15 +100,18 @@ class RemoteLogManager:
         coordinators = ShardClient(process, cluster, self._peers, GROUPS_TOPIC)
         self._groups = GroupProgress(coordinators, lambda: process.metadata.state)
         self._pool = ThreadPoolExecutor(THREADS, "tiering", initializer=lower_thread_priority)
+        self._catalog_pool = ThreadPoolExecutor(CATALOG_THREADS, "iceberg", initializer=lower_thread_priority)
         self._upload_slots = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS)
         self._uploaders: dict[tuple[bytes, int], PartitionUploader] = {}
         self._published: dict[str, tuple[TopicDescriptor, float]] = {}  # By location, with the time of the next check.
+        self._committers: dict[RemoteLogRecord, TableCommitter] = {}
         self._running: set[Hashable] = set()
         self._operations: dict[asyncio.Future[Any], float] = {}  # What the pool is doing, with the start times.
         self._failures: dict[Hashable, _Failure] = {}
         self._restoring = asyncio.Lock()
         self._wake = asyncio.Event()
         process.server.register(rpc.CHECK_STORE, self._check_store)
+        process.server.register(rpc.CHECK_CATALOG, self._check_catalog)
         process.server.register(rpc.RESTORE_TOPIC, self._restore_topic)
 
     def problems(self) -> list[str]:
@@ -125,7 +134,8 @@ class RemoteLogManager:
                 if not (state.remote_logs or state.remote_deletions or self._failures or self._uploaders):
                     await self._metadata.wait_for(self._metadata.index + 1, MAX_BACKOFF_S)
                     continue
-                jobs = {*await self._schedule_uploads(), *self._schedule_descriptors(), *self._schedule_deletions()}
+                jobs = {*await self._schedule_uploads(), *self._schedule_descriptors()}
+                jobs.update(self._schedule_tables(), self._schedule_deletions())
                 self._failures = {key: failure for key, failure in self._failures.items() if key in jobs}
                 timer = self._process.loop.call_later(POLL_INTERVAL_S, self._wake.set)
                 await self._wake.wait()
@@ -133,6 +143,7 @@ class RemoteLogManager:
                 timer.cancel()
         finally:
             self._pool.shutdown(wait=False, cancel_futures=True)
+            self._catalog_pool.shutdown(wait=False, cancel_futures=True)
 
     # Jobs
 
@@ -158,22 +169,24 @@ class RemoteLogManager:
         finally:
             self._running.discard(key)
 
-    async def _write_to(self, remote: RemoteLogRecord, write: Callable[[], Awaitable[None]]) -> None:
-        """Runs a job that writes objects. It deletes them again if the topic was deleted in the meantime."""
+    async def _write_to(
+        self, remote: RemoteLogRecord, write: Callable[[], Awaitable[None]], table: tuple[str, str] | None = None
+    ) -> None:
+        """Runs a job that writes objects, or the given table. It deletes them if the topic was deleted meanwhile."""
         if self._metadata.state.remote_logs.get(remote.topic_id) != remote:
             return
         try:
             await write()
         finally:
             if self._metadata.state.remote_logs.get(remote.topic_id) != remote and not _is_cancelling():
-                await self._delete_late_objects(remote)
+                await self._delete_late_objects(remote, table)
 
-    async def _delete_late_objects(self, remote: RemoteLogRecord) -> None:
+    async def _delete_late_objects(self, remote: RemoteLogRecord, table: tuple[str, str] | None) -> None:
         # Only an explicit deletion removes files. Metadata that merely lacks the topic may be from a backup.
         state, directory = self._metadata.state, RemoteTopic.open(remote.uri)
         is_recorded = remote.topic_id in state.deleted or remote.uri in state.remote_deletions
         if is_recorded or await self.run(directory.descriptors.newest) is None:
-            await self.run(directory.delete, remote.generation)
+            await self._delete_objects(directory, remote.generation, table)
 
     # Uploads
 
@@ -284,6 +297,31 @@ class RemoteLogManager:
             await self.run(directory.descriptors.prune, stored.sequence + 1)
         self._published[remote.uri] = described, self._process.loop.time() + interval_s
 
+    # Iceberg tables
+
+    def _schedule_tables(self) -> list[Hashable]:
+        state, committers = self._metadata.state, {}
+        for topic_id, remote in state.remote_logs.items():
+            topic = state.topics_by_id[topic_id]
+            # The job for the descriptor checks first that the cluster owns the directory, and reports if it does not.
+            if remote.uri not in self._published or remote in self._failures:
+                continue
+            committer = committers[remote] = self._committers.get(remote) or TableCommitter(self, remote)
+            if committer.has_work():
+                catalog = catalog_location(state.config, remote.store_uri)
+                table = catalog.identifier(topic.name) if catalog and state.topic_config(topic).iceberg_enable else None
+                job = partial(self._write_to, remote, committer.step, table)
+                self._start(committer, f"update the Iceberg table of topic {topic.name}", job)
+        self._committers = committers
+        return list(committers.values())
+
+    @property
+    def state(self) -> ClusterState:
+        return self._metadata.state
+
+    def run_on_catalog(self, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        return self._process.loop.run_in_executor(self._catalog_pool, function, *args)
+
     # Deletions
 
     def _schedule_deletions(self) -> list[Hashable]:
@@ -295,16 +333,34 @@ class RemoteLogManager:
         return list(state.remote_deletions)
 
     async def _delete(self, uri: str, generation: int) -> None:
-        await self.run(RemoteTopic.open(uri).delete, generation)
+        await self._delete_objects(RemoteTopic.open(uri), generation)
         request = rpc.FinishRemoteDeletionRequest(uri)
         response = await self._process.coordinator.call(rpc.FINISH_REMOTE_DELETION, request, COORDINATOR_TIMEOUT_S)
         await self._metadata.wait_for(response.index, METADATA_WAIT_S)
         log.info("Finished the deletion of %s", uri)
 
+    async def _delete_objects(
+        self, directory: RemoteTopic, generation: int, table: tuple[str, str] | None = None
+    ) -> None:
+        """Deletes the table and the objects of a topic, unless another cluster has restored it.
+
+        `table` names a table that may have been created after its entry in the store was deleted.
+        """
+        if await self.run(directory.start_deletion, generation):
+            recorded = await self.run(directory.table_states.newest)
+            if identifier := (recorded.identifier if recorded else table):
+                catalog = catalog_location(self._metadata.state.config, directory.store.uri)
+                await self.run_on_catalog(drop_table, catalog, identifier, directory)
+            await self.run(directory.delete)
+
     # Requests
 
     async def _check_store(self, request: rpc.CheckStoreRequest) -> Empty:
         await self.run(check_on_broker, request)
+        return Empty()
+
+    async def _check_catalog(self, request: rpc.CheckCatalogRequest) -> Empty:
+        await self.run_on_catalog(check_catalog_on_broker, request)
         return Empty()
 
     async def _restore_topic(self, request: rpc.RestoreTopicRequest) -> rpc.RestoreTopicResponse:

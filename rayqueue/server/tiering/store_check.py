@@ -1,64 +1,104 @@
-"""Checks a store when it is configured, so that a wrong URI or a missing permission fails immediately."""
+"""Checks a store or a catalog when it is configured, so that a wrong URI or a missing permission fails immediately."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Iterable
-from concurrent.futures import Executor
-from functools import partial
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from rayqueue.errors import BrokerNotAvailable, ConfigError, RemoteStorageError, RequestTimeout, StorageError
-from rayqueue.protocol.tiering import CheckStoreRequest
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.iceberg import catalog_location
+from rayqueue.errors import ConfigError, RemoteStorageError, StorageError
+from rayqueue.protocol.api import Api, Empty
+from rayqueue.protocol.controller import AlterConfigRequest, CreateTopicsRequest
+from rayqueue.protocol.tiering import CHECK_CATALOG, CHECK_STORE, CheckCatalogRequest, CheckStoreRequest
 from rayqueue.remote.manifests import mark_store
 from rayqueue.remote.store import ObjectExists, ObjectMissing, open_store
-from rayqueue.server.coordination.metadata import BrokerRecord
+from rayqueue.server.coordination.metadata import ICEBERG_ENABLE, ClusterState
 
 CHECK_TIMEOUT_S = 15.0
 # The admin client waits slightly longer than this for a change.
 TOTAL_TIMEOUT_S = 30.0
 
+_CATALOG_SETTINGS = {"iceberg.catalog.uri", "iceberg.catalog.warehouse", "iceberg.namespace"}
 _CONTENT = b"rayqueue checks its access to this store. This object can be deleted.\n"
 
 
-async def check_store(
-    uri: str,
-    brokers: Iterable[BrokerRecord],
-    call_broker: Callable[[BrokerRecord, CheckStoreRequest], Awaitable[Any]],
-    executor: Executor | None = None,
-) -> None:
-    """Checks that this process and all reachable brokers can use a store, and that they see the same objects.
+# Sends a request to all brokers that are running. Returns the first failure as a sentence, or "".
+AskBrokers = Callable[[Api[Any, Empty], Any], Awaitable[str]]
 
-    A broker that is down is left out. It finds out by the store's marker whether it sees the right store.
+
+async def check_settings(state: ClusterState, given: Mapping[str, str | None], ask_brokers: AskBrokers) -> None:
+    """Checks the store and the catalog that a change of the cluster's settings names.
 
     Raises:
-        ConfigError: The check has failed.
+        ConfigError: A check has failed.
     """
-    run, key = partial(asyncio.get_running_loop().run_in_executor, executor), _new_key()
+    changes = BrokerConfig.parse_changes(given)
+    if uri := changes.get("remote.storage.uri"):
+        await _check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
+    if changes.keys() & _CATALOG_SETTINGS:
+        merged = {**state.settings.values, **changes}
+        config = BrokerConfig.parse({name: value for name, value in merged.items() if value is not None})
+        topics = [topic.name for topic in state.topics.values() if topic.overrides.get(ICEBERG_ENABLE) == "true"]
+        if config.iceberg_catalog_uri is not None or topics:
+            await _check_catalogs(state, config, topics, ask_brokers)
 
-    async def check_broker(broker: BrokerRecord) -> str:
-        try:
-            await call_broker(broker, CheckStoreRequest(uri, key))
-        except BrokerNotAvailable:
-            return ""
-        except (StorageError, RequestTimeout) as error:
-            return f"Broker {broker.broker_id} on {broker.host} cannot use it. {error}"
-        return ""
 
+async def check_topic_request(state: ClusterState, request: Any, ask_brokers: AskBrokers) -> None:
+    """Checks the store and the catalog if a client's request makes a topic use them. It raises `ConfigError`."""
+    if (uri := state.config.remote_storage_uri) and _topics_that_enable(request, "remote.storage.enable"):
+        await _check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
+    if topics := _topics_that_enable(request, ICEBERG_ENABLE):
+        await _check_catalogs(state, state.config, topics, ask_brokers)
+
+
+def _topics_that_enable(request: Any, setting: str) -> list[str]:
+    """Returns the topics for which a request sets a setting to true. The controller reports an invalid value."""
+    topics: list[Any] = [request] if isinstance(request, AlterConfigRequest) else []
+    return [
+        topic.name
+        for topic in (request.topics if isinstance(request, CreateTopicsRequest) else topics)
+        for name, value in topic.configs.items()
+        if name.replace("_", ".") == setting and str(value).strip().lower() == "true"
+    ]
+
+
+async def _check_store(uri: str, subject: str, ask_brokers: AskBrokers) -> None:
+    """Checks that this process and the brokers can use a store, and that they see the same objects.
+
+    A broker that is down finds out by the store's marker whether it sees the right store.
+    """
+    key = _new_key()
     try:
         async with asyncio.timeout(TOTAL_TIMEOUT_S):
-            await run(_create, uri, key)
-            problem = next(filter(None, await asyncio.gather(*map(check_broker, brokers))), "")
-            await run(open_store(uri).delete, key)
+            await asyncio.to_thread(_create, uri, key)
+            problem = await ask_brokers(CHECK_STORE, CheckStoreRequest(uri, key))
+            await asyncio.to_thread(open_store(uri).delete, key)
             if not problem:
-                await run(mark_store, open_store(uri))
+                await asyncio.to_thread(mark_store, open_store(uri))
     except StorageError as error:
         problem = f"{error} Check the URI, and the credentials in the environment of Ray's nodes."
     except TimeoutError:
         problem = f"It did not respond within {TOTAL_TIMEOUT_S:g} s."
     if problem:
-        raise ConfigError(f"Cannot use remote.storage.uri={uri}. {problem}")
+        raise ConfigError(f"Cannot use {subject}. {problem}")
+
+
+async def _check_catalogs(
+    state: ClusterState, config: BrokerConfig, topics: list[str], ask_brokers: AskBrokers
+) -> None:
+    """Checks that the brokers can create the tables of topics. Topics in several directories have several catalogs."""
+    own_uris = [*state.remote_deletions, *(remote.uri for remote in state.remote_logs.values())]
+    catalogs = {topic: catalog_location(config, state.store_uri(topic)) for topic in topics}
+    for catalog in filter(None, set(catalogs.values()) or [catalog_location(config, None)]):
+        subject = f"the Iceberg catalog {catalog.uri}"
+        if catalog.directory is not None:
+            await _check_store(catalog.directory, subject, ask_brokers)
+        its_topics = [topic for topic in topics if catalogs[topic] == catalog]
+        if problem := await ask_brokers(CHECK_CATALOG, CheckCatalogRequest(*catalog, its_topics, own_uris)):
+            raise ConfigError(f"Cannot use {subject}. {problem}")
 
 
 def check_on_broker(request: CheckStoreRequest) -> None:

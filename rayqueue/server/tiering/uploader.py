@@ -105,6 +105,8 @@ class PartitionUploader:
         self._has_orphans = False  # Whether a failed attempt has left files that only the next commit makes garbage.
         self._may_merge = True  # Whether the files or the settings have changed since the last search for a merge.
         self._config: TopicConfig | None = None
+        self._oldest_in_table = 0  # See `TableState.oldest_manifests`.
+        self._table_read_ms = 0
         # The records of an earlier leader may have been waiting for some time, so the first upload starts immediately.
         self._waiting_since_ms: int | None = 0
 
@@ -127,6 +129,7 @@ class PartitionUploader:
             or self._is_upload_due(manifest, state)
             or self._start_offset(manifest, state) > manifest.start_offset
             or any(self._may_delete(file, state) for file in manifest.retired[:1])
+            or self._is_table_read_due(manifest, state)
         )
 
     async def step(self, state: UploadState) -> None:
@@ -138,6 +141,8 @@ class PartitionUploader:
         self._schemas.update(state.descriptor.schema)
         manifest, self._manifest = self._manifest, None
         manifest = manifest or await self._load(state)
+        if self._is_table_read_due(manifest, state):
+            await self._read_table_state()
         changed = self._without_deleted(manifest, state)
         if self._is_upload_due(changed, state):
             changed = await self._upload(changed, state)
@@ -214,7 +219,26 @@ class PartitionUploader:
         return max(start, manifest.files[expired - 1].end_offset) if expired else start
 
     def _may_delete(self, file: RetiredFile, state: UploadState) -> bool:
+        # A table can show the file only if it was enabled before the file was retired. Metadata that has the retirement
+        # therefore also has that setting.
+        oldest_needed = self._oldest_in_table if state.config.iceberg_enable else state.pointer.sequence
+        return file.sequence <= oldest_needed and self._has_delay_passed(file, state)
+
+    def _has_delay_passed(self, file: RetiredFile, state: UploadState) -> bool:
         return self._services.wall_ms() - file.retired_ms >= state.config.file_delete_delay_ms
+
+    def _is_table_read_due(self, manifest: Manifest, state: UploadState) -> bool:
+        """Returns whether a retired file waits only for the Iceberg table, which may have released it by now."""
+        return (
+            state.config.iceberg_enable
+            and any(self._has_delay_passed(file, state) for file in manifest.retired[:1])
+            and abs(self._services.wall_ms() - self._table_read_ms) >= state.config.remote_upload_interval_ms
+        )
+
+    async def _read_table_state(self) -> None:
+        table = await self._services.run(self.topic.table_states.newest)
+        self._oldest_in_table = 0 if table is None else table.oldest_manifest(self._partition)
+        self._table_read_ms = self._services.wall_ms()
 
     def _without_deleted(self, manifest: Manifest, state: UploadState) -> Manifest:
         start = self._start_offset(manifest, state)
@@ -229,10 +253,11 @@ class PartitionUploader:
     def _replace_files(self, manifest: Manifest, old: Sequence[DataFile], new: Sequence[DataFile]) -> Manifest:
         names, now_ms = {file.name for file in old}, self._services.wall_ms()
         files = [*(file for file in manifest.files if file.name not in names), *new]
+        retired = [RetiredFile(name=file.name, retired_ms=now_ms, sequence=self._next_sequence) for file in old]
         return replace(
             manifest,
             files=tuple(sorted(files, key=lambda file: file.start_offset)),
-            retired=(*manifest.retired, *(RetiredFile(name=file.name, retired_ms=now_ms) for file in old)),
+            retired=(*manifest.retired, *retired),
         )
 
     # Uploads

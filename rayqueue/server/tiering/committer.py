@@ -1,0 +1,195 @@
+"""`TableCommitter`, which keeps the Iceberg table of one topic up to date.
+
+The committer runs on the broker that leads partition 0. It shows the committed manifests in the table, and then records
+in the store which manifests the table still needs. The uploaders delete a retired file only after that. A failure of
+the catalog therefore delays deletions, and never an upload.
+
+This module imports pyiceberg only when a topic has a table, and only on the threads for the catalog.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+from collections.abc import Awaitable, Callable, Hashable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from rayqueue.config.iceberg import CatalogLocation, catalog_location, missing_catalog_message
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import RemoteStorageError, UnknownTopicOrPartition
+from rayqueue.format.log_schema import SchemaHistory
+from rayqueue.protocol.tiering import CheckCatalogRequest
+from rayqueue.remote.manifests import Manifest, RemoteTopic, TableState
+from rayqueue.remote.store import ObjectExists, ObjectMissing
+from rayqueue.server.coordination.metadata import ClusterState, RemoteLogRecord, Topic
+
+if TYPE_CHECKING:  # pyiceberg is optional.
+    from rayqueue.server.tiering.iceberg_table import IcebergTable, TableOutcome
+
+T = TypeVar("T")
+
+# The committer looks at an unchanged table this often, and repairs it if another program has changed or dropped it.
+CHECK_INTERVAL_MS = 60_000
+CONCURRENT_READS = 4
+
+
+class CommitServices(Protocol):
+    """What a committer needs from its process."""
+
+    @property
+    def state(self) -> ClusterState:
+        """The current metadata."""
+
+    def wall_ms(self) -> int:
+        """Returns the time since the epoch, in milliseconds."""
+
+    def run(self, function: Callable[..., T], *args: Any) -> Awaitable[T]:
+        """Runs a blocking function on another thread."""
+
+    def run_on_catalog(self, function: Callable[..., T], *args: Any) -> Awaitable[T]:
+        """Runs a blocking function on a thread that the uploads do not need."""
+
+
+class TableCommitter:
+    """The committer of one tiered topic. Only one call of `step` may run at a time.
+
+    A topic without `iceberg.enable` has a committer too, which drops the table that the topic may have had.
+    """
+
+    def __init__(self, services: CommitServices, remote: RemoteLogRecord) -> None:
+        self._services = services
+        self._remote = remote
+        self._schemas = SchemaHistory()
+        self._manifests: dict[int, Manifest] = {}
+        self._table: IcebergTable | None = None
+        # The metadata at the start of the last successful step.
+        self._settings: Hashable = None
+        self._versions: Hashable = None
+        self._started_ms = 0
+        self._next_check_ms = 0
+
+    def has_work(self) -> bool:
+        """Returns whether `step` should run."""
+        settings, versions = self._inputs()
+        now_ms, interval_ms = self._services.wall_ms(), self._topic_config().remote_upload_interval_ms
+        if settings != self._settings or now_ms < self._started_ms:
+            return True
+        is_due = versions != self._versions or now_ms >= self._next_check_ms
+        return is_due and now_ms - self._started_ms >= interval_ms
+
+    def _inputs(self) -> tuple[Hashable, Hashable]:
+        """Returns the metadata whose change is applied immediately, and the metadata that waits for the interval."""
+        topic, config = self._topic(), self._topic_config()
+        if not config.iceberg_enable:
+            return (), ()
+        settings = self._catalog(), config.iceberg_snapshot_retention_ms, topic.schema.version
+        return settings, (len(topic.partitions), sum(one.sequence for one in topic.remote_pointers.values()))
+
+    async def step(self) -> None:
+        """Creates, updates or drops the table.
+
+        Raises:
+            RayQueueError: The change has failed, or its outcome is unknown.
+        """
+        services, catalog, name = self._services, self._catalog(), self._topic().name
+        inputs, started_ms, is_enabled = self._inputs(), services.wall_ms(), self._topic_config().iceberg_enable
+        if is_enabled and catalog is None:
+            raise RemoteStorageError(missing_catalog_message(name))
+        identifier = catalog.identifier(name) if is_enabled and catalog else None
+        directory = RemoteTopic.open(self._remote.uri)
+        recorded = await services.run(directory.table_states.newest)
+        if recorded is not None or is_enabled:
+            await services.run(directory.check_owner, self._remote.generation)
+        if recorded is not None and recorded.identifier != identifier:
+            await services.run_on_catalog(drop_table, catalog, recorded.identifier, directory)
+            await services.run(directory.delete_tables)
+            recorded, self._table, self._manifests = None, None, {}
+        next_check_ms = started_ms + CHECK_INTERVAL_MS
+        if catalog is not None and identifier is not None:
+            if recorded is None:  # With this entry, the deletion of the topic finds the table.
+                recorded = TableState(sequence=1, identifier=identifier)
+                await services.run(directory.table_states.append, recorded)
+            outcome = await self._update(directory, catalog, recorded)
+            if outcome.next_expiry_ms is not None:
+                next_check_ms = min(next_check_ms, outcome.next_expiry_ms)
+        self._settings, self._versions = inputs
+        self._started_ms, self._next_check_ms = started_ms, next_check_ms
+
+    async def _update(self, directory: RemoteTopic, catalog: CatalogLocation, recorded: TableState) -> TableOutcome:
+        services, count = self._services, len(self._topic().partitions)
+        manifests: list[Manifest] = []
+        for first in range(0, count, CONCURRENT_READS):
+            partitions = range(first, min(first + CONCURRENT_READS, count))
+            manifests += await asyncio.gather(*(self._committed_manifest(directory, one) for one in partitions))
+        if any(one.sequence < recorded.oldest_manifest(partition) for partition, one in enumerate(manifests)):
+            raise ObjectExists(f"The table of {directory.uri} is newer than this broker's metadata.")
+        self._schemas.update(self._topic().schema)
+        retention_ms = self._topic_config().iceberg_snapshot_retention_ms
+
+        def update_table() -> TableOutcome:
+            _require_pyiceberg()
+            from rayqueue.server.tiering.iceberg_table import IcebergTable, TableContent
+
+            self._table = self._table or IcebergTable(directory)
+            content = TableContent(manifests, self._schemas.version(self._schemas.latest), retention_ms)
+            return self._table.update(catalog, recorded.identifier, content)
+
+        outcome = await services.run_on_catalog(update_table)
+        if outcome.oldest_manifests != recorded.oldest_manifests:
+            following = replace(recorded, sequence=recorded.sequence + 1, oldest_manifests=outcome.oldest_manifests)
+            await services.run(directory.table_states.append, following)
+            await services.run(directory.table_states.prune, following.sequence)
+        return outcome
+
+    async def _committed_manifest(self, directory: RemoteTopic, partition: int) -> Manifest:
+        manifest = self._manifests.get(partition, Manifest())
+        while manifest.sequence < (sequence := self._topic().remote_pointer(partition).sequence):
+            try:
+                manifest = await self._services.run(directory.manifests(partition).read, sequence)
+                break
+            except ObjectMissing:  # The uploader may have pruned it in the meantime.
+                if self._topic().remote_pointer(partition).sequence == sequence:
+                    raise
+        self._manifests[partition] = manifest
+        return manifest
+
+    def _topic(self) -> Topic:
+        state = self._services.state
+        if state.remote_logs.get(self._remote.topic_id) != self._remote:
+            raise UnknownTopicOrPartition(f"The topic in {self._remote.uri} is no longer tiered.")
+        return state.topics_by_id[self._remote.topic_id]
+
+    def _topic_config(self) -> TopicConfig:
+        return self._services.state.topic_config(self._topic())
+
+    def _catalog(self) -> CatalogLocation | None:
+        return catalog_location(self._services.state.config, self._remote.store_uri)
+
+
+def drop_table(catalog: CatalogLocation | None, identifier: tuple[str, str], directory: RemoteTopic) -> None:
+    """Removes the table of a topic from the cluster's catalog, if both exist. It blocks."""
+    if catalog is not None:
+        _require_pyiceberg()
+        from rayqueue.server.tiering.iceberg_catalog import drop_own_table
+
+        drop_own_table(catalog, identifier, directory.uri)
+
+
+def check_catalog_on_broker(request: CheckCatalogRequest) -> None:
+    """Makes a broker's part of the check of a catalog. It blocks.
+
+    Raises:
+        RemoteStorageError: The check has failed.
+    """
+    _require_pyiceberg()
+    from rayqueue.server.tiering.iceberg_catalog import check_catalog
+
+    check_catalog(CatalogLocation(request.uri, request.warehouse, request.namespace), request.topics, request.own_uris)
+
+
+def _require_pyiceberg() -> None:
+    importlib.invalidate_caches()  # The operator may have installed the packages after an earlier error.
+    if not all(map(importlib.util.find_spec, ("pyiceberg", "sqlalchemy"))):
+        raise RemoteStorageError("Iceberg tables need pyiceberg. Run `pip install 'rayqueue[iceberg]'` on every node.")

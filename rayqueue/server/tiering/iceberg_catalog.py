@@ -1,0 +1,231 @@
+"""Connects pyiceberg to a catalog and to the object store. The functions block, and they need the extra `iceberg`."""
+
+from __future__ import annotations
+
+import errno
+import io
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+import requests
+from pyiceberg.catalog import Catalog
+from pyiceberg.catalog.rest import RestCatalog
+from pyiceberg.catalog.sql import SqlCatalog, SqlCatalogBaseTable
+from pyiceberg.exceptions import CommitFailedException, NoSuchTableError, TableAlreadyExistsError
+from pyiceberg.io import PY_IO_IMPL, FileIO, InputFile, OutputFile
+from pyiceberg.table import Table
+from pyiceberg.utils.config import Config
+from sqlalchemy.exc import DatabaseError
+
+from rayqueue.config.iceberg import CatalogLocation
+from rayqueue.errors import RayQueueError, RemoteStorageError
+from rayqueue.remote.manifests import check_marker
+from rayqueue.remote.store import DirectoryStore, ObjectExists, ObjectMissing, ObjectStore, open_store
+
+log = logging.getLogger(__name__)
+
+# pyiceberg takes the credentials for this name from the environment. A SQL catalog also stores it with each table.
+CATALOG_NAME = "rayqueue"
+# The table property with the directory of the table's metadata. It shows which topic the table belongs to.
+LOCATION_PROPERTY = "rayqueue.location"
+REQUEST_TIMEOUT_S = 30.0
+
+
+@contextmanager
+def open_catalog(location: CatalogLocation) -> Iterator[Catalog]:
+    """Connects to a catalog, and translates the errors of the block.
+
+    Raises:
+        ObjectExists: Another writer has changed the table first.
+        RemoteStorageError: The catalog has failed.
+    """
+    if location.directory is not None:  # Otherwise SQLite would create a second catalog on this node.
+        check_marker(open_store(location.directory))
+    properties: dict[str, Any] = {**(Config().get_catalog_config(CATALOG_NAME) or {}), "uri": location.uri}
+    properties[PY_IO_IMPL] = f"{__name__}.{StoreFileIO.__name__}"
+    if location.warehouse:
+        properties["warehouse"] = location.warehouse
+    connect = _RestCatalog if location.uri.startswith("http") else _sql_catalog
+    try:
+        with connect(CATALOG_NAME, **properties) as catalog:
+            yield catalog
+    except RayQueueError:
+        raise
+    except (CommitFailedException, TableAlreadyExistsError) as error:
+        raise ObjectExists(f"Another writer has changed the table in {location.uri}: {error}") from error
+    except Exception as error:  # pyiceberg passes on the errors of its HTTP client and of any database driver.
+        log.debug("The Iceberg catalog %s failed", location.uri, exc_info=True)
+        reason = str(error).partition("\n")[0].strip(" .")
+        raise RemoteStorageError(
+            f"The Iceberg catalog {location.uri} failed with {type(error).__name__}: {reason}."
+        ) from error
+
+
+def _sql_catalog(name: str, **properties: str) -> Catalog:
+    """Connects to a database. Creating each of its tables can fail once, because other brokers do it too."""
+    for _ in SqlCatalogBaseTable.metadata.tables:
+        try:
+            return SqlCatalog(name, **properties)
+        except DatabaseError as error:
+            log.debug("Failed to open a SQL catalog: %s", error)
+    return SqlCatalog(name, **properties)
+
+
+class _RestCatalog(RestCatalog):
+    """Adds a timeout to the requests. Without one, a catalog that hangs would hold a thread forever."""
+
+    def _create_session(self) -> requests.Session:
+        session = super()._create_session()
+        session.request = partial(session.request, timeout=REQUEST_TIMEOUT_S)  # type: ignore[method-assign]
+        return session
+
+
+def check_catalog(location: CatalogLocation, topics: Sequence[str], own_uris: Sequence[str]) -> None:
+    """Checks that this process can use a catalog, and creates the namespace.
+
+    Args:
+        location: The catalog.
+        topics: The topics that will get a table.
+        own_uris: The directories of this cluster's topics, whose tables may already exist.
+
+    Raises:
+        RemoteStorageError: The catalog has failed, or the name of a table is in use.
+    """
+    with open_catalog(location) as catalog:
+        create_namespace(catalog, location.namespace)
+        for topic in topics:
+            load_own_table(catalog, location.identifier(topic), own_uris)
+
+
+def create_namespace(catalog: Catalog, namespace: str) -> None:
+    """Creates a namespace unless it exists, so that an existing one needs no permission to create it."""
+    if not catalog.namespace_exists(namespace):
+        try:
+            catalog.create_namespace(namespace)
+        except Exception:  # The catalogs report a concurrent creation with different errors.
+            if not catalog.namespace_exists(namespace):
+                raise
+
+
+class ForeignTable(RemoteStorageError):
+    """The name of a topic's table is in use for another table. Other processes receive `RemoteStorageError`."""
+
+
+def load_own_table(catalog: Catalog, identifier: tuple[str, str], own_uris: Sequence[str]) -> Table | None:
+    """Returns a table of a topic whose directory is in `own_uris`, or None if the catalog has no table with the name.
+
+    A table whose metadata has been deleted from such a directory cannot be used again, so this function drops it.
+
+    Raises:
+        ForeignTable: The table belongs to another topic, or rayqueue has not created it.
+    """
+    prefixes = tuple(f"{to_location(uri)}/" for uri in own_uris)
+    try:
+        table = catalog.load_table(identifier)
+    except NoSuchTableError:
+        return None
+    except FileNotFoundError as error:
+        if str(error.filename).startswith(prefixes):
+            log.warning("Dropping the Iceberg table %s, because %s is missing", ".".join(identifier), error.filename)
+            catalog.drop_table(identifier)
+            return None
+    else:
+        if table.properties.get(LOCATION_PROPERTY, "").startswith(prefixes):
+            return table
+    raise ForeignTable(
+        f"The Iceberg catalog has another table with the name {'.'.join(identifier)}. Drop or rename that table, or "
+        "change the cluster's iceberg.namespace."
+    )
+
+
+def drop_own_table(location: CatalogLocation, identifier: tuple[str, str], topic_uri: str) -> None:
+    """Removes a topic's table from the catalog. It deletes no file, and leaves any other table with the name alone."""
+    with open_catalog(location) as catalog, suppress(ForeignTable, NoSuchTableError):
+        if load_own_table(catalog, identifier, [topic_uri]) is not None:
+            catalog.drop_table(identifier)
+
+
+def to_location(uri: str) -> str:
+    """Returns the URI of an object as Iceberg's metadata has it. Some engines look for a plain path in HDFS."""
+    return uri if "://" in uri else f"file://{uri}"
+
+
+class StoreFileIO(FileIO):
+    """Makes pyiceberg use `ObjectStore`, which has the credentials of tiering and makes a file durable."""
+
+    def new_input(self, location: str) -> InputFile:
+        return _StoreFile(location)
+
+    def new_output(self, location: str) -> OutputFile:
+        return _StoreFile(location)
+
+    def delete(self, location: str | InputFile | OutputFile) -> None:
+        store, key = _resolve(location if isinstance(location, str) else location.location)
+        store.delete(key)
+
+
+def _resolve(location: str) -> tuple[ObjectStore, str]:
+    scheme, _, path = to_location(location).partition("://")
+    if scheme == "file":
+        directory, _, name = path.rpartition("/")
+        return DirectoryStore(directory), name
+    bucket, _, key = path.partition("/")
+    return open_store(f"{scheme}://{bucket}"), key
+
+
+class _StoreFile(InputFile, OutputFile):
+    """An object that is read or written as a whole."""
+
+    def __init__(self, location: str) -> None:
+        super().__init__(location)
+        self._store, self._key = _resolve(location)
+        self._content: bytes | None = None
+
+    def __len__(self) -> int:
+        return len(self._read())
+
+    def exists(self) -> bool:
+        try:
+            self._read()
+        except FileNotFoundError:
+            return False
+        return True
+
+    def open(self, seekable: bool = True) -> Any:
+        return io.BytesIO(self._read())
+
+    def create(self, overwrite: bool = False) -> Any:
+        return _Upload(self)
+
+    def to_input_file(self) -> InputFile:
+        return self
+
+    def write(self, content: bytes) -> None:
+        """Creates the object."""
+        self._store.create(self._key, content)
+        self._content = content
+
+    def _read(self) -> bytes:
+        if self._content is None:
+            try:
+                self._content = bytes(self._store.read(self._key))
+            except ObjectMissing:
+                raise FileNotFoundError(errno.ENOENT, "The object is missing", self.location) from None
+        return self._content
+
+
+class _Upload(io.BytesIO):
+    """Collects the content of a file, and writes it when the stream is closed."""
+
+    def __init__(self, file: _StoreFile) -> None:
+        super().__init__()
+        self._file = file
+
+    def close(self) -> None:
+        if not self.closed:
+            content = self.getvalue()
+            super().close()
+            self._file.write(content)

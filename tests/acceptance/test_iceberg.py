@@ -1,0 +1,313 @@
+"""The Iceberg tables of tiered topics, in the default catalog."""
+
+from __future__ import annotations
+
+import datetime
+import importlib.util
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+from pyiceberg.catalog import load_catalog
+
+from rayqueue import errors
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.cli_support import Cli
+from tests.acceptance.column_samples import SUPPORTED, nested
+from tests.acceptance.iceberg_support import WITH_TABLE, catalog_of, offsets_in, scan, wait_for_table
+from tests.acceptance.support import TIMEOUT, Env
+from tests.acceptance.tiering_support import (
+    SETTINGS,
+    TIERED,
+    data_files,
+    directory_of,
+    problems,
+    upload_separately,
+    wait_until_only_remote,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessCluster]:
+    config = SETTINGS | {"remote.storage.uri": tmp_path_factory.mktemp("store")}
+    with InProcessCluster(tmp_path_factory.mktemp("cluster"), config=config) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def start_tiered(start_cluster: Callable[..., Env], tmp_path: Path) -> Callable[..., Env]:
+    """A function that starts a cluster for this test only. All of these clusters have the same store."""
+    return lambda **options: start_cluster(config=SETTINGS | {"remote.storage.uri": tmp_path / "store"}, **options)
+
+
+def wait_for_merge(env: Env, topic: str, rows: int) -> None:
+    wait_until(lambda: len(list(wait_for_table(env, topic, rows).scan().plan_files())) < 8, TIMEOUT)
+
+
+# Contents
+
+
+def test_table_has_the_records_of_all_partitions(env: Env):
+    topic = env.topic(partitions=2, config=WITH_TABLE)
+    assert offsets_in(wait_for_table(env, topic, 0)) == []
+    env.fill(topic, 3)
+    env.admin.create_partitions(topic, 3)
+    env.fill(topic, 2, partition=2)
+    table = wait_for_table(env, topic, 5)
+    rows = scan(table).select(["__partition", "__offset", "value"]).to_pylist()
+    expected = sorted((message.partition, message.offset, message.value) for message in env.read(topic))
+    assert [tuple(row.values()) for row in rows] == expected
+    assert len(list(table.scan(row_filter="__partition = 2").plan_files())) < len(list(table.scan().plan_files()))
+    assert ".".join(table.name()) in Cli(env.servers)("topic", "describe", topic).stdout
+
+
+def test_table_follows_schema_changes(env: Env):
+    schema = pa.schema({"id": pa.int32(), "old": pa.string(), "gone": pa.int8(), "at": pa.struct({"x": pa.int8()})})
+    topic = env.topic(schema=schema, config=WITH_TABLE)
+    env.write_table(topic, pa.table({"id": [1], "old": ["a"], "gone": [5], "at": [{"x": 2}]}, schema))
+    wait_for_table(env, topic, 1)
+    env.admin.alter_topic_schema(topic, rename={"old": "new"}, widen={"id": pa.int64()}, drop=["gone"])
+    env.admin.alter_topic_schema(topic, add={"old": pa.float64(), "at.y": pa.string()})
+    at = pa.array([{"x": 3, "y": "c"}], pa.struct({"x": pa.int8(), "y": pa.string()}))
+    env.write_table(topic, pa.table({"id": [2**40], "new": ["b"], "at": at, "old": [0.5]}))
+    rows = scan(wait_for_table(env, topic, 2))
+    assert "gone" not in rows.column_names
+    assert rows.select(["id", "new", "at", "old"]).to_pylist() == [
+        {"id": 1, "new": "a", "at": {"x": 2, "y": None}, "old": None},
+        {"id": 2**40, "new": "b", "at": {"x": 3, "y": "c"}, "old": 0.5},
+    ]
+
+
+def test_every_column_type_is_shown_or_rejected(env: Env):
+    accepted, rejected = {}, []
+    for name, column in SUPPORTED.items():
+        try:
+            env.admin.delete_topic(env.topic(schema=pa.schema({"a": column.type}), config=WITH_TABLE))
+        except errors.ConfigError:
+            rejected.append(name)
+        else:
+            accepted |= {f"{name} {place}".replace(".", ""): one for place, one in nested(column).items()}
+    assert rejected and len(accepted) > len(rejected)
+    written = pa.table({name: column.slice(0, 1) for name, column in accepted.items()})
+    topic = env.topic(schema=written.schema, config=WITH_TABLE)
+    env.write_table(topic, written)
+    shown = scan(wait_for_table(env, topic, 1))
+    for name in written.column_names:
+        assert shown[name].null_count == written[name].null_count, name
+
+
+def test_time_that_iceberg_cannot_represent_becomes_the_nearest_one(env: Env):
+    written = pa.table(
+        {"at": pa.array([5, 2**63 - 1, None], pa.timestamp("s")), "day": pa.array([0, 0, 0], pa.date64())}
+    )
+    topic = env.topic(schema=written.schema, config=WITH_TABLE)
+    env.write_table(topic, written)
+    rows = scan(wait_for_table(env, topic, 3))
+    assert rows["at"].cast(pa.int64()).to_pylist() == [5_000_000, (2**63 - 1) // 10**6 * 10**6, None]
+    assert rows["day"].to_pylist() == [datetime.date(1970, 1, 1)] * 3
+
+
+@pytest.mark.parametrize("kind", [pa.timestamp("ns"), pa.uint64(), pa.list_(pa.float16()), pa.duration("s")], ids=str)
+def test_type_that_iceberg_lacks_is_rejected(env: Env, kind: pa.DataType):
+    with pytest.raises(errors.ConfigError, match="'bad'"):
+        env.topic(schema=pa.schema({"bad": kind}), config=WITH_TABLE)
+    topic = env.topic(schema=pa.schema({"id": pa.int8(), "bad": kind}), config=TIERED)
+    env.write_table(topic, pa.table({"id": pa.array([1], pa.int8()), "bad": pa.nulls(1, kind)}))
+    with pytest.raises(errors.ConfigError, match="'bad'"):
+        env.admin.alter_topic_config(topic, {"iceberg.enable": True})
+    env.admin.alter_topic_schema(topic, drop=["bad"])
+    env.admin.alter_topic_config(topic, {"iceberg.enable": True})
+    with pytest.raises(errors.IncompatibleSchema):
+        env.admin.alter_topic_schema(topic, add={"worse": kind})
+    assert scan(wait_for_table(env, topic, 1))["id"].to_pylist() == [1]
+
+
+def test_widening_does_not_make_the_old_files_readable(env: Env):
+    topic = env.topic(schema=pa.schema({"x": pa.float16()}), config=TIERED)
+    env.admin.alter_topic_schema(topic, widen={"x": pa.float32()})
+    with pytest.raises(errors.ConfigError):
+        env.admin.alter_topic_config(topic, {"iceberg.enable": True})
+
+
+# Snapshots and files
+
+
+def test_merged_files_stay_until_their_snapshots_expire(env: Env):
+    topic = env.topic(config=WITH_TABLE)
+    upload_separately(env, topic, files=3, records=10)
+    early = wait_for_table(env, topic, 30).current_snapshot().snapshot_id
+    for start in range(30, 90, 10):
+        env.fill(topic, 10, start=start)
+        assert offsets_in(wait_for_table(env, topic, start + 10)) == list(range(start + 10))
+    wait_for_merge(env, topic, 90)
+    table = wait_for_table(env, topic, 90)
+    assert offsets_in(table) == list(range(90))
+    assert offsets_in(table, snapshot_id=early) == list(range(30))
+
+    env.admin.alter_topic_config(topic, {"iceberg.snapshot.retention.ms": 0})
+    wait_until(lambda: len(data_files(env, topic)) < 8 and len(table.refresh().snapshots()) == 1, TIMEOUT)
+    wait_until(lambda: len(list(directory_of(env, topic).glob("iceberg/*/metadata/*.avro"))) <= 3, TIMEOUT)
+    assert len(list(directory_of(env, topic).glob("iceberg/*/metadata/*.json"))) <= 12
+    env.admin.alter_topic_config(topic, {"iceberg.snapshot.retention.ms": 60_000})
+    assert offsets_in(table.refresh()) == list(range(90))
+
+
+def test_tagged_snapshot_keeps_its_files(env: Env):
+    topic = env.topic(config=WITH_TABLE | {"iceberg.snapshot.retention.ms": 0})
+    env.fill(topic, 5)
+    table = wait_for_table(env, topic, 5)
+    tagged = table.current_snapshot().snapshot_id
+    table.manage_snapshots().create_tag(tagged, "audit").commit()
+    env.admin.delete_records({(topic, 0): 5})
+    env.fill(topic, 1, start=5)
+    wait_for_table(env, topic, 1)
+    wait_until(lambda: len(table.refresh().snapshots()) == 2, TIMEOUT)
+    assert offsets_in(table) == [5]
+    assert offsets_in(table, snapshot_id=tagged) == list(range(5))
+
+
+def test_commit_reuses_full_avro_manifests(env: Env, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("rayqueue.server.tiering.iceberg_table.FILES_PER_AVRO_MANIFEST", 2)
+    topic = env.topic(config=WITH_TABLE)
+    upload_separately(env, topic, files=5, records=1)
+    table = wait_for_table(env, topic, 5)
+    assert len({one.added_snapshot_id for one in table.current_snapshot().manifests(table.io)}) > 1
+    env.admin.delete_records({(topic, 0): 1})
+    assert offsets_in(wait_for_table(env, topic, 4)) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("change", ["delete rows", "drop table", "delete metadata", "delete manifests"])
+def test_table_is_repaired_after_another_program_changes_it(env: Env, change: str):
+    topic = env.topic(config=WITH_TABLE)
+    env.fill(topic, 5)
+    table = wait_for_table(env, topic, 5)
+    metadata = Path(table.location().removeprefix("file://"), "metadata")
+    if change == "delete rows":
+        table.delete("__offset >= 0")
+    elif change == "drop table":
+        catalog_of(env, topic).drop_table(table.name())
+    elif change == "delete metadata":
+        shutil.rmtree(metadata)
+    else:
+        for path in metadata.glob("*.avro"):
+            path.unlink()
+    env.fill(topic, 1, start=5)
+    if change == "delete metadata":  # pyiceberg cannot even find out whether such a table exists.
+        wait_until(lambda: list(directory_of(env, topic).glob("iceberg/*/metadata/*.avro")), TIMEOUT)
+    assert offsets_in(wait_for_table(env, topic, 6)) == list(range(6))
+
+
+# The life of a table
+
+
+def test_disabling_drops_the_table_and_keeps_the_records(env: Env):
+    topic = env.topic(config=WITH_TABLE)
+    env.fill(topic, 5)
+    catalog, name = catalog_of(env, topic), wait_for_table(env, topic, 5).name()
+    env.admin.alter_topic_config(topic, {"iceberg.enable": False})
+    wait_until(lambda: not (directory_of(env, topic) / "iceberg").exists(), TIMEOUT)
+    assert not catalog.table_exists(name)
+    assert env.admin.describe_topic(topic).iceberg_table is None
+    assert env.read_numbers(topic) == list(range(5))
+
+
+def test_deleting_a_topic_drops_its_table_and_frees_the_name(env: Env):
+    env.admin.create_topic("Reused.name-1", partitions=1, config=WITH_TABLE)
+    env.fill("Reused.name-1", 5)
+    assert wait_for_table(env, "Reused.name-1", 5).name() == ("rayqueue", "reused_name_1")
+    with pytest.raises(errors.ConfigError):
+        env.admin.create_topic("reused_name_1", config=WITH_TABLE)
+    catalog, directory = catalog_of(env, "Reused.name-1"), directory_of(env, "Reused.name-1")
+    env.admin.delete_topic("Reused.name-1")
+    env.admin.create_topic("reused_name_1", partitions=1, config=WITH_TABLE)
+    env.fill("reused_name_1", 2)
+    wait_until(lambda: not directory.exists(), TIMEOUT)
+    assert offsets_in(wait_for_table(env, "reused_name_1", 2)) == [0, 1]
+    directory = directory_of(env, "reused_name_1")
+    env.admin.delete_topic("reused_name_1")
+    wait_until(lambda: not directory.exists(), TIMEOUT)
+    assert not catalog.table_exists("rayqueue.reused_name_1")
+
+
+def test_table_of_another_program_is_left_alone(env: Env, tmp_path: Path):
+    catalog = catalog_of(env, env.topic(config=WITH_TABLE))
+    catalog.create_table("rayqueue.taken", pa.schema({"a": pa.int64()}), location=str(tmp_path))
+    with pytest.raises(errors.ConfigError, match="rayqueue.taken"):
+        env.admin.create_topic("taken", config=WITH_TABLE)
+    assert catalog.load_table("rayqueue.taken").schema().column_names == ["a"]
+
+
+@pytest.mark.parametrize(
+    "uri",
+    ["http://127.0.0.1:1", "sqlite:////proc/missing/catalog.db", "postgresql://user:secret@host/db", "thrift://x"],
+)
+def test_unusable_catalog_is_rejected_when_it_is_set(env: Env, uri: str):
+    with pytest.raises(errors.ConfigError) as caught:
+        env.admin.alter_cluster_config({"iceberg.catalog.uri": uri})
+    assert "secret" not in str(caught.value)
+
+
+def test_table_needs_tiering_and_the_extra(env: Env, monkeypatch: pytest.MonkeyPatch):
+    with pytest.raises(errors.ConfigError):
+        env.topic(config={"iceberg.enable": True})
+    find_spec = importlib.util.find_spec
+    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "pyiceberg" else find_spec(name))
+    with pytest.raises(errors.ConfigError, match=r"\[iceberg\]"):
+        env.topic(config=WITH_TABLE)
+
+
+# Faults
+
+
+def test_outage_of_the_catalog_delays_only_the_table_and_deletions(start_tiered, tmp_path: Path):
+    env, directory = start_tiered(), tmp_path / "catalog"
+    env.admin.alter_cluster_config({"iceberg.catalog.uri": f"sqlite:///{directory}/tables.db"})
+    topic = env.topic(config=WITH_TABLE | {"iceberg.snapshot.retention.ms": 0})
+    env.fill(topic, 5)
+    table = wait_for_table(env, topic, 5)
+    moved = directory.rename(tmp_path / "moved")
+    env.fill(topic, 1, start=5)
+    wait_until(lambda: "Iceberg" in problems(env), TIMEOUT)
+    env.admin.delete_records({(topic, 0): 6})
+    env.fill(topic, 1, start=6)
+    wait_until_only_remote(env, topic)
+    assert offsets_in(table) == list(range(5))
+    moved.rename(directory)
+    wait_until(lambda: len(data_files(env, topic)) == 1 and not problems(env), TIMEOUT)
+    env.admin.alter_topic_config(topic, {"iceberg.snapshot.retention.ms": 60_000})
+    assert offsets_in(wait_for_table(env, topic, 1)) == [6]
+
+
+def test_new_leaders_continue_the_table(start_tiered):
+    env = start_tiered(brokers=3)
+    topic = env.topic(replication_factor=3, config=WITH_TABLE)
+    for start in range(0, 30, 10):
+        env.fill(topic, 10, start=start)
+        leader = env.admin.describe_topic(topic).partitions[0].leader
+        env.cluster.kill_broker(leader)
+        assert offsets_in(wait_for_table(env, topic, start + 10)) == list(range(start + 10))
+        env.cluster.start_broker(leader)
+
+
+def test_restore_continues_the_table_or_moves_it(start_tiered, tmp_path: Path):
+    old = start_tiered()
+    topic = old.topic(config=WITH_TABLE)
+    old.fill(topic, 5)
+    first = wait_for_table(old, topic, 5)
+    new = start_tiered()
+    new.admin.restore_topic(topic)
+    new.fill(topic, 2, start=5)
+    old.admin.delete_topic(topic)
+    table = wait_for_table(new, topic, 7)
+    assert (table.metadata.table_uuid, offsets_in(table)) == (first.metadata.table_uuid, list(range(7)))
+
+    new.admin.alter_cluster_config({"iceberg.namespace": "moved"})
+    assert wait_for_table(new, topic, 7).name()[0] == "moved"
+    assert not catalog_of(new, topic).table_exists(first.name())
+    new.admin.alter_cluster_config({"iceberg.catalog.uri": f"sqlite:///{tmp_path}/other/tables.db"})
+    assert offsets_in(wait_for_table(new, topic, 7)) == list(range(7))
+    assert load_catalog("rayqueue", uri=f"sqlite:///{tmp_path}/other/tables.db").list_tables("moved")
