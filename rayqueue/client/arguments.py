@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from rayqueue.config.names import check_topic_name
 from rayqueue.config.settings import INT64_MAX, merge, text
 from rayqueue.errors import ConfigError, OffsetOutOfRange
-from rayqueue.protocol.replica import LATEST_TIMESTAMP
+from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
 from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, TopicPartition
 
 V = TypeVar("V")
@@ -205,6 +205,6 @@ def timestamp_ms(value: Any) -> int:
         ConfigError: The value has another type, or is out of range.
     """
     ms = epoch_ms(value) if isinstance(value, datetime) else as_int64(value)
-    if ms is None or ms <= LATEST_TIMESTAMP:
+    if ms is None or ms <= EARLIEST_LOCAL_TIMESTAMP:
         raise ConfigError(f"A time must be a datetime or an integer in milliseconds since the epoch, not {value!r}.")
     return ms

@@ -19,11 +19,10 @@ from rayqueue.data.reader import RangeReader
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.errors import UnknownSchemaVersion
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
-from rayqueue.types import TopicPartition
+from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 
 NonNegative = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-Time = Annotated[int, msgspec.Meta(gt=LATEST_TIMESTAMP, le=2**63 - 1)]
+Time = Annotated[int, msgspec.Meta(gt=EARLIEST_LOCAL_TIMESTAMP, le=2**63 - 1)]
 
 # The limit for looking up the topic and its offsets, which fails while a partition is offline.
 LOOKUP_TIMEOUT_S = 10.0
@@ -56,7 +55,8 @@ class TopicReader(RangeReader):
     """
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
-        super().__init__(settings, on_missing="earliest")
+        # A read from the store cannot be interrupted, so a slow store would hold the console's threads.
+        super().__init__(settings, on_missing="earliest", reads_store=False)
         self._core.subscriptions.create_layout = self._create_layout
         self._layouts: deque[StorageLayout] = deque(maxlen=_REMEMBERED_LAYOUTS)
 
@@ -121,9 +121,10 @@ class TopicReader(RangeReader):
         locate = AdminCore(self._core.metadata).locate_dead_letters
         return self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, locate, group_id))
 
-    def _assign_partition(self, offsets: TopicRange, position: TopicPartition, refresh_metadata: bool) -> None:
+    def _refresh_metadata(self, offsets: TopicRange, partition: int) -> None:
         # A search reads every partition with a separate call, and the metadata of many partitions is large.
-        super()._assign_partition(offsets, position, offsets.topic not in self._core.metadata.topics)
+        if offsets.topic not in self._core.metadata.topics:
+            super()._refresh_metadata(offsets, partition)
 
     def batches(self, offsets: TopicRange, columns: Sequence[str] | None = None) -> Generator[pa.RecordBatch]:
         """Yields the records of a range in batches of about 8 MB, sorted by partition and offset."""

@@ -9,6 +9,10 @@ from the new attempt. All attempts must therefore produce the same tables, or ro
 has a record, and each attempt verifies that directly. On a compacted topic or with `on_missing="earliest"`, records can
 disappear at any time, and replicas can differ. Transactions leave gaps too, which a task cannot distinguish from
 removed records. In these cases, the attempts compare digests of their tables through an actor.
+
+A task names only offsets. In a tiered topic, one attempt can read them from a segment and the next one from any Parquet
+file. Ray Data forms blocks by the sizes of the tables, so the task gives each table a size that depends only on its
+values.
 """
 
 from __future__ import annotations
@@ -55,10 +59,11 @@ from rayqueue.data.topic_range import (
 )
 from rayqueue.errors import ConfigError, RangeChanged
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.column_types import ColumnType
+from rayqueue.format.column_types import ColumnType, normalize
 from rayqueue.format.log_schema import MetadataColumns
 from rayqueue.format.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
+from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
 
 log = logging.getLogger("rayqueue.data")
 
@@ -104,7 +109,8 @@ def read_topic(
     The range is resolved to offsets during this call. The dataset therefore has the same rows every time it executes,
     and does not include records that arrive later. It also keeps its columns if the topic's schema changes.
     `count()`, `schema()` and `size_bytes()` do not start any tasks.
-    Read tasks prefer nodes that have a replica, where they memory-map the segment files.
+    Read tasks prefer nodes that have a replica, where they memory-map the segment files. They read the history of a
+    tiered topic directly from the object store, or through the brokers if they have no access to the store.
 
     On a compacted topic or with `on_missing="earliest"`, an execution returns the records that remain at that time.
     `count()` still returns the number at the time of this call.
@@ -140,6 +146,7 @@ def read_topic(
         OffsetOutOfRange: Part of the range was deleted or has not been written yet.
         ConfigError: A position or a setting is invalid.
         RangeChanged: Raised by the dataset's execution if records were removed between two attempts of a read task.
+        CorruptRemoteObject: An object of a tiered topic is missing or corrupt. The execution can also raise this error.
     """
     if not ray.is_initialized():
         ray.init()  # Ray Data's own read functions do the same.
@@ -159,7 +166,12 @@ def read_topic(
         intervals, widths = measure_range(client, offsets, layout, on_missing, config.read_committed)
         column_bytes = {name: widths[source] for name, source in zip(schema.names, selection.sources, strict=True)}
         brokers = client.metadata.brokers
-    if ray_options.get("label_selector") or "scheduling_strategy" in (ray_options.get("ray_remote_args") or {}):
+        partitions = [interval.partition for interval in intervals] if info.remote_uri else []
+        local_starts = client.list_offsets(info.name, dict.fromkeys(partitions, EARLIEST_LOCAL_TIMESTAMP))
+    has_placement = ray_options.get("label_selector") or "scheduling_strategy" in (
+        ray_options.get("ray_remote_args") or {}
+    )
+    if has_placement or is_mostly_remote(intervals, local_starts):
         by_node = {ANY_NODE: intervals}
     else:
         nodes = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
@@ -167,7 +179,7 @@ def read_topic(
     has_gaps = any(interval.records[-1] < interval.offsets[-1] - interval.offsets[0] for interval in intervals)
     may_change = has_gaps or on_missing == "earliest" or "compact" in info.configs.get("cleanup.policy", "")
     journal = _get_journal() if may_change and intervals else None
-    task_options = _ReadOptions(connection, on_missing, layout.metadata_columns, journal)
+    task_options = _ReadOptions(connection, on_missing, layout.metadata_columns, journal, bool(info.remote_uri))
     sources = {
         node: TopicDatasource(offsets, assigned, schema, column_bytes, task_options)
         for node, assigned in by_node.items()
@@ -298,6 +310,17 @@ def measure_range(
     return intervals, computed | {name: width or null_size(stored.field(name).type) for name, width in widths.items()}
 
 
+def is_mostly_remote(intervals: Sequence[MeasuredInterval], local_starts: Mapping[int, int]) -> bool:
+    """Returns whether most bytes are only in the object store, which every node can read equally fast.
+
+    Args:
+        intervals: The intervals to read.
+        local_starts: The first offset on the leader's disk, for each tiered partition.
+    """
+    remote_size = sum(np.interp(local_starts.get(one.partition, 0), one.offsets, one.sizes) for one in intervals)
+    return bool(2 * remote_size > sum(one.sizes[-1] for one in intervals))
+
+
 def replica_nodes(
     partitions: Sequence[PartitionInfo], brokers: Sequence[BrokerInfo], nodes: Collection[str]
 ) -> dict[int, list[str]]:
@@ -371,12 +394,14 @@ class _ReadOptions:
         on_missing: What to do if retention deletes part of the range.
         metadata_columns: The names of the topic's metadata columns.
         journal: The actor from `_get_journal`, or None if every offset must have a record.
+        is_tiered: Whether the topic is tiered.
     """
 
     connection: ConnectionSettings
     on_missing: OnMissing
     metadata_columns: MetadataColumns
     journal: Any
+    is_tiered: bool
 
 
 class TopicDatasource(Datasource):  # type: ignore[misc]
@@ -495,7 +520,7 @@ class _SplitReader:
             else:
                 checked = self._require_earlier_result(rebatch(tables, self.table_rows, names.computed))
             for table in checked:
-                yield _with_schema(table.select(self.columns), self.schema)
+                yield _with_schema(table.select(self.columns), self.schema, self.options.is_tiered)
 
     def _require_all_offsets(self, tables: Iterator[pa.Table]) -> Iterator[pa.Table]:
         """Yields the tables of a `RangeReader`, and raises `RangeChanged` at the first offset without a record."""
@@ -581,14 +606,15 @@ def _get_journal() -> Any:
     return journal
 
 
-def _with_schema(table: pa.Table, schema: pa.Schema) -> pa.Table:
+def _with_schema(table: pa.Table, schema: pa.Schema, is_tiered: bool) -> pa.Table:
     """Gives a table the names and the types that the driver has chosen.
 
     The worker may have other extension types registered than the driver. Dictionaries are encoded again, so that their
-    size does not depend on the timing of the fetches.
+    size does not depend on the timing of the fetches. The columns of a tiered topic are copied, so that their size does
+    not depend on where the records were stored.
     """
     stored = map(column_to_storage, table.columns, map(ColumnType, table.schema))
-    columns = list(map(to_declared, stored, map(ColumnType, schema)))
+    columns = list(map(to_declared, map(normalize, stored) if is_tiered else stored, map(ColumnType, schema)))
     return pa.Table.from_arrays(columns, schema=allowing_nulls(schema, columns))
 
 

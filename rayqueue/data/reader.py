@@ -1,24 +1,52 @@
-"""Reads the records of a `TopicRange` as Arrow tables, in any process."""
+"""Reads the records of a `TopicRange` as Arrow tables, in any process.
+
+The records of a tiered topic that have left the leader's disk come directly from the object store. The brokers serve
+the others, which they can do without decoding Parquet, and also while the store is down. The store therefore provides
+exactly the records that the leader would read from it, at either isolation level.
+
+If a read from the store fails, the reader continues at the same offset with the partition's current manifest, because a
+merge may have replaced the file. If there is no newer manifest, it continues through the brokers. They either have
+access to the store, or report the object that is missing or corrupt.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator, Mapping, Sequence
+import time
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names
+from rayqueue.client.network.metadata import PartitionQuery
+from rayqueue.client.values.tables import TopicLayout
 from rayqueue.consumer import Consumer
+from rayqueue.data.history import HistoryReader
 from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, Watermarks, check_available, check_topic_id
-from rayqueue.errors import OffsetOutOfRange, RayQueueError, UnknownTopicOrPartition
+from rayqueue.errors import (
+    OffsetOutOfRange,
+    RayQueueError,
+    StorageError,
+    UnknownTopicOrPartition,
+    UnsupportedVersion,
+    Wakeup,
+)
 from rayqueue.format.column_types import ColumnType
+from rayqueue.protocol.controller import RemotePointer, TopicInfo
+from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.data")
 
 # After this long without a record, the reader asks the leader whether the remaining records exist.
 _IDLE_TIMEOUT_S = 5.0
+# After a process has failed to read a topic's files, it uses the brokers for this long. A failure can take seconds.
+_STORE_RETRY_INTERVAL_S = 60.0
+
+# By the location of a topic's files, the monotonic time from which this process reads them again.
+_store_retry_times: dict[str, float] = {}
 
 
 def warn_about_pickles(topic: str, schema: pa.Schema) -> None:
@@ -41,14 +69,18 @@ class RangeReader(Consumer):
     Args:
         settings: The consumer's settings.
         on_missing: What to do if retention has deleted part of a range.
+        reads_store: Whether to read the history of a tiered topic directly from the object store.
     """
 
-    def __init__(self, settings: Mapping[str, Any], on_missing: OnMissing = "error") -> None:
+    def __init__(self, settings: Mapping[str, Any], on_missing: OnMissing = "error", reads_store: bool = True) -> None:
         # An automatic reset could move the position out of the range, or into a new topic with the same name.
         super().__init__(dict(settings), auto_offset_reset="none")
         self._on_missing = on_missing
+        self._reads_store = reads_store
+        self._is_stopped = False
         # The log start of each partition at which the reader has last skipped records.
         self._skipped_to: dict[int, int] = {}
+        self._history_layouts: dict[tuple[bytes, int, int | None], TopicLayout] = {}
 
     def read(
         self, offsets: TopicRange, columns: Sequence[str] | None = None, max_records: int | None = None
@@ -66,6 +98,7 @@ class RangeReader(Consumer):
         Raises:
             OffsetOutOfRange: The log ends before the range does, or records were deleted and `on_missing` is "error".
             UnknownTopicOrPartition: The topic was deleted.
+            CorruptRemoteObject: An object of a tiered topic is missing or corrupt.
         """
         names = column_names(columns)
         if offsets.topic_id:
@@ -73,9 +106,17 @@ class RangeReader(Consumer):
         refresh_metadata = True
         for partition, start, end in offsets:
             while start < end:
+                if refresh_metadata:
+                    self._refresh_metadata(offsets, partition)
+                    refresh_metadata = False  # The metadata of a topic with many partitions is large.
+                if self._reads_store:
+                    start = yield from self._read_history(offsets, Slice(partition, start, end), names, max_records)
+                    if start == end:
+                        break
                 position = TopicPartition(offsets.topic, partition, start)
-                self._assign_partition(offsets, position, refresh_metadata)
-                refresh_metadata = False  # The metadata of a topic with many partitions is large.
+                with _reporting_deletion(offsets):
+                    self._driver.run(self._core.assign([position]))
+                self._check_topic_id(offsets)
                 try:
                     yield from self._read_until(offsets, position, end, names, max_records)
                     start = end
@@ -83,22 +124,77 @@ class RangeReader(Consumer):
                     start = self._next_available_offset(offsets, position, end)
 
     def stop(self) -> None:
-        """Makes `read` raise a `RayQueueError`, even while it waits for records."""
+        """Makes `read` raise a `RayQueueError`, even while it waits for the brokers."""
+        self._is_stopped = True
         self.wakeup()
 
-    def _assign_partition(self, offsets: TopicRange, position: TopicPartition, refresh_metadata: bool) -> None:
+    def _refresh_metadata(self, offsets: TopicRange, partition: int) -> None:
+        self._core.check_open()
+        with _reporting_deletion(offsets):
+            self._driver.run(self._core.check_assignable([TopicPartition(offsets.topic, partition)]))
+
+    # Reading from the object store
+
+    def _read_history(
+        self, offsets: TopicRange, interval: Slice, columns: tuple[str, ...] | None, max_records: int | None
+    ) -> Generator[pa.Table, None, int]:
+        """Yields the records at the start of an interval that only the store has. Returns the offset after them."""
+        partition, start, end = interval
+        while start < end and (found := self._find_manifest(offsets, partition)) is not None:
+            info, pointer = found
+            history_end = min(end, self._history_end(info, partition, pointer, start))
+            if history_end <= start:
+                break
+            try:
+                history = HistoryReader(info.remote_uri, partition, pointer.sequence, self._layout(info, offsets))
+                for table, next_offset in history.read(start, history_end, columns):
+                    if self._is_stopped:
+                        raise Wakeup("The reader was stopped.")
+                    if table is not None:
+                        step = max_records or table.num_rows
+                        yield from (table.slice(row, step) for row in range(0, table.num_rows, step))
+                    start = next_offset
+            except (StorageError, OffsetOutOfRange, UnsupportedVersion) as error:
+                self._refresh_metadata(offsets, partition)
+                if (current := self._find_manifest(offsets, partition)) is not None and current[1] == pointer:
+                    log.warning("Reading the history of topic %s through the brokers: %s", offsets.topic, error)
+                    _store_retry_times[info.remote_uri] = time.monotonic() + _STORE_RETRY_INTERVAL_S
+        return start
+
+    def _find_manifest(self, offsets: TopicRange, partition: int) -> tuple[TopicInfo, RemotePointer] | None:
+        """Returns the cached metadata of a tiered partition, or None if this process must use the brokers."""
+        info = self._core.metadata.topics.get(offsets.topic)
+        if info is None or not info.remote_uri or time.monotonic() < _store_retry_times.get(info.remote_uri, 0.0):
+            return None
+        check_topic_id(offsets, info.topic_id)
+        pointer = info.partitions[partition].remote if partition < len(info.partitions) else None
+        return None if pointer is None else (info, pointer)
+
+    def _history_end(self, info: TopicInfo, partition: int, pointer: RemotePointer, start: int) -> int:
+        """Returns the offset up to which the records from `start` on are only in the store, or at most `start`."""
+        if start >= pointer.end_offset:
+            return start
+        queries = [
+            PartitionQuery(info.name, partition, timestamp, info.topic_id)
+            for timestamp in (EARLIEST_TIMESTAMP, EARLIEST_LOCAL_TIMESTAMP)
+        ]
         try:
-            if refresh_metadata:
-                self.assign([position])
-            else:
-                self._driver.run(self._core.assign([position]))
-        except UnknownTopicOrPartition as error:
-            if not offsets.topic_id:
+            log_start, local_start = self._run(_IDLE_TIMEOUT_S, self._core.metadata.list_offsets, queries)
+        except RayQueueError as error:
+            if not error.retriable:
                 raise
-            raise UnknownTopicOrPartition(
-                f"Topic {offsets.topic!r} was deleted after this range was created."
-            ) from error
-        self._check_topic_id(offsets)
+            return start  # The read through the brokers waits for the leader.
+        # A file can still contain deleted records. The read through the brokers applies `on_missing` to them.
+        return start if start < log_start.offset else min(local_start.offset, pointer.end_offset)
+
+    def _layout(self, info: TopicInfo, offsets: TopicRange) -> TopicLayout:
+        key = info.topic_id, info.schema.version, offsets.schema_version
+        if key not in self._history_layouts:
+            create = self._core.subscriptions.create_layout
+            self._history_layouts = {key: create(info, schema_version=offsets.schema_version)}
+        return self._history_layouts[key]
+
+    # Reading through the brokers
 
     def _check_topic_id(self, offsets: TopicRange) -> None:
         check_topic_id(offsets, self._core.subscriptions.select(None)[0].topic_id)
@@ -141,3 +237,13 @@ class RangeReader(Consumer):
             check_available(partition.topic, Slice(partition.partition, position, end), watermarks, self._on_missing)
             self._skipped_to[partition.partition] = watermarks.low
         return max(position, watermarks.low)
+
+
+@contextmanager
+def _reporting_deletion(offsets: TopicRange) -> Iterator[None]:
+    try:
+        yield
+    except UnknownTopicOrPartition as error:
+        if not offsets.topic_id:
+            raise
+        raise UnknownTopicOrPartition(f"Topic {offsets.topic!r} was deleted after this range was created.") from error

@@ -47,6 +47,8 @@ _MAX_DIMENSIONS = 32
 # The limit for the product of a tensor's dimensions, in which an empty dimension counts as 1.
 _MAX_TENSOR_ITEMS = 2**31 - 1
 _MAX_CODE_POINT = 0x10FFFF
+# Arrays with 32-bit offsets can be joined only up to 2 GB.
+_MAX_CHUNK_BYTES = 1 << 30
 _PLAIN_VIEWS = {pa.string_view().id: pa.string(), pa.binary_view().id: pa.binary()}
 
 Int64Array = npt.NDArray[np.int64]
@@ -489,3 +491,36 @@ def with_children(array: pa.Array, kind: pa.DataType, children: Sequence[pa.Arra
         dtype = np.int64 if pa.types.is_large_list(kind) else np.int32
         buffers.append(pa.py_buffer((offsets - offsets[0]).astype(dtype)))
     return pa.Array.from_buffers(kind, len(array), buffers, array.null_count, children=children)
+
+
+def normalize(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Copies a column of a storage type, so that its `nbytes` depends only on its values.
+
+    Equal columns can otherwise differ in their chunks, in bitmaps without a null, and in the values that nulls hide.
+    """
+    if column.nbytes > _MAX_CHUNK_BYTES and len(column) > 1:
+        halves = column[: len(column) // 2], column[len(column) // 2 :]
+        return pa.chunked_array([chunk for half in halves for chunk in normalize(half).chunks], column.type)
+    return pa.chunked_array([_normalize(pa.concat_arrays(column.chunks), True, None)])
+
+
+def _normalize(array: pa.Array, is_nullable: bool, is_visible: npt.NDArray[np.bool_] | None) -> pa.Array:
+    """`is_visible` is false for the rows whose parent is null. The array and its children must have no offset."""
+    kind = array.type
+    if pa.types.is_null(kind):
+        return array
+    is_valid = is_visible
+    if array.null_count:
+        is_valid = validity(array) if is_visible is None else validity(array) & is_visible
+    bitmap = None if is_valid is None else pa.py_buffer(np.packbits(is_valid, bitorder="little"))
+    has_offsets = kind.num_buffers == 3 or (pa.types.is_nested(kind) and kind.num_buffers == 2)
+    if has_offsets and is_valid is not None and np.diff(value_offsets(array))[~is_valid].any():
+        rows = pa.py_buffer(np.arange(len(array), dtype=np.int64))
+        array = array.take(pa.Array.from_buffers(pa.int64(), len(array), [bitmap, rows]))
+    children = None
+    if pa.types.is_nested(kind):
+        repeats = kind.list_size if pa.types.is_fixed_size_list(kind) else 1
+        visible = None if has_offsets or is_valid is None or not repeats else np.repeat(is_valid, repeats)
+        children = [_normalize(one, kind.field(n).nullable, visible) for n, one in enumerate(children_of(array))]
+    buffers = [bitmap if is_nullable else None, *array.buffers()[1 : kind.num_buffers]]
+    return pa.Array.from_buffers(kind, len(array), buffers, children=children)

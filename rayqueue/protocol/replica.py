@@ -21,6 +21,7 @@ WRITER_PRODUCER_BASE = 1 << 61
 # Special values of `OffsetQuery.timestamp`. Kafka uses -1 and -2, but those are times before 1970.
 EARLIEST_TIMESTAMP = -(2**63)
 LATEST_TIMESTAMP = EARLIEST_TIMESTAMP + 1
+EARLIEST_LOCAL_TIMESTAMP = EARLIEST_TIMESTAMP + 2  # The first offset on the leader's disk (KIP-405).
 
 # The subscription id in the response to an empty `FetchRequest`.
 PING = 0
@@ -336,7 +337,7 @@ class ReplicateResponse(ApiMessage, gc=False):
 
 
 class OffsetQuery(ApiMessage):
-    """Looks up the first record at or after a timestamp, or `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`.
+    """Looks up the first record at or after a timestamp, or a special value such as `EARLIEST_TIMESTAMP`.
 
     Attributes:
         leader_epoch: The latest leader epoch that the client knows, or -1. A leader of an older epoch rejects the

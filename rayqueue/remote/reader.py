@@ -181,13 +181,18 @@ class RemoteLogReader:
         )
 
     def read(self, offset: int) -> RemoteBatches:
-        """Returns the row group that covers an offset.
+        """Decodes the row group that covers an offset. It raises the errors of `row_group_at`."""
+        reader, number, group = self.row_group_at(offset)
+        return RemoteBatches(group, reader.layout, reader.read(number), self._schemas)
+
+    def row_group_at(self, offset: int) -> tuple[FileReader, int, RowGroup]:
+        """Returns the file, the number and the index entry of the row group that covers an offset.
 
         Raises:
             OffsetOutOfRange: No file covers the offset.
         """
-        for reader, number, group in self._row_groups(offset, offset + 1):
-            return RemoteBatches(group, reader.layout, reader.read(number), self._schemas)
+        for found in self._row_groups(offset, offset + 1):
+            return found
         raise OffsetOutOfRange(f"Offset {offset} is not in {self._topic.uri}.")
 
     def _row_groups(

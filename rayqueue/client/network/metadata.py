@@ -476,7 +476,7 @@ class ClusterMetadata:
         return None if partition is None else partition.leader_endpoint
 
     async def list_offsets(self, queries: Sequence[PartitionQuery], read_committed: bool = False) -> list[OffsetResult]:
-        """Looks up offsets. Each argument is a time in milliseconds, `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`.
+        """Looks up offsets. Each argument is a time in milliseconds, or a special value such as `EARLIEST_TIMESTAMP`.
 
         With `read_committed`, each partition ends at its last stable offset.
         """

@@ -35,7 +35,7 @@ from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.protocol.transactions import WRITE_MARKERS, WriteMarkersRequest
-from rayqueue.remote.reader import Interval, RemoteLogReader
+from rayqueue.remote.reader import MAX_BATCH_BYTES, Interval, RemoteLogReader
 from rayqueue.server.replication.fetch_session import ConsumerSession, ReplicationSession
 from rayqueue.server.replication.log_queries import offset_for_timestamp, search_both
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition
@@ -220,12 +220,14 @@ class ReplicaApis:
 
     async def _find_offset(self, query: rpc.OffsetQuery) -> rpc.OffsetResult:
         partition = self._manager.get_partition(query.topic_id, query.partition)
-        partition.leader_log()
+        log = partition.leader_log()
         limit = partition.read_bounds(FetchIsolation.of_consumer(query.read_committed)).limit
         if query.leader_epoch > partition.leader_epoch:
             raise FencedLeaderEpoch(f"The leader of partition {partition} has not seen epoch {query.leader_epoch}.")
         if query.timestamp == rpc.EARLIEST_TIMESTAMP:
             return rpc.OffsetResult(partition.log_start_offset)
+        if query.timestamp == rpc.EARLIEST_LOCAL_TIMESTAMP:
+            return rpc.OffsetResult(log.start_offset)
         if query.timestamp == rpc.LATEST_TIMESTAMP:
             return rpc.OffsetResult(limit, last_marker_offset=partition.last_marker_offset)
         found = await offset_for_timestamp(partition, query.timestamp, limit)
@@ -432,7 +434,7 @@ async def _measure_range(partition: Partition, query: rpc.RangeQuery, splits: in
         if start >= end:
             return rpc.MeasureResult([start], [0], [0])
         points = reader.measure(start, min(stop, end), splits)
-        return rpc.MeasureResult(*points, _column_widths(reader.read(start), start, stop))
+        return rpc.MeasureResult(*points, _column_widths(reader.read(start), start, stop, MAX_BATCH_BYTES))
 
     def measure_local(log: Log, start: int) -> rpc.MeasureResult:
         if start >= end:
@@ -452,10 +454,13 @@ async def _measure_range(partition: Partition, query: rpc.RangeQuery, splits: in
     return rpc.MeasureResult(offsets, records, sizes, local.widths or remote.widths)
 
 
-def _column_widths(log: BatchSource, offset: int, high_watermark: int) -> dict[str, float]:
-    """Returns the bytes per record of each stored column, in the first batch from `offset` on that has records."""
-    while (found := log.read(offset, 1, high_watermark)) is not None:
-        entries, current = unpack_entries(found.entries), log.schemas.current
+def _column_widths(log: BatchSource, offset: int, high_watermark: int, max_bytes: int = 1) -> dict[str, float]:
+    """Returns the bytes per record of each stored column, in the first batch from `offset` on that has records.
+
+    A local log returns a whole batch. A row group creates one of at most `max_bytes`, or one with a single record.
+    """
+    while (found := log.read(offset, max_bytes, high_watermark)) is not None:
+        entries, current = unpack_entries(found.entries)[:1], log.schemas.current
         layout = first_layout(entries)
         schema = log.schemas.version(layout.schema_version)
         (batch,) = decode(pa.py_buffer(found.data), entries, schema)
@@ -463,7 +468,7 @@ def _column_widths(log: BatchSource, offset: int, high_watermark: int) -> dict[s
             columns = tuple(current.stored(layout.attributes & OPTIONAL_COLUMNS).names)
             sources = projection(schema, layout.attributes, current, columns).sources
             return {name: batch.column(stored).nbytes / batch.num_rows for name, stored in sources.items()}
-        offset = found.next_offset
+        offset = int(entries["last_offset"][0]) + 1
     return {}
 
 

@@ -1,0 +1,91 @@
+"""Reads the history of a tiered partition directly from its Parquet files, as the tables that a consumer returns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.client.values.tables import PartitionRows, TableBuilder, TopicLayout
+from rayqueue.format.batch_header import OPTIONAL_COLUMNS
+from rayqueue.format.batches import Offsets, int64_values
+from rayqueue.format.column_types import fixed_width_values
+from rayqueue.format.projection import projection
+from rayqueue.remote.manifests import RemoteTopic
+from rayqueue.remote.parquet_columns import convert
+from rayqueue.remote.reader import MetadataCache, RemoteLogReader
+from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
+
+# The read tasks of one worker process often read different parts of the same file.
+_cache = MetadataCache()
+
+
+class HistoryReader:
+    """Reads a partition as one manifest describes it. It downloads only the row groups and columns that it needs.
+
+    Args:
+        uri: The topic's directory in the store.
+        partition: The number of the partition.
+        sequence: The number of the manifest.
+        layout: The columns of the tables. It must know the schema versions of all files.
+
+    Raises:
+        RayQueueError: One of the errors of `RemoteLogReader`. `read` can raise them too.
+    """
+
+    def __init__(self, uri: str, partition: int, sequence: int, layout: TopicLayout) -> None:
+        self._log = RemoteLogReader(RemoteTopic.open(uri), partition, sequence, layout.schemas, _cache)
+        self._partition = partition
+        self._layout = layout
+        self._tables = TableBuilder()
+
+    def read(self, start: int, end: int, columns: tuple[str, ...] | None) -> Iterator[tuple[pa.Table | None, int]]:
+        """Yields the records of each row group between two offsets, or None, and the offset at which to continue."""
+        while start < end:
+            pieces, start = self._read_row_group(start, end, columns)
+            yield self._tables.build(pieces, columns) if pieces else None, start
+
+    def _read_row_group(self, start: int, end: int, columns: tuple[str, ...] | None) -> tuple[list[PartitionRows], int]:
+        file, number, group = self._log.row_group_at(start)
+        end = min(end, group.end_offset)
+        selection, source, names = self._layout.project(columns), file.layout.log_schema, file.layout.names
+        selected = projection(source, OPTIONAL_COLUMNS, self._layout.schema, selection.stored)
+        stored = source.stored(OPTIONAL_COLUMNS)
+        stored = pa.schema(map(stored.field, selected.decoded or stored.names))
+
+        has_gaps = group.records < group.end_offset - group.start_offset
+        needs_types = self._layout.metadata_columns.timestamp_type in selection.sources
+        file_names = [file.layout.file_names[name] for name in stored.names]
+        rows = file.read(number, [*file_names, *[names.offset] * has_gaps, *[names.timestamp_type] * needs_types])
+
+        offsets: range | Offsets = range(group.start_offset, group.end_offset)
+        first, stop = start - group.start_offset, end - group.start_offset
+        if has_gaps:
+            offsets = int64_values(rows.column(names.offset))
+            first, stop = np.searchsorted(offsets, [start, end]).tolist()
+        if first == stop:
+            return [], end
+        rows, offsets = rows.slice(first, stop - first), offsets[first:stop]
+
+        arrays = [convert(rows.column(name), kind) for name, kind in zip(file_names, stored.types, strict=True)]
+        records = pa.RecordBatch.from_arrays(arrays, schema=stored)
+        runs = _timestamp_types(rows.column(names.timestamp_type)) if needs_types else [(0, len(offsets), -1)]
+        pieces = [
+            PartitionRows(
+                self._layout, self._partition, kind, selected.apply_in_slices([records[low:high]]), offsets[low:high]
+            )
+            for low, high, kind in runs
+        ]
+        return pieces, end
+
+
+def _timestamp_types(column: pa.Array) -> list[tuple[int, int, int]]:
+    """Returns the first row, the end and the timestamp type of each run of rows with the same type."""
+    is_append_time = fixed_width_values(column, np.dtype(np.int32)) != 0
+    bounds = [0, *(np.flatnonzero(np.diff(is_append_time)) + 1).tolist(), len(column)]
+    return [
+        (first, stop, TIMESTAMP_LOG_APPEND_TIME if is_append_time[first] else TIMESTAMP_CREATE_TIME)
+        for first, stop in pairwise(bounds)
+    ]
