@@ -18,6 +18,7 @@ from benchmarks.workloads import (
     ray_data,
     records,
     share_groups,
+    tiering,
     transactions,
 )
 from benchmarks.workloads.base import Workload
@@ -51,6 +52,8 @@ WORKLOADS: list[Workload] = [
     asyncio_client.WORKLOAD,
     connections.WORKLOAD,
     overload.WORKLOAD,
+    tiering.READ,
+    tiering.PRODUCE,
     # Three brokers
     batches.PRODUCE_RF3,
     latency.RF3,
