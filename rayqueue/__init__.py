@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from rayqueue.consumer import Consumer, OffsetAndTimestamp
     from rayqueue.data.datasink import write_topic
     from rayqueue.data.datasource import read_topic
-    from rayqueue.data.parquet import TopicArchive, TopicLoad, from_parquet, to_parquet
     from rayqueue.data.stream import stream_topic
     from rayqueue.data.topic_range import TopicRange, topic_range
     from rayqueue.data.train import train_iterator
@@ -72,8 +71,6 @@ __all__ = [
     "ShareConsumer",
     "Stage",
     "StageStatus",
-    "TopicArchive",
-    "TopicLoad",
     "TopicPartition",
     "TopicRange",
     "TopicWrite",
@@ -82,7 +79,6 @@ __all__ = [
     "aio",
     "connect",
     "errors",
-    "from_parquet",
     "get_stage",
     "map_topic",
     "read_topic",
@@ -91,7 +87,6 @@ __all__ = [
     "status",
     "stream_topic",
     "testing",
-    "to_parquet",
     "topic_range",
     "train_iterator",
     "write_topic",
@@ -112,12 +107,9 @@ _LAZY = {
     "ShareConsumer": "rayqueue.share_consumer",
     "Stage": "rayqueue.stage.api",
     "StageStatus": "rayqueue.stage.status",
-    "TopicArchive": "rayqueue.data.parquet",
-    "TopicLoad": "rayqueue.data.parquet",
     "TopicRange": "rayqueue.data.topic_range",
     "TopicWrite": "rayqueue.data.writer",
     "connect": "rayqueue.cluster",
-    "from_parquet": "rayqueue.data.parquet",
     "get_stage": "rayqueue.stage.api",
     "map_topic": "rayqueue.stage.api",
     "read_topic": "rayqueue.data.datasource",
@@ -125,7 +117,6 @@ _LAZY = {
     "start": "rayqueue.cluster",
     "status": "rayqueue.cluster",
     "stream_topic": "rayqueue.data.stream",
-    "to_parquet": "rayqueue.data.parquet",
     "topic_range": "rayqueue.data.topic_range",
     "train_iterator": "rayqueue.data.train",
     "write_topic": "rayqueue.data.datasink",

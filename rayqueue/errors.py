@@ -507,12 +507,6 @@ class RemoteLogFenced(StorageError):
     code = 1072
 
 
-class ArchiveMismatch(RayQueueError, ValueError):
-    """A directory contains unexpected files, or Parquet files that are inconsistent or belong to another topic."""
-
-    code = 1007
-
-
 class ClientClosed(RayQueueError):
     """The client was closed before or during the call."""
 

@@ -32,10 +32,8 @@ def read_schema_file(path: str) -> pa.Schema | None:
         if magic.startswith(b"PAR1"):
             import pyarrow.parquet as pq
 
-            from rayqueue.data.parquet import archived_columns
-
             with pq.ParquetFile(path) as parquet:
-                return archived_columns(parquet, path) or _user_columns(parquet.schema_arrow)
+                return _user_columns(parquet.schema_arrow)
         if magic.startswith(b"ARROW1"):
             return _user_columns(pa.ipc.open_file(path if file.seekable() else file.read()).schema)
         if magic.startswith(b"\xff\xff\xff\xff"):

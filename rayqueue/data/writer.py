@@ -7,11 +7,10 @@ a row is new.
 Each attempt first asks the leaders how many of the task's rows they have, and skips those. A new attempt starts if
 another writer has advanced a log meanwhile, or if the outcome of a batch is unknown.
 
-Producer ids have one of two forms::
+Producer ids have this form::
 
     bit 62  61  60  59                21  20            0
          0   1   0  write id (39 bits)    task (21 bits)     a task of `write_topic`
-         0   1   1  hash of a name (60 bits)                 a file of `from_parquet`
 
 A write id is a producer id that a broker has allocated, so it is unique in the cluster.
 
@@ -21,7 +20,6 @@ the last 21 bits, and the runs of a task do not share any rows.
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -70,7 +68,6 @@ log = logging.getLogger("rayqueue.data")
 
 TASK_BITS = 21
 WRITE_ID_BITS = 39
-_NAMED_PRODUCER_BASE = WRITER_PRODUCER_BASE | 1 << 60
 
 # The number of consecutive rows without a key that go to one partition. A large task uses all partitions, and a small
 # task uses only one. That matters because a leader keeps a few hundred bytes for each producer for a day.
@@ -100,12 +97,6 @@ def task_producer_id(write_id: int, task: int) -> int:
             f"A write supports at most {last - first + 1} tasks, but this is task {task}. Use larger blocks."
         )
     return first + task
-
-
-def named_producer_id(name: str) -> int:
-    """Returns a producer id that depends only on the name."""
-    digest = hashlib.blake2b(name.encode(), digest_size=8).digest()
-    return _NAMED_PRODUCER_BASE | int.from_bytes(digest, "big") >> 4
 
 
 # Routing
@@ -290,7 +281,7 @@ class RowWriter:
         """Writes each row exactly once, even if the same work was started before or is running elsewhere.
 
         Args:
-            producer_id: The id from `task_producer_id`, `named_producer_id` or `join`. No other work may use it.
+            producer_id: The id from `task_producer_id` or `join`. No other work may use it.
             rows: Returns all rows as tables for `Producer.produce_batch`. Each call must return the rows in the same
                 order, but the boundaries between the tables may differ.
             partition: The partition for all rows, or None to use keys and stripes.

@@ -10,7 +10,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-import rayqueue
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import FAILURE, USAGE_ERROR, Cli
 from tests.acceptance.support import TIMEOUT, unique_name
@@ -121,16 +120,6 @@ def test_parquet_export_continues_in_a_further_file_after_a_schema_change(cli, e
     assert cli.lines("topic", "consume", topic, "-g", topic, "-e") == []
     cli("topic", "create", copy := unique_name("copy"), "--schema-file", path)
     assert env.admin.describe_topic(copy).schema == RIDES
-
-
-def test_topic_with_the_schema_of_an_archive_restores_whole_records(cli, env, tmp_path):
-    source, copy = env.topic(schema=RIDES), unique_name("copy")
-    cli("topic", "produce", source, "-k", "k", "-H", "h=1", input='{"city": "Oslo"}\n{"key": "k", "value": null}')
-    (name,) = rayqueue.to_parquet(source, tmp_path, bootstrap_servers=env.servers).files
-    cli("topic", "create", copy, "--schema-file", tmp_path / name)
-    assert env.admin.describe_topic(copy).schema == RIDES
-    rayqueue.from_parquet(tmp_path, copy, bootstrap_servers=env.servers)
-    assert contents(env, copy) == contents(env, source)
 
 
 def test_alter_schema_and_history(cli, env, tmp_path):

@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 
 import rayqueue
@@ -132,16 +131,6 @@ def test_column_that_the_topic_lacks_is_not_dropped(env: Env, name: str) -> None
     topic = env.topic(schema=pa.schema({"id": pa.int64()}))
     with pytest.raises(SchemaMismatch):
         env.write_table(topic, pa.table({"id": [1], name: [0.5]}))
-
-
-def test_parquet_round_trip(env: Env, topic: str, tmp_path: Path) -> None:
-    restored, loaded = env.topic(schema=TABLE.schema), env.topic(schema=TABLE.schema)
-    rayqueue.to_parquet(topic, tmp_path / "archive", max_records=2, bootstrap_servers=env.servers)
-    rayqueue.from_parquet(tmp_path / "archive", restored, bootstrap_servers=env.servers)
-    assert without_topic(read_table(env, restored)) == without_topic(read_table(env, topic))
-    pq.write_table(TABLE, tmp_path / "table.parquet")
-    rayqueue.from_parquet(tmp_path / "table.parquet", loaded, bootstrap_servers=env.servers)
-    assert read_table(env, loaded, TABLE.column_names) == TABLE
 
 
 @pytest.mark.parametrize("shuffle", [False, True])

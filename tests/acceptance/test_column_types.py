@@ -84,20 +84,13 @@ def test_type_round_trips_as_tables_rows_and_json(env: Env, name):
 
 
 @pytest.mark.parametrize("name", SUPPORTED)
-def test_type_survives_an_archive_and_a_training_iterator(env: Env, name, tmp_path):
+def test_type_survives_a_training_iterator(env: Env, name):
     table, connection = pa.table(nested(SUPPORTED[name])), {"bootstrap_servers": env.servers}
-    source, restored = env.topic(schema=table.schema), env.topic(schema=table.schema)
+    source = env.topic(schema=table.schema)
     env.write_table(source, table)
     (batch,) = rayqueue.train_iterator(source, columns=table.column_names, allow_pickle=True, **connection)
     assert_same(batch, table)
     assert len(next(env.consumer(source).iter_batches("pandas"))) == 3
-    if name == "month_day_nano_interval":  # Parquet has no such type.
-        with pytest.raises(errors.SchemaMismatch):
-            rayqueue.to_parquet(source, tmp_path, **connection)
-        return
-    rayqueue.to_parquet(source, tmp_path, **connection)
-    rayqueue.from_parquet(tmp_path, restored, **connection)
-    assert_same(read_table(env, restored, table.column_names, allow_pickle=True), table)
 
 
 def test_all_types_survive_compaction(start_cluster):

@@ -1,4 +1,4 @@
-"""Ranges, datasets, training checkpoints and Parquet archives of typed topics with keys, tombstones and new schemas."""
+"""Ranges, datasets and training checkpoints of typed topics with keys, tombstones and new schemas."""
 
 from __future__ import annotations
 
@@ -70,35 +70,6 @@ def test_range_reads_newer_records_in_its_older_schema(env: Env) -> None:
         list(rayqueue.train_iterator(TopicRange(topic, {0: [(5, 6)]}, schema_version=1), **settings))
     with pytest.raises(errors.ConfigError):
         rayqueue.train_iterator(TopicRange(topic, {0: [(0, 1)]}, schema_version=4), **settings)
-
-
-@pytest.mark.parametrize("key_column", [None, "id"])
-def test_archive_keeps_keys_headers_tombstones_and_rescued_records(env: Env, tmp_path: Path, key_column) -> None:
-    options = {"schema": RIDES.insert(0, pa.field("id", pa.string())), "key_column": key_column}
-    source, target = (env.topic(config={"schema.validation": "lenient"}, **options) for _ in range(2))
-    producer, settings = env.default_producer, {"bootstrap_servers": env.servers}
-    producer.produce(source, {"id": "a", "km": 1}).result(TIMEOUT)
-    (first,) = rayqueue.to_parquet(source, tmp_path, **settings).files
-    assert pq.read_schema(tmp_path / first).names[4:] == ["id", "km", "note"]
-    producer.produce(source, {"id": "a", "km": 2}, "a", headers={"h": b"1"})
-    producer.produce(source, None, "a")
-    env.write_table(source, pa.table({"key": [b"\xff"], "rescued_value": [b"x"], "rescued_error": ["It is not JSON."]}))
-    rayqueue.to_parquet(source, tmp_path, max_records=2, **settings)
-    assert rayqueue.from_parquet(tmp_path, target, **settings).records == 4
-    assert contents(env, target) == contents(env, source)
-
-
-def test_archive_of_several_schema_versions_is_restored_by_field_id(env: Env, tmp_path: Path) -> None:
-    source, settings = filled_topic(env), {"bootstrap_servers": env.servers}
-    env.default_producer.produce(source, None, b"k").result(TIMEOUT)
-    rayqueue.to_parquet(source, tmp_path, **settings)
-    env.admin.alter_topic_schema(source, **CHANGES)
-    newest = env.admin.alter_topic_schema(source, add={"note": pa.uuid(), "extra": pa.json_()})
-    env.write_table(source, [{"distance": 1000, "extra": {"a": 1}}])
-    rayqueue.to_parquet(source, tmp_path, **settings)
-    target = env.topic(schema=newest.schema)
-    rayqueue.from_parquet(tmp_path, target, **settings)
-    assert contents(env, target) == contents(env, source)
 
 
 @pytest.mark.slow

@@ -43,9 +43,9 @@ def test_datasets_work_through_ray_client(tmp_path: Path) -> None:
         cluster.shutdown()
 
 
-def use_datasets(directory: Path) -> None:
+def use_datasets() -> None:
     with rayqueue.AdminClient() as admin:
-        for topic in ("source", "doubled", "restored"):
+        for topic in ("source", "doubled"):
             admin.create_topic(topic, schema=pa.schema({"id": pa.int64()}))
 
     written = rayqueue.write_topic(
@@ -72,14 +72,11 @@ def use_datasets(directory: Path) -> None:
 
     assert ray.get(read_in_task.remote(dataset)) == [list(range(ROWS)), list(range(0, 2 * ROWS, 2))]
 
-    assert (
-        rayqueue.to_parquet("source", directory).records == ROWS == rayqueue.from_parquet(directory, "restored").records
-    )
-    with rayqueue.train_iterator("restored") as batches:
-        assert pa.concat_tables(batches)["id"].to_pylist() == list(range(ROWS))
+    with rayqueue.train_iterator("source") as batches:
+        assert sorted(pa.concat_tables(batches)["id"].to_pylist()) == list(range(ROWS))
 
 
 if __name__ == "__main__":
     ray.init(sys.argv[1])
     with rayqueue.start(data_dir=f"{sys.argv[2]}/data", config=SETTINGS):
-        use_datasets(Path(sys.argv[2], "archive"))
+        use_datasets()

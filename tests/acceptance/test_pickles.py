@@ -73,7 +73,7 @@ def test_nothing_unpickles_without_the_setting(start_cluster, marker: Path, tmp_
     read_in_every_way(env, topic)
     repr(env.admin.describe_topic(topic))
 
-    cli, export, archive = Cli(env.servers), tmp_path / "export.parquet", tmp_path / "archive"
+    cli, export = Cli(env.servers), tmp_path / "export.parquet"
     segment = env.cluster.segment_files(0, topic, 0)[0]
     cli("topic", "describe", topic)
     cli("topic", "list", "--json")
@@ -82,8 +82,6 @@ def test_nothing_unpickles_without_the_setting(start_cluster, marker: Path, tmp_
     cli("topic", "consume", topic, "-e", "--output-file", export)
     cli("topic", "create", "copy", "--schema-file", export)
     cli("topic", "produce", "copy", input=cli("topic", "consume", topic, "-e").stdout)
-    rayqueue.to_parquet(topic, archive, bootstrap_servers=env.servers)
-    rayqueue.from_parquet(archive, "copy", bootstrap_servers=env.servers)
     read_in_every_way(env, "copy")
     for format in ("arrow", "pandas", "numpy"):
         columns = [name for name in table.column_names if name != "in_fixed_list"]  # NumPy cannot hold its null.

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
-import pyarrow.parquet as pq
 import pytest
 
 import rayqueue
@@ -53,16 +51,16 @@ def test_range_ends_before_an_open_transaction(env: Env) -> None:
     assert offsets() == 7
 
 
-def test_reader_waits_for_the_open_transactions_in_its_range(env: Env, tmp_path: Path, monkeypatch, caplog) -> None:
+def test_reader_waits_for_the_open_transactions_in_its_range(env: Env, monkeypatch, caplog) -> None:
     monkeypatch.setattr("rayqueue.data.topic_range._STABLE_WARNING_INTERVAL_S", 0)
     topic, producer = env.topic(), transactional(env)
     with ThreadPoolExecutor(1) as pool, producer.transaction():
         producer.produce(topic, b"0").result(TIMEOUT)
         whole = rayqueue.topic_range(topic, isolation_level="read_uncommitted", bootstrap_servers=env.servers)
-        archive = pool.submit(rayqueue.to_parquet, whole, tmp_path, bootstrap_servers=env.servers)
+        reading = pool.submit(lambda: list(rayqueue.train_iterator(whole, bootstrap_servers=env.servers)))
         wait_until(lambda: logged_warnings(caplog))
-        assert not archive.done()
-    assert archive.result().records == 1
+        assert not reading.done()
+    assert [batch.num_rows for batch in reading.result()] == [1]
 
 
 @pytest.mark.parametrize("shuffle", [False, True])
@@ -94,17 +92,3 @@ def test_training_state_does_not_grow_with_the_transactions(env: Env) -> None:
         (worker,) = workers(env, topic, 1, 10, isolation_level=isolation_level)
         assert len(worker) == batches
         assert len(worker.state_dict()["left"]["intervals"]["0"]) == 1
-
-
-def test_archive_has_only_committed_records(env: Env, tmp_path: Path) -> None:
-    topic, restored, servers = env.topic(), env.topic(), env.servers
-    total = fill_with_gaps(env, topic)
-    assert rayqueue.to_parquet(topic, tmp_path / "a", max_records=20, bootstrap_servers=servers).records == total
-    write(transactional(env), topic, [b"-1"], commit=False)
-    again = rayqueue.to_parquet(topic, tmp_path / "a", bootstrap_servers=servers)
-    assert again.records == 0 and again.archived == rayqueue.topic_range(topic, bootstrap_servers=servers)
-    rayqueue.from_parquet(tmp_path / "a", restored, bootstrap_servers=servers)
-    assert env.read_numbers(restored) == list(range(total))
-
-    rayqueue.to_parquet(topic, tmp_path / "b", isolation_level="read_uncommitted", bootstrap_servers=servers)
-    assert numbers(pq.read_table(tmp_path / "b")).count(-1) == 101

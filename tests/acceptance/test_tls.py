@@ -103,12 +103,10 @@ def test_clients_reconnect_after_a_failover(cluster, settings, topic):
             cluster.start_replica(leader)
 
 
-def test_parquet_round_trip(settings, topic, tmp_path):
+def test_range_reader(settings, topic):
     with rayqueue.Producer(settings) as producer:
         producer.produce(topic, b"a")
-    rayqueue.to_parquet(topic, tmp_path, **settings)
-    rayqueue.from_parquet(tmp_path, topic, **settings)
-    assert rayqueue.topic_range(topic, **settings).offsets == 2
+    assert [batch.num_rows for batch in rayqueue.train_iterator(topic, **settings)] == [1]
 
 
 def test_command_line(cluster, config, topic, group):

@@ -1,4 +1,4 @@
-"""The range reader behind `read_topic`, `train_iterator` and `to_parquet`."""
+"""The range reader behind `read_topic` and `train_iterator`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The writer behind `write_topic` and `from_parquet` stores each row once and in order, across failed attempts."""
+"""The writer behind `write_topic` stores each row once and in order, across failed attempts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ from rayqueue.data.writer import (
     RowWriter,
     WriteTarget,
     find_written,
-    named_producer_id,
     producer_id_range,
     task_producer_id,
     written_by,
@@ -50,19 +49,9 @@ def test_writes_have_disjoint_producer_ids() -> None:
     flat = [producer for end in ends for producer in end]
     assert flat == sorted(set(flat))
     assert flat[0] >= WRITER_PRODUCER_BASE
+    assert producer_id_range(LAST_WRITE)[1] < GROUP_PRODUCER_BASE
     assert task_producer_id(2, 0) == ends[2][0]
     assert task_producer_id(2, LAST_TASK) == ends[2][1]
-
-
-def test_named_ids_do_not_overlap_task_or_group_ids() -> None:
-    ids = {named_producer_id(f"file-{number}") for number in range(1000)}
-    assert len(ids) == 1000
-    assert producer_id_range(LAST_WRITE)[1] < min(ids)
-    assert max(ids) < GROUP_PRODUCER_BASE
-
-
-def test_named_id_is_stable() -> None:
-    assert named_producer_id("t-0-1000.parquet") == 0x3916096C62021DBD
 
 
 @pytest.mark.parametrize("write_id", [-1, LAST_WRITE + 1, "5", True, None])
@@ -360,11 +349,11 @@ def test_written_by_separates_interleaved_writes(env: Env, monkeypatch: pytest.M
         assert later.offsets == 1200 - sum(min(end, 15) - min(start, 15) for start, end in found.intervals[0])
 
 
-def test_named_producer_writes_once(env: Env) -> None:
+def test_repeated_task_writes_once(env: Env) -> None:
     topic = env.topic(3)
     target, rows = target_of(env, topic), table(Random(3), "all", False, 500)
     for _ in range(2):
-        assert write_rows(target, named_producer_id("t-0-500"), lambda: [rows], partition=2) == (500, 0)
+        assert write_rows(target, task_producer_id(1, 0), lambda: [rows], partition=2) == (500, 0)
     assert numbers(env, topic) == [list(range(500))]
 
 
