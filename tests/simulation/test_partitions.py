@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.framework import planted, slow_but
-from tests.simulation.partitions.mutants import MUTANTS, TYPED_MUTANTS
+from tests.simulation.partitions.mutants import MUTANTS, TIERED_MUTANTS, TYPED_MUTANTS
 from tests.simulation.partitions.simulation import Simulation
 
 # For each planted bug: a seed that finds it, and the kinds of faults that make it likely.
@@ -79,3 +79,21 @@ def test_planted_bug_in_schema_changes_is_caught(name: str) -> None:
         results = (Simulation(seed, kinds=kinds, typed=True).run() for seed in range(MAX_SEEDS_PER_BUG))
         caught = next((result for result in results if result.problem), None)
     assert caught is not None and not Simulation(caught.seed, kinds=kinds, typed=True).run().problem
+
+
+@pytest.mark.parametrize("seed", slow_but([3], range(1, 11)))
+def test_invariants_hold_with_two_start_offsets(seed: int) -> None:
+    result = Simulation(seed, tiered=True).run()
+    assert not result.problem, result.describe()
+    assert result.faults and result.counts["acks"] and result.counts["uploads"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", TIERED_MUTANTS)
+def test_planted_bug_in_tiering_is_caught(name: str) -> None:
+    with planted(TIERED_MUTANTS, name):
+        results = (Simulation(seed, tiered=True).run() for seed in range(1, MAX_SEEDS_PER_BUG))
+        caught = next((result for result in results if result.problem), None)
+    assert caught is not None and caught.problem.startswith("AssertionError")
+    assert not Simulation(caught.seed, tiered=True).run().problem

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import types
-from collections.abc import Callable, Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Generator
 from dataclasses import dataclass
 from random import Random
 from typing import Any
@@ -30,12 +30,12 @@ from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.controller import RemotePointer
 from rayqueue.remote.manifests import KEPT_ENTRIES, Journal, Manifest, RemoteTopic, TopicDescriptor, mark_store
 from rayqueue.remote.parquet_columns import file_layout
-from rayqueue.remote.store import ObjectExists, ObjectMissing
 from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, RemoteLogRecord, TopicRecord
 from rayqueue.server.coordination.tiering import commit_remote_log
 from rayqueue.server.tiering import restore
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState, pointer_to
 from tests.simulation.framework import planted
+from tests.simulation.memory_store import MemoryStore
 
 SEEDS = 5
 # These seeds found a zombie's orphan, manifests that were never pruned, and a failed merge that was not repeated.
@@ -51,52 +51,6 @@ DESCRIPTOR = TopicDescriptor(
 CONFIG = TopicConfig.parse(
     {"remote.storage.enable": True, "remote.upload.interval.ms": 100, "file.delete.delay.ms": 500, "retention.ms": -1}
 )
-
-
-class MemoryStore:
-    """Implements `ObjectStore`. It calls `interfere` before and after each operation."""
-
-    uri = "memory://store"
-
-    def __init__(self, objects: dict[str, bytes], interfere: Callable[[], None] = lambda: None) -> None:
-        self._objects = objects
-        self._interfere = interfere
-
-    @contextlib.contextmanager
-    def _operation(self) -> Iterator[None]:
-        self._interfere()
-        yield
-        self._interfere()
-
-    def create(self, key: str, data: ipc.Bytes) -> None:
-        with self._operation():
-            if key in self._objects:
-                raise ObjectExists(key)
-            self._objects[key] = bytes(data)
-
-    def read(self, key: str, start: int = 0, end: int | None = None) -> ipc.Bytes:
-        with self._operation():
-            if key not in self._objects:
-                raise ObjectMissing(key)
-            return self._objects[key][start:end]
-
-    def list_objects(self, directory: str) -> list[str]:
-        return [path for path in self._paths(directory) if "/" not in path]
-
-    def list_directories(self, directory: str) -> list[str]:
-        return sorted({path.partition("/")[0] for path in self._paths(directory) if "/" in path})
-
-    def _paths(self, directory: str) -> list[str]:
-        prefix = f"{directory}/".lstrip("/")
-        with self._operation():
-            return sorted(key.removeprefix(prefix) for key in self._objects if key.startswith(prefix))
-
-    def delete(self, key: str) -> None:
-        with self._operation():
-            self._objects.pop(key, None)
-
-    def delete_directory(self, directory: str) -> None:
-        """Does nothing, as in a cloud store."""
 
 
 @types.coroutine

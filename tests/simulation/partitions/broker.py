@@ -26,6 +26,7 @@ from rayqueue.server.coordination.metadata import ClusterState
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.replica_manager import ReplicaManager, partition_directory, stored_logs
+from rayqueue.server.replication.upload_apis import UploadApis
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX, Log
 from tests.simulation.framework import Clock, Trace
 from tests.simulation.partitions.checker import Checker
@@ -251,6 +252,7 @@ class ReplicaProcess:
         scheduler = net_scheduler.FairScheduler(self.loop.time, self.loop.time)
         self._server = Server(identity, client_token=None, member_token=MEMBER_TOKEN, scheduler=scheduler)
         ReplicaApis(manager, self._server, DataDirectory(DIRECTORY, ""))
+        UploadApis(manager).register(self._server)
         broker.network.listeners[broker_id] = self.loop, self._server
 
         # The manager must ignore metadata from before its registration, which belongs to the previous process.

@@ -11,6 +11,12 @@ The checker keeps the *committed log* of each partition, which grows whenever a 
 * A log has the latest committed value of each key, so a deleted key never returns.
 * A replica quarantines its log only outside the ISR, and deletes the quarantine only if a complete copy exists.
 
+A tiered topic has further invariants.
+
+* A replica deletes local records only below the committed end of the store, and a leader appends only from there on.
+* A leader serves every record that neither a client nor the total retention has deleted, and no deleted record returns.
+* A leader reports no leader epoch as ending before one of its records, even if only the store has that record.
+
 An unclean election can lose committed records. After one, only the checks that do not use the committed log continue.
 """
 
@@ -143,6 +149,7 @@ class History:
 
     Attributes:
         deletable: The offset below which records may be deleted.
+        deleted: The highest offset for which a leader has confirmed `DeleteRecords`.
         had_unclean_election: Whether `committed` has stopped being the truth.
     """
 
@@ -154,7 +161,7 @@ class History:
         self.key_offsets: defaultdict[bytes, list[int]] = defaultdict(list)
         self.outcomes = Outcomes()
         self.last_sequences: dict[int, tuple[int, int]] = {}  # The epoch and the sequence, by producer id.
-        self.deletable = 0
+        self.deletable = self.deleted = 0
         self.had_unclean_election = False
 
     def commit(self, record: LogRecord) -> None:
@@ -183,6 +190,7 @@ class Checker:
         produced: The records of each batch that a producer has built, by the body of its Arrow message.
         schemas: The committed versions of the topic's schema.
         compacted: Whether the topic is compacted.
+        tiered: Whether the topic is tiered.
         counts: The number of acknowledgements, truncations and other events.
     """
 
@@ -196,6 +204,7 @@ class Checker:
         self.produced: dict[bytes, list[KeyValue]] = {}
         self.schemas = SchemaHistory(coordinator.state.topics_by_id[TOPIC_ID].schema)
         self.compacted = compacted
+        self.tiered = TOPIC_ID in coordinator.state.remote_logs
         self.counts = Counter(dict.fromkeys(("acks", "reads", "truncations", "quarantines"), 0))
         self._coordinator = coordinator
         self._trace = trace
@@ -207,6 +216,9 @@ class Checker:
         """Records batches before they are written, because a crash during the write can leave some of them."""
         replica, history = partition.replica, self.histories[partition.index]
         base_offset = batches[0].header.base_offset
+        if self.tiered and partition.leader is not None and self._is_current(partition):
+            uploaded = self._coordinator.remote_pointer(partition.index).end_offset
+            assert base_offset >= uploaded, f"{replica} assigns offsets again, because the store ends at {uploaded}."
         replica.records[base_offset:] = [None] * (base_offset - len(replica.records))
         for batch in batches:
             header = batch.header
@@ -234,6 +246,9 @@ class Checker:
             self.produced[body] = records
         return self.produced[body]
 
+    def _is_current(self, partition: ObservedPartition) -> bool:
+        return self._coordinator.partitions[partition.index].leader_epoch == partition.leader_epoch
+
     def observe(self, partition: ObservedPartition) -> None:
         """Checks a replica after its process has run."""
         replica, log, leader = partition.replica, partition.log, partition.leader
@@ -242,9 +257,12 @@ class Checker:
         history, record = self.histories[partition.index], self._coordinator.partitions[partition.index]
         if (log.start_offset, log.end_offset) != (replica.start, replica.end):
             has_shrunk = log.end_offset < replica.end
+            if self.tiered and log.start_offset > replica.end:
+                self.counts["copies of only the tail"] += 1
             replica.start, replica.end = log.start_offset, log.end_offset
             self._trace.add(partition.incarnation, str(replica))
-            assert replica.start <= history.deletable, f"{replica} has deleted records that it must keep."
+            limit = self._coordinator.remote_pointer(partition.index).end_offset if self.tiered else history.deletable
+            assert replica.start <= limit, f"{replica} has deleted records that it must keep."
             if has_shrunk:
                 self.counts["truncations"] += 1
                 self._check_isr(record)
@@ -254,7 +272,7 @@ class Checker:
             self.check_content(replica, log)
         if leader is None:
             return
-        is_current = record.leader_epoch == partition.leader_epoch
+        is_current = self._is_current(partition)
         if history.leaders.get(partition.leader_epoch) != partition.incarnation:
             first = history.leaders.setdefault(partition.leader_epoch, partition.incarnation)
             assert first == partition.incarnation, f"{first} and {partition.incarnation} led in the same epoch."
@@ -265,6 +283,18 @@ class Checker:
             assert leader.tracker.maximal_isr.issuperset(record.isr), (
                 f"{replica} waits for {sorted(leader.tracker.maximal_isr)}, but the ISR is {record.isr}."
             )
+        if is_current and self.tiered:
+            self._check_remote_range(partition)
+
+    def _check_remote_range(self, partition: ObservedPartition) -> None:
+        """Checks the first offset that a leader serves, and its leader epochs below the start of its local log."""
+        replica, history, start = partition.replica, self.histories[partition.index], partition.log_start_offset
+        assert start <= history.deletable, f"{replica} serves only the records from offset {start} on."
+        assert start >= history.deleted, f"{replica} serves the deleted records from offset {start} on."
+        if start < replica.start and not history.had_unclean_election:
+            epoch = history.committed[replica.start - 1].leader_epoch
+            end = partition.end_of_epoch(epoch)[1]
+            assert end >= replica.start, f"{replica} reports that leader epoch {epoch} ends at offset {end}."
 
     def high_watermark_moved(self, partition: ObservedPartition, old: int, new: int) -> None:
         """Checks a new high watermark, and extends the committed log if it belongs to a leader."""
@@ -385,17 +415,23 @@ class Checker:
         With `read_committed`, the caller must check which transactional records the consumer has skipped.
         """
         self.counts["reads"] += 1
+        self.compare_with_committed(index, start, end, records, "A consumer read", read_committed)
+
+    def compare_with_committed(
+        self, index: int, start: int, end: int, records: dict[int, KeyValue], subject: str, read_committed: bool = False
+    ) -> None:
+        """Checks that `records` are the committed records of a range of offsets. `subject` starts each message."""
         history = self.histories[index]
         if history.had_unclean_election:
             return
-        assert end <= len(history.committed), f"A consumer read uncommitted records of partition {index}."
+        assert end <= len(history.committed), f"{subject} uncommitted records of partition {index}."
         for offset in range(start, end):
             record = history.committed[offset]
             if offset in records:
-                assert records[offset] == record.key_value, f"A consumer read a wrong record at {index}@{offset}."
+                assert records[offset] == record.key_value, f"{subject} a wrong record at {index}@{offset}."
             elif not record.is_marker and not (read_committed and record.is_transactional):
                 is_obsolete = self.compacted and history.is_obsolete(offset)
-                assert is_obsolete, f"A consumer skipped the record at {index}@{offset}."
+                assert is_obsolete, f"{subject} no record at {index}@{offset}."
 
 
 def decode_records(entries: bytes, data: Any, schemas: SchemaHistory) -> dict[int, KeyValue]:

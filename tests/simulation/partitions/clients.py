@@ -24,6 +24,7 @@ from rayqueue.format.batches import encode_batch
 from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.net.connection import ClientConnection
 from rayqueue.protocol import replica as rpc
+from rayqueue.server.replication.partition_state import NO_EPOCH
 from tests.simulation.partitions import typed_topic
 from tests.simulation.partitions.broker import WALL_CLOCK_START_MS
 from tests.simulation.partitions.checker import Checker, KeyValue, decode_records
@@ -284,7 +285,10 @@ class Consumer(Client):
 
     def _consume(self, part: rpc.FetchPart, data: Any) -> None:
         records = decode_records(part.entries, data, self._checker.schemas)
-        end = parse_valid_entries(part.entries)[-1].last_offset + 1
+        last = parse_valid_entries(part.entries)[-1]
+        end = last.last_offset + 1
+        if last.header().leader_epoch == NO_EPOCH:
+            self._checker.counts["reads from the store"] += 1
         assert end > self.offset, f"{self.name} went back from offset {self.offset} to {end}."
         self.on_records(self.index, self.offset, end, records)
         self.offset, self._highest_offset_read = end, max(end, self._highest_offset_read)

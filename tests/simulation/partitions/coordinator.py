@@ -15,6 +15,7 @@ from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.settings import Scope, to_text
 from rayqueue.errors import RayQueueError
+from rayqueue.protocol.controller import RemotePointer
 from rayqueue.server.coordination import controller
 from rayqueue.server.coordination.brokers import SessionTimeouts
 from rayqueue.server.coordination.controller import Controller
@@ -111,6 +112,10 @@ class Coordinator:
         """The committed state of the topic's partitions."""
         topic = self.state.topics_by_id.get(TOPIC_ID)
         return [] if topic is None else topic.partitions
+
+    def remote_pointer(self, index: int) -> RemotePointer:
+        """Returns the committed pointer of a partition of a tiered topic."""
+        return self.state.topics_by_id[TOPIC_ID].remote_pointer(index)
 
     def bootstrap(self, requests: Sequence[Any]) -> None:
         """Commits requests immediately, and then starts a new controller."""

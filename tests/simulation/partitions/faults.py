@@ -24,6 +24,7 @@ from tests.simulation.framework import Injected, between, increase
 from tests.simulation.partitions.broker import FILE_LOSSES, MAX_STARTUP_US, TOPIC, Broker, log_directory
 from tests.simulation.partitions.coordinator import COORDINATOR, TOPIC_ID
 from tests.simulation.partitions.file_system import DISK_BYTES, File
+from tests.simulation.partitions.tiered_topic import MAX_DELAY_S
 from tests.simulation.partitions.world import REPLICATION_FACTOR, World
 
 # Each kind of fault is a method of `Faults`, with underscores instead of spaces.
@@ -66,6 +67,8 @@ KINDS = (
     "late proposal",
     "unconfirmed proposal",
 )
+# These faults need a tiered topic.
+STORE_KINDS = ("failing store", "slow uploads", "uploader restart")
 
 
 def _nothing() -> None:
@@ -89,7 +92,7 @@ class Faults:
         self._flushes_every_record = world.config.flush_messages == 1
 
     def by_name(self, kind: str) -> Callable[[], Injected | None]:
-        """Returns the function that injects one of the `KINDS` into a random broker that is running."""
+        """Returns the function that injects one of the kinds of faults into a random broker that is running."""
         inject = getattr(self, kind.replace(" ", "_"))
 
         def inject_into_victim() -> Injected | None:
@@ -408,6 +411,25 @@ class Faults:
         victim.clock.step_wall(step_ms)
         return Injected(f"step the wall clock of {victim}", _nothing, lambda: f"{step_ms} ms")
 
+    # The object store
+
+    def failing_store(self, victim: Broker) -> Injected:
+        tiering = self._world.tiering
+        tiering.failure_rate = self._random.choice((0.05, 0.3, 1.0))
+        text = f"fail {tiering.failure_rate:.0%} of the operations on the store"
+        proof = increase(lambda: tiering.failures, "operations failed")
+        return Injected(text, lambda: setattr(tiering, "failure_rate", 0.0), proof)
+
+    def slow_uploads(self, victim: Broker) -> Injected:
+        uploads = self._world.uploads[victim.broker_id]
+        uploads.max_delay_s = self._random.choice((0.1, 1.0))
+        proof = increase(lambda: sum(replica.end for replica in victim.replicas), "records written")
+        return Injected(f"slow the uploads of {victim}", lambda: setattr(uploads, "max_delay_s", MAX_DELAY_S), proof)
+
+    def uploader_restart(self, victim: Broker) -> Injected:
+        self._world.uploads[victim.broker_id].restart()
+        return Injected(f"restart the uploaders of {victim}", _nothing, lambda: "restarted")
+
     # Administration
 
     def delete_records(self, victim: Broker) -> Injected:
@@ -421,7 +443,10 @@ class Faults:
             client = world.new_client(replica.index)
             try:
                 request = DeleteRecordsRequest([DeleteRecordsQuery(TOPIC_ID, replica.index, offset)])
-                world.trace.add("admin", str(await client.call(DELETE_RECORDS, request)))
+                (result,) = (await client.call(DELETE_RECORDS, request)).results
+                world.trace.add("admin", str(result))
+                if not result.error:
+                    history.deleted = max(history.deleted, offset)
             except RayQueueError as error:
                 world.trace.add("admin", f"Failed to delete records: {error}")
             client.disconnect()

@@ -21,12 +21,14 @@ from rayqueue.server.replication.follower import Follower
 from rayqueue.server.replication.isr import FollowerState, IsrTracker
 from rayqueue.server.replication.leader import Leader
 from rayqueue.server.replication.log_health import LogHealth
+from rayqueue.server.replication.log_retention import Deletion, LogRetention
 from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcher
 from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.replication.unified_log import UnifiedLog
 from rayqueue.server.storage.log import Log
+from rayqueue.server.storage.retention import find_expired
 from tests.simulation.framework import Mutants
 from tests.simulation.partitions.broker import ReplicaProcess
 
@@ -215,4 +217,27 @@ def relabel_without_converting(self: LogValidator, batch: Any, records: Any, cod
 TYPED_MUTANTS: Mutants = {
     "follower does not wait for the schema": (Follower, "_waits_for_schema", follow_without_the_schema),
     "old batch labelled with the new version": (LogValidator, "_convert", relabel_without_converting),
+}
+
+
+# Tiered storage
+
+
+def delete_before_upload(self: LogRetention, log: Log, is_disk_low: bool) -> Deletion:
+    limits = self._partition.config.local_retention
+    return Deletion(find_expired(log, self._context.wall_ms(), self._unified.high_watermark, False, limits).offset, "")
+
+
+def serve_only_local_records(self: Partition) -> int:
+    return self.log.start_offset
+
+
+async def delete_only_local_records(self: Partition, offset: int, deadline_s: float) -> None:
+    pass
+
+
+TIERED_MUTANTS: Mutants = {
+    "local retention ignores the uploads": (LogRetention, "find_deletion", delete_before_upload),
+    "one start offset": (Partition, "log_start_offset", property(serve_only_local_records)),
+    "deleted records stay in the store": (Partition, "_delete_remote_records", delete_only_local_records),
 }

@@ -19,12 +19,13 @@ from tests.simulation.framework import Nemesis, Result, problem_of
 from tests.simulation.partitions import typed_topic
 from tests.simulation.partitions.broker import TOPIC
 from tests.simulation.partitions.coordinator import TOPIC_ID
-from tests.simulation.partitions.faults import KINDS, Faults
+from tests.simulation.partitions.faults import KINDS, STORE_KINDS, Faults
 from tests.simulation.partitions.world import World
 
 MIN_ACKS = 40
 MIN_FAULTS = 6
 KINDS_PER_RUN = 7  # Faults of a few kinds overlap more often than faults of all kinds would.
+TIERED_KINDS = ("kill", "lost disk", "delete records")  # Every run with a tiered topic has these faults.
 PARTITIONS = 2
 COMPACTION = {"cleanup.policy": "compact", "delete.retention.ms": 100, "segment.bytes": 4_000, "segment.ms": 300}
 
@@ -36,6 +37,15 @@ def random_settings(random: Random) -> dict[str, object]:
     return settings | random.choice(({}, {}, {}, retention, COMPACTION))
 
 
+def random_tiered_settings(random: Random) -> dict[str, object]:
+    """Returns settings with which most records are only in the store."""
+    settings: dict[str, object] = {"remote.storage.enable": True, "retention.ms": -1, "file.delete.delay.ms": 500}
+    settings |= {"segment.bytes": random.choice((2_000, 4_000)), "remote.upload.interval.ms": random.choice((100, 600))}
+    settings |= random.choice(({"flush.messages": 1}, {"flush.messages": 4}, {}))
+    settings |= random.choice(({"local.retention.bytes": 1}, {"local.retention.ms": 200, "segment.ms": 200}))
+    return settings | random.choice(({}, {}, {}, {"retention.records": 30}))
+
+
 class Simulation:
     """One run.
 
@@ -44,12 +54,19 @@ class Simulation:
         trace: Whether to keep a trace. It does not change the run.
         kinds: The kinds of faults. By default, the seed selects some.
         typed: Whether the topic is typed. Its schema then changes all the time during the first phase.
+        tiered: Whether the topic is tiered. The seed then also decides whether it is typed.
     """
 
-    def __init__(self, seed: int, trace: bool = False, kinds: Sequence[str] = (), typed: bool = False) -> None:
+    def __init__(
+        self, seed: int, trace: bool = False, kinds: Sequence[str] = (), typed: bool = False, tiered: bool = False
+    ) -> None:
         self.seed = seed
         random = Random(seed)
-        settings = random_settings(random)
+        self.name = "tiered-partitions" if tiered else "typed-partitions" if typed else "partitions"
+        settings = random_tiered_settings(random) if tiered else random_settings(random)
+        if tiered:
+            typed = random.random() < 0.2
+            kinds = kinds or [*TIERED_KINDS, random.choice(STORE_KINDS), *random.sample(KINDS, KINDS_PER_RUN - 2)]
         kinds = kinds or ["kill", *random.sample(KINDS, KINDS_PER_RUN)][random.random() < 0.8 :]
         self.world = world = World(random, settings, PARTITIONS, 4 if "reassignment" in kinds else 3, trace, typed)
         world.trace.add("settings", f"{settings}, faults {kinds}")
@@ -63,7 +80,7 @@ class Simulation:
         with self.world as world:
             problem = problem_of(world.trace, self._check_safety, self._check_availability, self._check_liveness)
         return Result(
-            simulation="typed-partitions" if world.checker.schemas.definition.typed else "partitions",
+            simulation=self.name,
             seed=self.seed,
             problem=problem,
             counts={**world.checker.counts, "epochs": sum(one.leader_epoch for one in world.coordinator.partitions)},

@@ -19,12 +19,14 @@ from rayqueue.server.coordination.controller import FormatCluster
 from rayqueue.server.replication import replica_manager
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from tests.simulation.framework import Scheduler, Trace
+from tests.simulation.memory_store import MemoryStore
 from tests.simulation.partitions import typed_topic
 from tests.simulation.partitions.broker import TOPIC, Broker, broker_registration, log_directory
 from tests.simulation.partitions.checker import Checker, ObservedPartition, ObservedUnifiedLog
 from tests.simulation.partitions.clients import Client, Consumer, Producer
 from tests.simulation.partitions.coordinator import Coordinator
 from tests.simulation.partitions.event_loop import EventLoop
+from tests.simulation.partitions.tiered_topic import TieredTopic, Uploads
 from tests.simulation.partitions.transport import TcpNetwork
 
 T = TypeVar("T")
@@ -42,6 +44,7 @@ BROKER_CONFIG = BrokerConfig.parse(
         "log.io.timeout.ms": 500,
         "fetch.max.bytes": 4096,
         "producer.id.expiration.ms": UNLIMITED,
+        "remote.storage.uri": MemoryStore.uri,
     }
 )
 
@@ -59,6 +62,8 @@ class World:
 
     Attributes:
         loop: The event loop of the clients.
+        tiering: The store, if `settings` has `remote.storage.enable`.
+        uploads: The uploaders of each broker, if the topic is tiered.
     """
 
     def __init__(
@@ -84,7 +89,7 @@ class World:
         registrations = [broker_registration(broker_id, f"{broker_id}.0") for broker_id in broker_ids]
         self.coordinator.bootstrap([FormatCluster("simulated"), *registrations, CreateTopicsRequest([spec])])
         self.checker = Checker(self.coordinator, self.trace, self.config.compacted)
-        if any(name.startswith("retention.") for name in settings):
+        if any(name.startswith("retention.") and value != -1 for name, value in settings.items()):
             for history in self.checker.histories:
                 history.deletable = UNLIMITED
         self.brokers = {
@@ -93,6 +98,8 @@ class World:
         }
         self.producers: list[Producer] = []
         self.consumers: list[Consumer] = []
+        self.tiering = TieredTopic(self.coordinator, self.checker, random.random) if self.checker.tiered else None
+        self.uploads: dict[int, Uploads] = {}
         self._cleanups = ExitStack()
 
     def __enter__(self) -> World:
@@ -106,6 +113,9 @@ class World:
             patch("rayqueue.server.replication.partition.UnifiedLog", ObservedUnifiedLog),
         ):
             self._cleanups.enter_context(patcher)
+        if (tiering := self.tiering) is not None:
+            self._cleanups.enter_context(patch("rayqueue.remote.manifests.open_store", lambda uri: tiering.store))
+            self.uploads = {number: Uploads(broker, self.loop, tiering) for number, broker in self.brokers.items()}
         self.start_brokers()
         return self
 
@@ -160,6 +170,8 @@ class World:
                 replica = self.checker.replicas[broker_id, record.partition]
                 if not replica.damaged:  # Nothing reads the old records of a follower, so damage can stay unnoticed.
                     self.checker.check_content(replica, replica.partition.log)
+            if self.tiering is not None:
+                self.tiering.check_store(record.partition)
 
     def _obstacle(self) -> str:
         """Describes something that shows that the cluster has not recovered yet, or returns ""."""
@@ -191,7 +203,7 @@ class World:
             for consumer in self.consumers:
                 if consumer.index == record.partition and consumer.offset < leader.end:
                     return f"{consumer.name} has read only up to offset {consumer.offset} of {leader.end}."
-        return ""
+        return "" if self.tiering is None else self.tiering.obstacle()
 
 
 class _TraceHandler(logging.Handler):
