@@ -10,9 +10,12 @@ import tempfile
 from pathlib import Path
 
 from tests.chaos.interruption import INTERRUPTED_STATUS, Interrupted, Interruption
-from tests.chaos.nemesis import FAULTS
+from tests.chaos.nemesis import FAULTS, STORE_FAULTS
 from tests.chaos.run import WORKLOADS, run
 from tests.chaos.settings import Settings
+
+# The faults of the store are scheduled this many times as often as the others, so that they overlap with many.
+STORE_FAULT_REPEATS = 3
 
 
 def log(text: str) -> None:
@@ -29,7 +32,8 @@ def build_parser() -> argparse.ArgumentParser:
         choices=[*WORKLOADS],
         default="log",
         help="log runs producers, consumers and consumer groups. queue runs a Queue and a share group. "
-        "transaction runs transactional producers and an exactly-once stage. Default: log.",
+        "transaction runs transactional producers and an exactly-once stage. tiering runs the clients of log on a "
+        "tiered topic with an unreliable object store. Default: log.",
     )
     add("--seconds", type=float, default=60.0, help="Time for which faults are injected. Default: 60.")
     add("--rounds", type=int, help="Number of rounds, each with at most one fault. Overrides --seconds.")
@@ -53,7 +57,9 @@ def build_parser() -> argparse.ArgumentParser:
 
 def default_faults(args: argparse.Namespace) -> tuple[str, ...]:
     """Returns all faults that a run with these options can inject."""
-    faults = list(FAULTS)
+    faults = [name for name in FAULTS if name not in STORE_FAULTS]
+    if WORKLOADS[args.workload].needs_store:
+        faults += [*STORE_FAULTS] * STORE_FAULT_REPEATS
     if args.direct:
         faults = [name for name in faults if not name.startswith("cut-")]
     if not args.disk:

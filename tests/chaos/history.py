@@ -60,6 +60,13 @@ In the transaction workload, each producer instance is a `process`. Its events b
     done            offsets        A reader has reached all high watermarks. The expiring topic starts at `offsets`.
     blocked         error          A reader did not reach them in time.
 
+In the tiering workload, the run itself records what it observes. The process `final-store` has `read` events for the
+records in the Parquet files, and the process `store` has these:
+
+    stored       partition, offset   The files have every record below this offset.
+    local-start  partition, offset   Just before the preceding event, the leader's disk started at this offset.
+    orphan       value               No manifest lists the file with this key, and it was not deleted in time.
+
 A call without a result counts as unknown. The processes named `final...` read all that remains at the end of a run.
 """
 

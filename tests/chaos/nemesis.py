@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from random import Random
 
 from tests.chaos.context import RESPONSE_TIMEOUT_S, FaultContext
-from tests.chaos.faults import files, network, nodes, processes
+from tests.chaos.faults import files, network, nodes, processes, store
 from tests.chaos.faults.outcome import FaultSkipped, Outcome, TargetUnavailable
 from tests.chaos.waiting import pause
 
@@ -24,6 +24,12 @@ MAX_CONCURRENT_FAULTS = 2
 # The number of targets that a fault tries before it is skipped. The attempts outlast a restart of all processes.
 MAX_ATTEMPTS = round(RESPONSE_TIMEOUT_S / MAX_PAUSE_S)
 
+STORE_FAULTS: dict[str, Fault] = {
+    "fail-store": store.fail_store,
+    "disconnect-store": store.disconnect_store,
+    "stall-store": store.stall_store,
+    "kill-uploaders": store.kill_uploaders,
+}
 FAULTS: dict[str, Fault] = {
     "kill-leader": processes.kill_leader,
     "kill-follower": processes.kill_follower,
@@ -55,6 +61,7 @@ FAULTS: dict[str, Fault] = {
     "cut-clients-from-leader": network.cut_clients_from_leader,
     "cut-node-off": network.cut_node_off,
     "cut-and-kill-leader": network.cut_and_kill_leader,
+    **STORE_FAULTS,
 }
 
 # These faults never overlap with another one. They need a healthy cluster, or they remove the other fault's targets.

@@ -1,7 +1,7 @@
 """Plants bugs in the server processes, without any support from the product.
 
 Ray calls a setup hook in each new worker process, before that process becomes an actor. The hook replaces a method with
-one of the simulator's mutants. A process that Ray restarts therefore has the bug too.
+a mutant, usually one of the simulator's. A process that Ray restarts therefore has the bug too.
 """
 
 from __future__ import annotations
@@ -11,11 +11,18 @@ from typing import NamedTuple
 
 from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
 
+from rayqueue.remote.manifests import RemoteTopic
 from tests.chaos.processes import python_environment
+from tests.simulation.partitions.mutants import TIERED_MUTANTS
 from tests.simulation.shares import mutants as share_mutants
 from tests.simulation.transactions import mutants as transaction_mutants
 
-MUTANTS = {**share_mutants.MUTANTS, **transaction_mutants.MUTANTS}
+MUTANTS = {
+    **share_mutants.MUTANTS,
+    **transaction_mutants.MUTANTS,
+    **TIERED_MUTANTS,
+    "garbage is never collected": (RemoteTopic, "collect_garbage", lambda topic, partition, committed: False),
+}
 MUTANT_VARIABLE = "RAYQUEUE_CHAOS_MUTANT"
 
 

@@ -12,7 +12,7 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -92,7 +92,7 @@ class ChaosCluster:
     Attributes:
         directory: The directory that holds the home directories of the nodes.
         config: The settings of rayqueue.
-        disk_bytes: The size of a separate file system for the last node, or 0 for none. Mounting it requires root.
+        disk_bytes: The sizes of separate file systems for the last nodes. Mounting them requires root.
         environment: Further environment variables for the processes of every node.
         on_ray_start: Called after `ray.init` and after each start of a node, because Ray replaces signal handlers.
     """
@@ -102,7 +102,7 @@ class ChaosCluster:
     config: dict[str, Any] = field(default_factory=lambda: dict(DEFAULT_CONFIG))
     nodes: list[Node] = field(default_factory=list)
     bootstrap_servers: str = ""
-    disk_bytes: int = 0
+    disk_bytes: Sequence[int] = ()
     environment: dict[str, str] = field(default_factory=dict)
     on_ray_start: Callable[[], None] = lambda: None
     _ray: RayCluster | None = None
@@ -113,8 +113,8 @@ class ChaosCluster:
             self.nodes = [Node(number, self.directory / f"node-{number}") for number in range(self.node_count)]
             for node in self.nodes:
                 node.home.mkdir(parents=True)
-            if self.disk_bytes:
-                _mount_tmpfs(self.nodes[-1].home, self.disk_bytes)
+            for node, size_bytes in zip(reversed(self.nodes), self.disk_bytes, strict=False):
+                _mount_tmpfs(node.home, size_bytes)
         self._ray = RayCluster()
         for node in self.nodes:
             self.start_node(node)
@@ -171,8 +171,8 @@ class ChaosCluster:
             logger.warning("rayqueue did not shut down cleanly, so its processes end together with Ray: %s", error)
         finally:
             self._shut_down_ray()
-            if self.disk_bytes and os.path.ismount(self.nodes[-1].home):
-                subprocess.run(["umount", "--lazy", self.nodes[-1].home], check=True, timeout=MOUNT_TIMEOUT_S)
+            for home in filter(os.path.ismount, (node.home for node in self.nodes)):
+                subprocess.run(["umount", "--lazy", home], check=True, timeout=MOUNT_TIMEOUT_S)
 
     def status(self) -> ClusterStatus:
         """Returns the result of `rayqueue.status`."""
@@ -193,7 +193,7 @@ class ChaosCluster:
 def running_cluster(
     directory: Path,
     config: dict[str, Any],
-    disk_bytes: int,
+    disk_bytes: Sequence[int],
     environment: dict[str, str],
     on_ray_start: Callable[[], None],
 ) -> Iterator[ChaosCluster]:

@@ -25,13 +25,20 @@ from tests.chaos.proxy import Proxy
 from tests.chaos.queue_workload import QueueWorkload
 from tests.chaos.ray_cluster import running_cluster
 from tests.chaos.report import Report
+from tests.chaos.s3_server import S3Server
 from tests.chaos.settings import Settings
+from tests.chaos.tiering_workload import TieringWorkload
 from tests.chaos.transaction_workload import TransactionWorkload
 from tests.chaos.waiting import WaitTimeout, pause, wait_for
 from tests.chaos.workload import Workload
 from tests.simulation.framework import current_commit
 
-WORKLOADS: dict[str, type[Workload]] = {"log": LogWorkload, "queue": QueueWorkload, "transaction": TransactionWorkload}
+WORKLOADS: dict[str, type[Workload]] = {
+    "log": LogWorkload,
+    "queue": QueueWorkload,
+    "transaction": TransactionWorkload,
+    "tiering": TieringWorkload,
+}
 # With these settings, the topics that hold the state of the coordinators are compacted continuously.
 COORDINATOR_TOPIC_CONFIG = {"segment.bytes": 4096, "min.cleanable.dirty.ratio": 0.01}
 START_TIMEOUT_S = 120.0
@@ -59,21 +66,26 @@ def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_
         "num.standby.replica.actors": settings.standbys,
         "group.consumer.session.timeout.ms": SESSION_TIMEOUT_MS,
     }
+    disk_bytes = [settings.disk_bytes] if settings.disk_bytes else []
     log("Starting rayqueue on three Ray nodes.")
     with contextlib.ExitStack() as stack:
-        proxy = None
+        proxy = store = None
         if settings.use_proxy:
             proxy = stack.enter_context(contextlib.closing(Proxy()))
             config.update(proxy.cluster_config)
+        if workload_type.needs_store:
+            store = stack.enter_context(contextlib.closing(S3Server(settings.seed)))
+            config["remote.storage.uri"] = store.uri
+            environment.update(store.environment)
         cluster = stack.enter_context(
-            running_cluster(directory / "nodes", config, settings.disk_bytes, environment, on_ray_start)
+            running_cluster(directory / "nodes", config, disk_bytes, environment, on_ray_start)
         )
         admin = stack.enter_context(
             rayqueue.AdminClient(bootstrap_servers=cluster.bootstrap_servers, request_timeout_ms=ADMIN_TIMEOUT_MS)
         )
-        workload = workload_type(settings, directory / "histories", cluster.bootstrap_servers)
-        workload.create_topics(admin)
+        workload = workload_type(settings, directory / "histories", cluster.bootstrap_servers, store)
         stack.callback(workload.close)
+        workload.create_topics(admin)
         workload.start()
         context = FaultContext(cluster, workload, admin, Random(settings.seed), proxy)
         _wait_for_clients(context)

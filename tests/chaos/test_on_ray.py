@@ -53,6 +53,7 @@ TRANSACTION_FAULTS = (
     "cut-clients-from-leader",
     "cut-node-off",
 )
+TIERING_FAULTS = ("fail-store", "disconnect-store", "stall-store", "kill-uploaders", "kill-leader", "kill-broker")
 SEED = 2
 ROUNDS = 10
 
@@ -157,3 +158,19 @@ def test_checker_finds_bug_in_transactions(bug: str, anomaly: str, clients: str,
     assert result.returncode == 0, result.stdout
     assert report["anomalies"][anomaly] and not report["valid"]
     assert report["problems"] == []  # A server that crashes would cause anomalies for another reason.
+
+
+def test_faults_cause_no_anomaly_in_tiered_storage(tmp_path: Path) -> None:
+    result, report = run_chaos(
+        tmp_path / "run", "1", "--workload=tiering", "--rounds=8", f"--faults={','.join(TIERING_FAULTS)}"
+    )
+    assert result.returncode == 0, result.stdout
+    assert set(report["anomalies"].values()) == {0} and report["problems"] == []
+    assert report["operations"]["ack"] > 1000 and report["operations"]["local-start"]
+
+
+def test_checker_finds_files_that_are_never_deleted(tmp_path: Path) -> None:
+    options = ["--planted=no-garbage-collection", "--rounds=2", "--faults=kill-uploaders"]
+    result, report = run_chaos(tmp_path / "run", "5", "--workload=tiering", *options)
+    assert result.returncode == 0, result.stdout
+    assert report["anomalies"]["orphan"] and not report["valid"]

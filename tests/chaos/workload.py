@@ -20,6 +20,7 @@ from tests.chaos.history import FINAL_READER_PREFIX, Anomaly, Event, load_direct
 from tests.chaos.log_clients import MAX_MESSAGE_BYTES
 from tests.chaos.planted import PlantedBug
 from tests.chaos.processes import ROOT, python_environment
+from tests.chaos.s3_server import S3Server
 from tests.chaos.settings import Settings
 
 EXIT_TIMEOUT_S = 120.0
@@ -79,11 +80,13 @@ class Workload(ABC):
         settings: The options of the run.
         directory: The directory for the histories and the standard error of the clients.
         bootstrap_servers: The addresses of the cluster.
+        store: The cluster's object store, if `needs_store` is set.
 
     Attributes:
         anomaly_kinds: The meaning of each kind of anomaly that `check` can return.
         planted_bugs: The bugs that a run can plant, by name.
         client_libraries: The values of `Settings.clients` that the workload supports.
+        needs_store: Whether the cluster must have an object store.
         coordinator_topic: The internal topic that holds the state of the groups. Its leaders are their coordinators.
         topic: The topic whose leaders, followers and files are the targets of faults.
         clients: The latest process in each role.
@@ -92,13 +95,16 @@ class Workload(ABC):
     anomaly_kinds: ClassVar[Mapping[str, str]]
     planted_bugs: ClassVar[Mapping[str, PlantedBug]]
     client_libraries: ClassVar[tuple[str, ...]] = ("native",)
+    needs_store: ClassVar[bool] = False
     coordinator_topic: ClassVar[str]
     topic = "chaos"
 
-    def __init__(self, settings: Settings, directory: Path, bootstrap_servers: str) -> None:
+    def __init__(self, settings: Settings, directory: Path, bootstrap_servers: str, store: S3Server | None) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
         self.settings = settings
         self.directory = directory
         self.bootstrap_servers = bootstrap_servers
+        self.store = store
         self.clients: dict[str, Client] = {}
         self._roles = self.define_roles()
         self._start_counts: Counter[str] = Counter()
@@ -143,7 +149,6 @@ class Workload(ABC):
         return list(dict.fromkeys(self.members.values()))
 
     def start(self) -> None:
-        self.directory.mkdir(parents=True, exist_ok=True)
         for role in self.roles:
             self.start_client(role)
 
