@@ -34,6 +34,7 @@ QUEUE_SETTINGS = frozenset({"queue.enable", "queue.max.size", "queue.expiration.
 # The topic settings that Kafka does not have.
 NATIVE_SETTINGS = frozenset(
     {"retention.records", "partitioner", "partition.by", "schema.validation", "remote.upload.interval.ms"}
+    | {"iceberg.enable", "iceberg.snapshot.retention.ms"}
     | QUEUE_SETTINGS
 )
 # The value with which a limit of the local retention equals that of the total retention.

@@ -241,7 +241,7 @@ class TopicDatasink(Datasink[TaskResult]):
                 producer_id = task_producer_id(self._write_id, ctx.task_idx)
             else:
                 producer_id = writer.join(self._transaction)
-            return TaskResult(producer_id, writer.write(producer_id, tables).rows)
+            return TaskResult(producer_id, writer.write(producer_id, tables))
 
     def on_write_complete(self, write_result: WriteResult[TaskResult]) -> None:
         self.results = list(write_result.write_returns)

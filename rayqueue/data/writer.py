@@ -121,16 +121,12 @@ class RowRouter:
         partition_count: The number of partitions when the job started.
         identity: The task's producer id and progress. The id selects the partition of the first stripe, so the tasks
             of a job start at consecutive partitions.
-        partition: The partition for all rows, or None to use keys and stripes.
     """
 
-    def __init__(
-        self, topic: ProducerTopic, partition_count: int, identity: FixedIdentity, partition: int | None = None
-    ) -> None:
+    def __init__(self, topic: ProducerTopic, partition_count: int, identity: FixedIdentity) -> None:
         self._topic = topic
         self._partition_count = partition_count
         self._first_partition = identity.producer_id % partition_count
-        self._fixed_partition = partition
         self._row_count = 0
         self._routed = np.zeros(partition_count, dtype=np.int64)
         self._written = np.array([identity.next_sequences.get(p, 0) for p in range(partition_count)], dtype=np.int64)
@@ -143,7 +139,7 @@ class RowRouter:
             RecordTooLarge: A partition would receive more rows than there are sequence numbers.
         """
         topic = self._topic
-        uses_keys = self._fixed_partition is None and topic.partitioner.uses_keys and self._partition_count > 1
+        uses_keys = topic.partitioner.uses_keys and self._partition_count > 1
         keys = topic.keys_of(batch) if uses_keys else None
         yield from self._route_stripes(batch) if keys is None else self._route_keys(batch, keys)
         self._row_count += batch.num_rows
@@ -154,8 +150,6 @@ class RowRouter:
 
     def _stripe_partition(self, stripe: Any) -> Any:
         """Returns the partition for a stripe number, or for an array of stripe numbers."""
-        if self._fixed_partition is not None:
-            return self._fixed_partition
         if self._topic.partitioner.strategy == "hash":
             return partition_of(b"", self._partition_count)
         return (self._first_partition + stripe) % self._partition_count
@@ -249,18 +243,6 @@ class WriteTarget(NamedTuple):
             )
 
 
-class RowsWritten(NamedTuple):
-    """The result of `RowWriter.write`.
-
-    Attributes:
-        rows: The number of rows. Each of them was written once and is committed.
-        deleted: The number of rows that an earlier call wrote to partitions which have since deleted all of them.
-    """
-
-    rows: int
-    deleted: int
-
-
 class RowWriter:
     """Writes rows to a topic. One thread at a time may write, and any thread may call `stop`."""
 
@@ -277,14 +259,16 @@ class RowWriter:
         self._writer = self._driver.run(operation, self._config.delivery_timeout_ms / 1000)
         return self._writer.producer_id
 
-    def write(self, producer_id: int, rows: Rows, partition: int | None = None) -> RowsWritten:
+    def write(self, producer_id: int, rows: Rows) -> int:
         """Writes each row exactly once, even if the same work was started before or is running elsewhere.
 
         Args:
             producer_id: The id from `task_producer_id` or `join`. No other work may use it.
             rows: Returns all rows as tables for `Producer.produce_batch`. Each call must return the rows in the same
                 order, but the boundaries between the tables may differ.
-            partition: The partition for all rows, or None to use keys and stripes.
+
+        Returns:
+            The number of rows. Each of them was written once and is committed.
 
         Raises:
             SchemaMismatch: Rows do not match the topic's schema. Earlier rows may have been written.
@@ -304,11 +288,11 @@ class RowWriter:
             self._attempt = attempt = _Attempt(self._target, identity._replace(next_sequences=next_sequences))
             try:
                 driver.check_usable()  # `stop` may have missed the new attempt.
-                outcome = attempt.write(rows, partition)
+                outcome = attempt.write(rows)
             finally:
                 attempt.close(0)
             if isinstance(outcome, int):
-                return RowsWritten(outcome, sum(result.next_sequence for result in progress if result.deleted))
+                return outcome
             if identity.transactional_id and attempt.exceeded_producer_limit():
                 raise TooManyProducers(
                     f"A partition of topic {self._target.topic!r} has reached max.producers.per.partition. Each task "
@@ -359,7 +343,7 @@ class _Attempt(Producer):
         self._topic: ProducerTopic | None = None
         super().__init__(target.connection)
 
-    def write(self, rows: Rows, partition: int | None) -> int | RayQueueError:
+    def write(self, rows: Rows) -> int | RayQueueError:
         """Returns the number of rows, or the error that ended the attempt.
 
         Errors of `rows` are raised instead. They can have the same types, but another attempt would not help.
@@ -371,7 +355,7 @@ class _Attempt(Producer):
         except RayQueueError as error:
             return error
         self._topic = topic
-        router = RowRouter(topic, target.partitions, self._identity, partition)
+        router = RowRouter(topic, target.partitions, self._identity)
         for table in rows():
             try:
                 count += self._send(topic, router, table)

@@ -483,7 +483,7 @@ class ProducerResult(ApiMessage):
 
     Attributes:
         next_sequence: All sequence numbers below this one are committed. It is 0 for an unknown producer.
-        deleted: Whether all records of the producer have been deleted.
+        deleted: Whether all records of the producer have been deleted. Only clients of release 0.1 use it.
         producer_epoch: The epoch of its last batch, or -1 for an unknown producer.
     """
 

@@ -191,7 +191,8 @@ def test_share_group_reads_from_the_store(env: Env, group):
 
 def test_duckdb_reads_the_files(env: Env):
     topic = env.topic(2, schema=pa.schema({"fare": pa.int64()}), config=TIERED)
-    env.write_table(topic, pa.table({"fare": range(100)}))
+    for partition in range(2):
+        env.write_table(topic, pa.table({"fare": range(partition, 100, 2)}), partition=partition)
     wait_until_only_remote(env, topic)
     query = f"SELECT count(*), sum(fare), max(__partition) FROM '{directory_of(env, topic)}/data/*/*.parquet'"
     assert duckdb.sql(query).fetchall() == [(100, 4950, 1)]

@@ -99,13 +99,17 @@ def test_wrong_credentials_fail_when_the_uri_is_set(bucket: str, tmp_path: Path,
 
 
 @pytest.mark.parametrize("kind", ["rest", "sqlite"])
-def test_table_is_updated_and_dropped(bucket: str, ports: dict[str, int], tmp_path: Path, kind: str):
+def test_table_is_updated_and_dropped(
+    bucket: str, ports: dict[str, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+):
     uri, properties = f"{bucket}/{kind}", {"s3.endpoint": f"http://127.0.0.1:{ports['s3.port']}"}
     properties |= {"s3.region": CREDENTIALS["AWS_REGION"]}
     catalog = {"iceberg.catalog.uri": f"sqlite:///{tmp_path}/catalog.db"}
     if kind == "rest":
         catalog = {"iceberg.catalog.uri": f"http://127.0.0.1:{ports['s3.port.iceberg']}"}
         catalog["iceberg.catalog.warehouse"] = properties["warehouse"] = "s3://tables/"
+        properties["prefix"] = "tables"  # Most catalogs return their prefix, but SeaweedFS does not.
+        monkeypatch.setenv("PYICEBERG_CATALOG__RAYQUEUE__PREFIX", properties["prefix"])
     config = SETTINGS | {"remote.storage.uri": uri}
     with InProcessCluster(tmp_path / "cluster", config=config) as cluster, closing(Env(cluster)) as env:
         with pytest.raises(errors.ConfigError, match="iceberg.catalog.uri"):  # A bucket has no default catalog.
@@ -118,7 +122,7 @@ def test_table_is_updated_and_dropped(bucket: str, ports: dict[str, int], tmp_pa
         env.fill(topic, 10, start=90)
         table = wait_for_table(env, topic, 100, **properties)
         assert offsets_in(table) == list(range(100))
-        assert len(table.snapshots()) <= 3
+        assert min(snapshot.sequence_number for snapshot in table.snapshots()) > 1
 
         reader = catalog_of(env, topic, **properties)
         env.admin.alter_topic_config(topic, {"iceberg.enable": False})

@@ -19,7 +19,7 @@ from tests.acceptance.support import Env
 from tests.acceptance.tiering_support import SETTINGS, wait_until_only_remote
 from tests.compat import install
 
-pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("ray_connection")]
+pytestmark = pytest.mark.compat
 
 SCHEMA = pa.schema(
     {
@@ -67,7 +67,8 @@ def test_engines_return_the_rows_of_read_topic(tmp_path: Path):
         expected = sorted((row for one in blocks for row in one.select(columns).to_pylist()), key=lambda row: row["id"])
 
         assert len(expected) == 101
-        assert scan(table).select(columns).to_pylist() == expected
+        # pyiceberg returns an empty list for a null list of structs.
+        assert scan(table).select(columns).to_pylist() == [row | {"stops": row["stops"] or []} for row in expected]
         # The condition makes Spark evaluate the bounds of the files.
         condition = "__offset >= 0 AND __partition < 2 AND __timestamp > timestamp '2020-01-01'"
         program = Path(__file__).with_name("spark_table.py")

@@ -15,7 +15,7 @@ import pytest
 from rayqueue import errors
 from rayqueue._internal.files import OsFiles
 from rayqueue.actors import actor as actor_module
-from rayqueue.actors.coordinator_directory import current_replicas
+from rayqueue.actors.coordinator_directory import current_replicas, inspect_replica
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
@@ -118,6 +118,7 @@ def test_coordinator_with_a_corrupt_log_rejoins_under_a_new_directory_id(tmp_pat
         victim = next(voter for voter in active.quorum_status().membership.voters if voter != active.quorum_status().me)
         directory = tmp_path / f"coordinator-{victim.coordinator_id}"
         wait_until(lambda: active.cluster_id in (directory / "identity.json").read_text())
+        wait_until(lambda: len(inspect_replica(str(tmp_path), victim.coordinator_id).membership.voters) == 3)
         cluster.stop_coordinator(victim.coordinator_id)
         (directory / "metadata" / "journal").write_bytes(b"garbage" * 100)
         cluster.start_coordinator(victim.coordinator_id)

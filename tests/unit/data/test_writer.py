@@ -23,7 +23,6 @@ from rayqueue.data.writer import (
     WRITE_ID_BITS,
     RowRouter,
     Rows,
-    RowsWritten,
     RowWriter,
     WriteTarget,
     find_written,
@@ -156,17 +155,6 @@ def test_round_robin_ignores_keys() -> None:
     assert [len(numbers) for numbers in found.values()] == [STRIPE] * PARTITIONS
 
 
-def test_all_rows_can_go_to_one_partition() -> None:
-    topic = producer_topic()
-    found = routed(
-        RowRouter(topic, PARTITIONS, FixedIdentity(0, {3: 2}), partition=3),
-        keyed_rows([b"a", None, b"b", b"c"]),
-        [1],
-        topic,
-    )
-    assert found == {0: [], 1: [], 2: [], 3: [2, 3]}
-
-
 # Writing
 
 ROWS = 3000
@@ -178,9 +166,9 @@ class TaskDied(Exception):
     """Simulates the death of a task."""
 
 
-def write_rows(target: WriteTarget, producer_id: int, rows: Rows, partition: int | None = None) -> RowsWritten:
+def write_rows(target: WriteTarget, producer_id: int, rows: Rows) -> int:
     with RowWriter(target) as writer:
-        return writer.write(producer_id, rows, partition)
+        return writer.write(producer_id, rows)
 
 
 def target_of(env: Env, topic: str, **settings: object) -> WriteTarget:
@@ -251,7 +239,7 @@ def test_interrupted_and_concurrent_attempts_write_each_row_once(env: Env, keyed
             write_rows(target, producer, blocks(rows, attempt, die_at, wait_for_half))
     with ThreadPoolExecutor() as pool:
         both = [pool.submit(write_rows, target, producer, blocks(rows, seed)) for seed in (11, 12)]
-        assert [one.result(TIMEOUT) for one in both] == [(ROWS, 0)] * 2
+        assert [one.result(TIMEOUT) for one in both] == [ROWS] * 2
     check_once_in_order(env, topic)
 
 
@@ -284,7 +272,7 @@ def test_leader_changes_during_concurrent_attempts(two_brokers: Env, seed: int) 
     with ThreadPoolExecutor() as pool:
         first = pool.submit(write_rows, target, producer, blocks_with_restarts)
         second = pool.submit(write_rows, target, producer, blocks(rows, 6))
-        assert [first.result(3 * TIMEOUT), second.result(3 * TIMEOUT)] == [(ROWS, 0)] * 2
+        assert [first.result(3 * TIMEOUT), second.result(3 * TIMEOUT)] == [ROWS] * 2
     assert not moments
     check_once_in_order(env, topic)
 
@@ -321,7 +309,7 @@ def test_added_partitions_do_not_change_the_routing(env: Env) -> None:
     with pytest.raises(TaskDied):
         write_rows(target, 1 << 61, blocks(rows, 1, die_at=ROWS // 2))
     env.admin.create_partitions(topic, 5)
-    assert write_rows(target, 1 << 61, blocks(rows, 2)).rows == ROWS
+    assert write_rows(target, 1 << 61, blocks(rows, 2)) == ROWS
     check_once_in_order(env, topic)
     assert len(numbers(env, topic)) == 2
 
@@ -350,10 +338,10 @@ def test_written_by_separates_interleaved_writes(env: Env, monkeypatch: pytest.M
 
 
 def test_repeated_task_writes_once(env: Env) -> None:
-    topic = env.topic(3)
+    topic = env.topic()
     target, rows = target_of(env, topic), table(Random(3), "all", False, 500)
     for _ in range(2):
-        assert write_rows(target, task_producer_id(1, 0), lambda: [rows], partition=2) == (500, 0)
+        assert write_rows(target, task_producer_id(1, 0), lambda: [rows]) == 500
     assert numbers(env, topic) == [list(range(500))]
 
 
