@@ -263,6 +263,7 @@ async def describe_topic(request: web.Request) -> web.Response:
             "tiered": topic.tiering is not None,
             "remote_size": topic.tiering and topic.tiering.remote_size,
             "upload_lag": topic.tiering and add_known(topic.tiering.upload_lags),
+            "iceberg_table": topic.info.iceberg_table or None,
             "key_column": topic.info.key_column,
             "schema_version": topic.info.schema.version,
             "lenient": topic.info.typed and topic.info.configs.get("schema.validation") == "lenient",

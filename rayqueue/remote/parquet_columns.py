@@ -241,6 +241,8 @@ def _leaf_type(kind: pa.DataType) -> pa.DataType:
         return pa.time64("us")
     if types.is_date64(kind):
         return pa.date32()
+    if types.is_uint8(kind) or types.is_uint16(kind):  # Spark's reader for Iceberg rejects unsigned integers.
+        return pa.int32()
     if types.is_uint32(kind):
         return pa.int64()
     if types.is_decimal(kind) and kind.precision <= MAX_DECIMAL128_DIGITS:

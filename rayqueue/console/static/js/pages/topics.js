@@ -163,6 +163,7 @@ export function topicPage(name, signal) {
       stat("Records", format.number(topic.records), format.bytes(topic.size) + (topic.tiered ? " local" : "")),
       topic.tiered &&
         stat("Remote size", format.bytes(topic.remote_size), `Upload lag ${format.number(topic.upload_lag)}`),
+      topic.iceberg_table && stat("Iceberg table", topic.iceberg_table),
       stat("Produced", format.rate(topic.records_in)),
       stat("Consumed", format.rate(topic.records_out)),
       stat("Largest lag", format.number(topic.lag), format.count(topic.groups.length, "group")),
