@@ -192,7 +192,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         self.server.register(rpc.ALTER_CLUSTER_CONFIG, self._handle_alter_cluster_config)
         self.server.register(rpc.METADATA, self._handle_metadata)
         for api in COMMAND_APIS:
-            if api.members_only:
+            if api.members_only and api is not tiering.ATTACH_TOPIC:
                 self.server.register(api, self.submit)
             else:
                 self.server.register_with_caller(api, self._handle_command)

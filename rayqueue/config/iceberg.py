@@ -23,7 +23,9 @@ class CatalogLocation(NamedTuple):
     @property
     def directory(self) -> str | None:
         """The directory of a SQLite catalog, which all nodes must share. It is None for a server."""
-        return self.uri.removeprefix(_SQLITE).rpartition("/")[0] or "/" if self.uri.startswith(_SQLITE) else None
+        if not self.uri.startswith(_SQLITE):
+            return None
+        return self.uri.removeprefix(_SQLITE).rpartition("/")[0] or "/"
 
     def identifier(self, topic: str) -> tuple[str, str]:
         """Returns the namespace and the name of a topic's table."""

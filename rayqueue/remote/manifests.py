@@ -105,6 +105,10 @@ class RetiredFile(_Stored, frozen=True):
     retired_ms: int
     sequence: int
 
+    def was_live_in(self, manifest_sequence: int) -> bool:
+        """Returns whether the manifest with this number has the file among its current ones."""
+        return int(self.name.split("-")[1]) <= manifest_sequence < self.sequence
+
 
 class Manifest(_Stored, frozen=True):
     """The state of one partition in the store. The default value describes a partition without an upload.
@@ -154,6 +158,7 @@ class TopicDescriptor(_Stored, frozen=True):
     Attributes:
         generation: The sequence number of the descriptor with which the owner took the topic.
         overrides: The settings that were set on the topic, as text by dotted name.
+        retention: The effective settings that decide when its files are deleted. A new cluster can have other defaults.
         has_pending_groups: Whether the topic was restored, and its owner has not committed `groups` yet.
         is_deleted: Whether the owner has started to delete the files.
     """
@@ -165,6 +170,7 @@ class TopicDescriptor(_Stored, frozen=True):
     replication_factor: int
     schema: SchemaDefinition
     overrides: dict[str, str]
+    retention: dict[str, str] = {}
     groups: tuple[GroupOffsets, ...] = ()
     has_pending_groups: bool = False
     is_deleted: bool = False
@@ -177,17 +183,24 @@ class TableState(_Stored, frozen=True):
     Attributes:
         identifier: The namespace and the name of the table in the catalog.
         oldest_manifests: By partition, the number of the oldest manifest that a snapshot of the table shows or can
-            still show. No snapshot needs a file that is retired in that manifest.
+            still show, except for the snapshots in `tagged_manifests`.
+        tagged_manifests: For each older snapshot that a tag or a branch keeps, the number of each partition's manifest.
     """
 
     sequence: int
     identifier: tuple[str, str]
     oldest_manifests: tuple[int, ...] = ()
+    tagged_manifests: tuple[tuple[int, ...], ...] = ()
     version: int = VERSION
 
     def oldest_manifest(self, partition: int) -> int:
         """Returns an item of `oldest_manifests`, or 0 for a partition that the table does not have yet."""
         return self.oldest_manifests[partition] if partition < len(self.oldest_manifests) else 0
+
+    def needs(self, partition: int, file: RetiredFile) -> bool:
+        """Returns whether a snapshot shows a retired file, or can still show it."""
+        tagged = (numbers[partition] for numbers in self.tagged_manifests if partition < len(numbers))
+        return file.sequence > self.oldest_manifest(partition) or any(map(file.was_live_in, tagged))
 
 
 Entry = TypeVar("Entry", Manifest, TopicDescriptor, TableState)

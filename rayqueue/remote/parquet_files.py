@@ -207,7 +207,8 @@ class FileReader:
         self._leaves: dict[str, range] = {}  # Parquet has one column for each leaf of a nested type.
         position = 0
         for field in self.layout.schema:
-            self._leaves[field.name] = range(position, position := position + _count_leaves(field.type))
+            self._leaves[field.name] = range(position, position + _count_leaves(field.type))
+            position = self._leaves[field.name].stop
 
     def row_groups_between(self, start: int, end: int) -> range:
         """Returns the numbers of the row groups that cover any offset from `start` up to `end`."""

@@ -167,6 +167,9 @@ def test_tagged_snapshot_keeps_its_files(env: Env):
     wait_for_table(env, topic, 1)
     wait_until(lambda: len(table.refresh().snapshots()) == 2, TIMEOUT)
     assert offsets_in(table) == [5]
+
+    env.admin.delete_records({(topic, 0): 6})  # The tag does not keep a later file.
+    wait_until(lambda: len(data_files(env, topic)) == 1, TIMEOUT)
     assert offsets_in(table, snapshot_id=tagged) == list(range(5))
 
 

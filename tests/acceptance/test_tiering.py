@@ -208,6 +208,21 @@ def test_small_files_are_merged(env: Env):
     assert env.read_numbers(topic) == list(range(40))
 
 
+@pytest.mark.slow
+def test_corrupt_input_of_a_merge_does_not_stop_the_uploads(start_tiered):
+    env = start_tiered()
+    topic = env.topic(config=TIERED)
+    upload_separately(env, topic, files=1, records=5)
+    (first,) = data_files(env, topic)
+    first.write_bytes(bytes(first.stat().st_size))
+    # The local limit would make every record start an upload, regardless of the interval.
+    env.admin.alter_topic_config(topic, {"local.retention.bytes": None})
+    for end in range(10, 55, 5):
+        env.fill(topic, 5, start=end - 5)
+        wait_until(lambda end=end: env.admin.describe_topic(topic).partitions[0].tiered_offset == end, TIMEOUT)
+    wait_until(lambda: first.name in problems(env), TIMEOUT)
+
+
 def test_retention_deletes_files(env: Env):
     topic = env.topic(config=TIERED)
     env.fill(topic, 5, timestamp=1000)
@@ -389,6 +404,21 @@ def test_restore_brings_back_offsets_schemas_settings_and_groups(start_tiered, s
     assert [(m.offset, m.value["number"]) for m in new.read(topic)] == [(n, n) for n in range(2, 11)]
     assert take(new.consumer(topic, group_id=group), 1)[0].offset == 7
     new.wait_for_isr(topic)
+
+
+def test_restore_keeps_the_retention_that_was_a_default_of_the_old_cluster(start_tiered, start_cluster, store):
+    old = start_tiered()
+    topic = old.topic(config=TIERED)
+    old.fill(topic, 5, timestamp=1000)
+    wait_until_only_remote(old, topic)
+    old.cluster.stop()
+
+    new = start_cluster(config=SETTINGS | {"retention.ms": 60_000})
+    new.admin.restore_topic(topic, store)
+    new.fill(topic, 1, start=5)
+    wait_until_only_remote(new, topic)
+    assert new.admin.describe_topic(topic).configs["retention.ms"] == "-1"
+    assert new.read_numbers(topic) == list(range(6))
 
 
 def test_restore_fences_the_old_cluster(start_tiered):

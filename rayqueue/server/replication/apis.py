@@ -244,7 +244,10 @@ class ReplicaApis:
 
         async def add_remote(found: tuple[rpc.TimestampQuery, rpc.OffsetResult]) -> rpc.OffsetResult:
             query, local = found
-            remote = await self._look_up_remote(query, query.offset, RemoteLogReader.first_record)
+            try:
+                remote = await self._look_up_remote(query, query.offset, RemoteLogReader.first_record)
+            except RayQueueError as error:
+                return rpc.OffsetResult(error=error.code, message=str(error))
             return rpc.OffsetResult(*remote) if remote and not local.error else local
 
         results = await self._run_lookups(request.queries, prepare, rpc.OffsetResult)
@@ -264,7 +267,10 @@ class ReplicaApis:
             def count(reader: RemoteLogReader, start: int, end: int) -> int:
                 return reader.count_skipped(start, max(start, min(end, query.end)))
 
-            result.count += await self._look_up_remote(query, query.start, count) or 0
+            try:
+                result.count += await self._look_up_remote(query, query.start, count) or 0
+            except RayQueueError as error:
+                return rpc.SkippedResult(error=error.code, message=str(error))
             return result
 
         results = await self._run_lookups(request.queries, prepare, rpc.SkippedResult)
@@ -276,9 +282,10 @@ class ReplicaApis:
         offset: int,
         read: Callable[[RemoteLogReader, int, int], Result],
     ) -> Result | None:
-        """Runs the part of a lookup that is below the local log. Returns None if there is none or the store fails.
+        """Runs the part of a lookup that is below the local log. Returns None if there is none.
 
-        Monitoring must continue while the store is down. It then shows the local figures, and `status` has the error.
+        Raises:
+            RayQueueError: The store has failed. The timeout is short, because monitoring must continue meanwhile.
         """
         partition = self._manager.partitions.get((query.topic_id, query.partition))
         if partition is None or partition.remote is None or partition.leader is None or partition.log is None:
@@ -286,10 +293,7 @@ class ReplicaApis:
         start, end = max(offset, partition.log_start_offset), partition.log.start_offset
         if start >= end:
             return None
-        try:
-            return await partition.remote_log.query(lambda reader: read(reader, start, end), REMOTE_LOOKUP_TIMEOUT_S)
-        except RayQueueError:
-            return None
+        return await partition.remote_log.query(lambda reader: read(reader, start, end), REMOTE_LOOKUP_TIMEOUT_S)
 
     async def _run_lookups(
         self,

@@ -137,8 +137,11 @@ class TableCommitter:
             return self._table.update(catalog, recorded.identifier, content)
 
         outcome = await services.run_on_catalog(update_table)
-        if outcome.oldest_manifests != recorded.oldest_manifests:
-            following = replace(recorded, sequence=recorded.sequence + 1, oldest_manifests=outcome.oldest_manifests)
+        current = replace(
+            recorded, oldest_manifests=outcome.oldest_manifests, tagged_manifests=outcome.tagged_manifests
+        )
+        if current != recorded:
+            following = replace(current, sequence=recorded.sequence + 1)
             await services.run(directory.table_states.append, following)
             await services.run(directory.table_states.prune, following.sequence)
         return outcome

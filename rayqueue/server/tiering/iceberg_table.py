@@ -92,10 +92,12 @@ class TableOutcome:
 
     Attributes:
         oldest_manifests: See `TableState`.
+        tagged_manifests: See `TableState`.
         next_expiry_ms: The time at which the next snapshot expires, or None if none will.
     """
 
     oldest_manifests: tuple[int, ...]
+    tagged_manifests: tuple[tuple[int, ...], ...]
     next_expiry_ms: int | None
 
 
@@ -125,9 +127,7 @@ class IcebergTable:
             self._delete_unused_metadata(table)
         for table_id in set(earlier_tables) - {_table_id(table)}:
             self._topic.delete_table(table_id)
-        shown = [numbers for snapshot in table.snapshots() if (numbers := _manifest_numbers(snapshot))]
-        oldest = tuple(map(min, zip_longest(*shown, fillvalue=0)))
-        return TableOutcome(oldest, min(_expiry_times(table, content.snapshot_retention_ms).values(), default=None))
+        return _describe(table, content.snapshot_retention_ms)
 
     def _create(self, catalog: Catalog, identifier: tuple[str, str]) -> Table:
         """Creates a table without columns. A catalog would give the first columns other ids than the files have."""
@@ -205,7 +205,10 @@ class IcebergTable:
                 writer.reuse(old)
             elif paths:
                 for entry in old.fetch_manifest_entry(self._io):
-                    writer.keep(entry) if entry.data_file.file_path in files else writer.remove(entry)
+                    if entry.data_file.file_path in files:
+                        writer.keep(entry)
+                    else:
+                        writer.remove(entry)
             for path in paths:
                 missing.pop(path, None)
         for path, (partition, file) in missing.items():
@@ -237,8 +240,10 @@ class IcebergTable:
             if sequence <= table.metadata.last_sequence_number and self._location(f"{directory}/{name}") not in used:
                 store.delete(f"{directory}/{name}")
         current = TABLE_VERSION_NAME.fullmatch(table.metadata_location.rpartition("/")[2])
-        for name, version in own_objects(store, directory, TABLE_VERSION_NAME) if current else ():
-            if current and version < int(current["sequence"]) - KEPT_METADATA_FILES:
+        if current is None:
+            return
+        for name, version in own_objects(store, directory, TABLE_VERSION_NAME):
+            if version < int(current["sequence"]) - KEPT_METADATA_FILES:
                 store.delete(f"{directory}/{name}")
 
 
@@ -308,6 +313,21 @@ class _SnapshotWriter:
     def _new_location(self, kind: str) -> str:
         name = f"{kind}-{self._sequence}-{secrets.token_hex(8)}.avro"
         return f"{self._table.properties[LOCATION_PROPERTY]}/metadata/{name}"
+
+
+def _describe(table: Table, retention_ms: int) -> TableOutcome:
+    expiry_times = _expiry_times(table, retention_ms)
+    recent: list[list[int]] = []
+    tagged: list[tuple[int, ...]] = []
+    for snapshot in table.snapshots():
+        if (numbers := _manifest_numbers(snapshot)) is None:
+            continue
+        if snapshot.snapshot_id in expiry_times or snapshot.snapshot_id == table.metadata.current_snapshot_id:
+            recent.append(numbers)
+        else:
+            tagged.append(tuple(numbers))
+    oldest = tuple(map(min, zip_longest(*recent, fillvalue=0)))
+    return TableOutcome(oldest, tuple(tagged), min(expiry_times.values(), default=None))
 
 
 def _table_id(table: Table) -> str:

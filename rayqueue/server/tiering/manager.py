@@ -222,7 +222,7 @@ class RemoteLogManager:
                 log.debug("Failed to open the store of topic %s: %s", topic.name, error)
                 return None
         if key not in self._running:
-            pointer, descriptor = topic.remote_pointer(status.partition), _first_descriptor(topic)
+            pointer, descriptor = topic.remote_pointer(status.partition), _first_descriptor(self._metadata.state, topic)
             current = UploadState(state.topic_config(topic), pointer, descriptor, status, is_disk_low)
             if uploader.has_work(current):
                 action = f"upload partition {topic.name}-{status.partition}, whose records stay on the local disks"
@@ -271,7 +271,7 @@ class RemoteLogManager:
             jobs.append(remote)
             if remote.uri in published:
                 described, next_check_s = self._published[remote.uri] = published[remote.uri]
-                if now_s < next_check_s and described == _first_descriptor(topic):
+                if now_s < next_check_s and described == _first_descriptor(self._metadata.state, topic):
                     continue
             job = partial(self._write_to, remote, partial(self._publish, topic, remote))
             self._start(remote, f"store the settings and the group offsets of topic {topic.name}", job)
@@ -279,7 +279,7 @@ class RemoteLogManager:
 
     async def _publish(self, topic: Topic, remote: RemoteLogRecord) -> None:
         """Appends a descriptor if the topic or the progress of its groups has changed."""
-        directory, described = RemoteTopic.open(remote.uri), _first_descriptor(topic)
+        directory, described = RemoteTopic.open(remote.uri), _first_descriptor(self._metadata.state, topic)
         interval_s = self._metadata.state.topic_config(topic).remote_upload_interval_ms / 1000
         stored = await self.run(directory.check_owner, remote.generation, described)
         if stored.has_pending_groups:
@@ -417,7 +417,7 @@ class RemoteLogManager:
         manifests: list[Manifest],
         validate_only: bool,
     ) -> None:
-        factor, overrides = request.replication_factor, dict(descriptor.overrides)
+        factor, overrides = request.replication_factor, restore.overrides_for(self._metadata.state, descriptor)
         if factor == -1:
             factor = max(1, min(descriptor.replication_factor, len(self._metadata.state.brokers_in_service())))
         if int(overrides.get(MIN_INSYNC_REPLICAS, 0)) > factor:
@@ -446,7 +446,9 @@ class RemoteLogManager:
             raise BrokerNotAvailable(f"Broker {self._broker_id} has not learned of the restored topic yet.")
         pointers: list[RemotePointer] = [topic.remote_pointer(number) for number in range(len(topic.partitions))]
         directory = RemoteTopic.open(remote.uri)
-        descriptor = await self.run(directory.check_owner, remote.generation, _first_descriptor(topic))
+        descriptor = await self.run(
+            directory.check_owner, remote.generation, _first_descriptor(self._metadata.state, topic)
+        )
         groups = await self._restore_groups(topic_id, descriptor)
         return rpc.RestoreTopicResponse(self._metadata.index, remote.uri, pointers, groups)
 
@@ -465,8 +467,9 @@ class RemoteLogManager:
         return outcomes
 
 
-def _first_descriptor(topic: Topic) -> TopicDescriptor:
+def _first_descriptor(state: ClusterState, topic: Topic) -> TopicDescriptor:
     """Returns the descriptor of a topic that is new in the store."""
+    configs = state.configs(topic)
     return TopicDescriptor(
         sequence=1,
         generation=1,
@@ -475,6 +478,7 @@ def _first_descriptor(topic: Topic) -> TopicDescriptor:
         replication_factor=topic.replication_factor,
         schema=topic.schema,
         overrides=dict(topic.overrides),
+        retention={name: configs[name] for name in restore.RETENTION_SETTINGS},
     )
 
 

@@ -13,6 +13,9 @@ from msgspec.structs import replace
 from rayqueue.errors import ConfigError, CorruptRemoteObject, UnknownTopicOrPartition
 from rayqueue.remote.manifests import Manifest, RemoteTopic, TopicDescriptor, find_topics, is_topic_directory
 from rayqueue.remote.store import ObjectExists, open_store
+from rayqueue.server.coordination.metadata import ClusterState, effective_configs
+
+RETENTION_SETTINGS = ("cleanup.policy", "retention.ms", "retention.bytes", "retention.records")
 
 
 def locate_topic(uri: str, name: str) -> RemoteTopic:
@@ -46,6 +49,14 @@ def describe_stored(topic: RemoteTopic) -> TopicDescriptor:
         raise UnknownTopicOrPartition(f"{topic.uri} has no topic, or the topic has been deleted.")
     partitions = max([descriptor.partitions, *(number + 1 for number in topic.stored_partitions())])
     return replace(descriptor, partitions=partitions)
+
+
+def overrides_for(state: ClusterState, descriptor: TopicDescriptor) -> dict[str, str]:
+    """Returns the settings of the restored topic. It keeps its retention even if this cluster has other defaults."""
+    defaults = effective_configs({}, state.topic_defaults, descriptor.replication_factor)
+    return {
+        name: value for name, value in descriptor.retention.items() if value != defaults[name]
+    } | descriptor.overrides
 
 
 def take_topic(topic: RemoteTopic) -> TopicDescriptor:

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.iceberg import catalog_location
 from rayqueue.errors import ConfigError, RemoteStorageError, StorageError
 from rayqueue.protocol.api import Api, Empty
-from rayqueue.protocol.controller import AlterConfigRequest, CreateTopicsRequest
-from rayqueue.protocol.tiering import CHECK_CATALOG, CHECK_STORE, CheckCatalogRequest, CheckStoreRequest
+from rayqueue.protocol.controller import AlterConfigRequest, CreateTopicsRequest, TopicSpec
+from rayqueue.protocol.tiering import (
+    CHECK_CATALOG,
+    CHECK_STORE,
+    AttachTopicRequest,
+    CheckCatalogRequest,
+    CheckStoreRequest,
+)
 from rayqueue.remote.manifests import mark_store
 from rayqueue.remote.store import ObjectExists, ObjectMissing, open_store
 from rayqueue.server.coordination.metadata import ICEBERG_ENABLE, ClusterState
@@ -47,19 +53,26 @@ async def check_settings(state: ClusterState, given: Mapping[str, str | None], a
 
 
 async def check_topic_request(state: ClusterState, request: Any, ask_brokers: AskBrokers) -> None:
-    """Checks the store and the catalog if a client's request makes a topic use them. It raises `ConfigError`."""
+    """Checks the store and the catalog if a request makes a topic use them. It raises `ConfigError`."""
+    if isinstance(request, AttachTopicRequest) and request.validate_only:  # The old cluster is not fenced yet.
+        store_uri = request.uri.rpartition("/")[0]
+        await _check_store(store_uri, f"the store {store_uri}", ask_brokers)
     if (uri := state.config.remote_storage_uri) and _topics_that_enable(request, "remote.storage.enable"):
         await _check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
     if topics := _topics_that_enable(request, ICEBERG_ENABLE):
         await _check_catalogs(state, state.config, topics, ask_brokers)
 
 
-def _topics_that_enable(request: Any, setting: str) -> list[str]:
+def _topics_that_enable(request: object, setting: str) -> list[str]:
     """Returns the topics for which a request sets a setting to true. The controller reports an invalid value."""
-    topics: list[Any] = [request] if isinstance(request, AlterConfigRequest) else []
+    topics: Sequence[AlterConfigRequest | TopicSpec] = []
+    if isinstance(request, AlterConfigRequest):
+        topics = [request]
+    elif isinstance(request, CreateTopicsRequest):
+        topics = request.topics
     return [
         topic.name
-        for topic in (request.topics if isinstance(request, CreateTopicsRequest) else topics)
+        for topic in topics
         for name, value in topic.configs.items()
         if name.replace("_", ".") == setting and str(value).strip().lower() == "true"
     ]

@@ -29,7 +29,15 @@ from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.format.segment import LogSlice
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.controller import RemotePointer
-from rayqueue.remote.manifests import DataFile, Manifest, RemoteTopic, RetiredFile, TopicDescriptor, data_file_name
+from rayqueue.remote.manifests import (
+    DataFile,
+    Manifest,
+    RemoteTopic,
+    RetiredFile,
+    TableState,
+    TopicDescriptor,
+    data_file_name,
+)
 from rayqueue.remote.parquet_files import FileReader, FileWriter, rows_between, to_file_rows
 from rayqueue.server.tiering.policies import choose_merge, count_expired
 
@@ -105,7 +113,7 @@ class PartitionUploader:
         self._has_orphans = False  # Whether a failed attempt has left files that only the next commit makes garbage.
         self._may_merge = True  # Whether the files or the settings have changed since the last search for a merge.
         self._config: TopicConfig | None = None
-        self._oldest_in_table = 0  # See `TableState.oldest_manifests`.
+        self._table: TableState | None = None
         self._table_read_ms = 0
         # The records of an earlier leader may have been waiting for some time, so the first upload starts immediately.
         self._waiting_since_ms: int | None = 0
@@ -117,18 +125,18 @@ class PartitionUploader:
             self._config, self._may_merge = state.config, True
         if abs(now_ms - self._loaded_ms) >= RELOAD_INTERVAL_MS:
             self._manifest = None
-        if (manifest := self._manifest) is None:
-            return True
-        if state.status.last_stable_offset <= manifest.end_offset:
+        manifest = self._manifest
+        if state.status.last_stable_offset <= (manifest or state.pointer).end_offset:
             self._waiting_since_ms = None
         elif self._waiting_since_ms is None or self._waiting_since_ms > now_ms:
             self._waiting_since_ms = now_ms
         return (
-            self._has_orphans
+            manifest is None
+            or self._has_orphans
             or self._may_merge
             or self._is_upload_due(manifest, state)
             or self._start_offset(manifest, state) > manifest.start_offset
-            or any(self._may_delete(file, state) for file in manifest.retired[:1])
+            or any(self._may_delete(file, state) for file in manifest.retired)
             or self._is_table_read_due(manifest, state)
         )
 
@@ -146,7 +154,7 @@ class PartitionUploader:
         changed = self._without_deleted(manifest, state)
         if self._is_upload_due(changed, state):
             changed = await self._upload(changed, state)
-        elif self._may_merge or changed != manifest:
+        elif self._may_merge and changed == manifest:  # A merge that keeps failing must not hold back other changes.
             changed = await self._merge(changed, state)
         if changed != manifest or self._has_orphans:
             has_garbage = self._has_orphans or not set(manifest.retired) <= set(changed.retired)
@@ -221,8 +229,11 @@ class PartitionUploader:
     def _may_delete(self, file: RetiredFile, state: UploadState) -> bool:
         # A table can show the file only if it was enabled before the file was retired. Metadata that has the retirement
         # therefore also has that setting.
-        oldest_needed = self._oldest_in_table if state.config.iceberg_enable else state.pointer.sequence
-        return file.sequence <= oldest_needed and self._has_delay_passed(file, state)
+        if file.sequence > state.pointer.sequence or not self._has_delay_passed(file, state):
+            return False
+        if not state.config.iceberg_enable:
+            return True
+        return self._table is not None and not self._table.needs(self._partition, file)
 
     def _has_delay_passed(self, file: RetiredFile, state: UploadState) -> bool:
         return self._services.wall_ms() - file.retired_ms >= state.config.file_delete_delay_ms
@@ -236,8 +247,7 @@ class PartitionUploader:
         )
 
     async def _read_table_state(self) -> None:
-        table = await self._services.run(self.topic.table_states.newest)
-        self._oldest_in_table = 0 if table is None else table.oldest_manifest(self._partition)
+        self._table = await self._services.run(self.topic.table_states.newest)
         self._table_read_ms = self._services.wall_ms()
 
     def _without_deleted(self, manifest: Manifest, state: UploadState) -> Manifest:
