@@ -64,6 +64,7 @@ from rayqueue.server.data_files import (
     write_json,
 )
 from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions
+from rayqueue.server.permissions import PERMISSIONS
 
 log = logging.getLogger(__name__)
 
@@ -158,6 +159,8 @@ class Actor(ABC, Generic[Options]):
             ),
             client_token=options.token,
             member_token=options.member_token,
+            metadata=self.current_state,
+            permissions=PERMISSIONS,
             tls=self._tls.server,
             max_request_bytes=config.socket_request_max_bytes,
             max_in_flight=config.max_in_flight_requests,
@@ -172,6 +175,8 @@ class Actor(ABC, Generic[Options]):
         self._started_ms = wall_ms()
         self._stored_level = FIRST_LEVEL  # No release is too old for this level, so it needs no file.
         self._status: tuple[str, BaseException | None] = ("starting", None)
+        self._checked_state: ClusterState | None = None
+        self._checked_revocations = 0
         self._locks: list[ProcessLock] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -186,6 +191,14 @@ class Actor(ABC, Generic[Options]):
     @abstractmethod
     async def run(self) -> None:
         """Brings the actor up. The task is cancelled when the actor stops. The loop continues if it returns."""
+
+    @abstractmethod
+    def current_state(self) -> ClusterState:
+        """Returns the metadata by which the actor authenticates and authorizes users.
+
+        Raises:
+            BrokerNotAvailable: The actor's copy is incomplete.
+        """
 
     async def close(self) -> None:
         """Releases the subclass's resources, also after an incomplete start.
@@ -305,6 +318,12 @@ class Actor(ABC, Generic[Options]):
         config = self.config
         config.update(stored, scopes)
         self.server.set_limits(config.socket_request_max_bytes, config.max_in_flight_requests, config.queued_max_bytes)
+
+    def apply_revocations(self, state: ClusterState) -> None:
+        """Ends the connections that have lost a permission. Call it after each change of `current_state`."""
+        if state is not self._checked_state or state.revocations != self._checked_revocations:
+            self._checked_state, self._checked_revocations = state, state.revocations
+            self.server.apply_revocations()
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs a background task until it returns or the actor stops. An exception in the task is fatal."""
@@ -575,7 +594,14 @@ class BrokerActor(Actor[BrokerOptions]):
         super().__init__(role, options, options.broker_id, **keywords)
         self.broker_id = options.broker_id
         self.metadata = MetadataLoader(self._metadata_loaded, self.halt)
-        self.coordinator = CoordinatorClient(self.connector, self.incarnation, self.config, self.metadata, self.spawn)
+        self.coordinator = CoordinatorClient(
+            self.connector,
+            self.incarnation,
+            self.config,
+            self.metadata,
+            self.spawn,
+            omits_credentials=role == "console",
+        )
         self.registered = False
         self._applies_in_background = applies_in_background
         self._registration_index = 0
@@ -588,6 +614,11 @@ class BrokerActor(Actor[BrokerOptions]):
     @abstractmethod
     def registered_incarnation(self, state: ClusterState) -> str | None:
         """Returns the incarnation that is registered in this actor's place, or None if there is none."""
+
+    def current_state(self) -> ClusterState:
+        if not self.registered:
+            raise BrokerNotAvailable(f"The {self._name} is starting. Retry later.")
+        return self.metadata.state
 
     def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
         """Handles a change of the metadata. The first call is made when the metadata contains the registration.
@@ -660,6 +691,7 @@ class BrokerActor(Actor[BrokerOptions]):
             self.apply_settings(state.config, [Scope.DYNAMIC])
             self.pending_settings = self.config.differing(state.config, [Scope.RESTART])
         is_first, self.registered = not self.registered, True
+        self.apply_revocations(state)
         self.on_metadata(state, records, index, is_snapshot or is_first)
         if not self._applies_in_background:
             self.coordinator.report_applied(index)

@@ -47,7 +47,7 @@ from rayqueue.net.addresses import format_addresses
 from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import controller as rpc
-from rayqueue.protocol import tiering
+from rayqueue.protocol import security, tiering
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.health import ControllerReport, ProcessReport
 from rayqueue.server.cluster_service import describe_or_create
@@ -112,6 +112,12 @@ COMMAND_APIS: tuple[Api[Any, Any], ...] = (
     rpc.DESCRIBE_GROUP_CONFIG,
     rpc.ALTER_GROUP_CONFIG,
     rpc.OPEN_QUEUE,
+    security.ALTER_USER,
+    security.DELETE_USER,
+    security.DESCRIBE_USERS,
+    security.CREATE_ACLS,
+    security.DELETE_ACLS,
+    security.DESCRIBE_ACLS,
     rpc.CREATE_INTERNAL_TOPIC,
     rpc.ALTER_PARTITIONS,
     rpc.RESIGN,
@@ -373,6 +379,12 @@ class Coordinator(Actor[CoordinatorOptions]):
 
     # Requests
 
+    def current_state(self) -> ClusterState:
+        node = self._open_node()
+        if node.controller is None:  # A standby may still be replaying its log.
+            raise NotController(f"Coordinator {self.options.coordinator_id} is not the active coordinator.")
+        return node.image.state
+
     async def submit(self, request: Any) -> Any:
         """Passes a request to the controller and returns its response.
 
@@ -529,6 +541,8 @@ class Coordinator(Actor[CoordinatorOptions]):
                 log.info("Became the active coordinator in epoch %d, at metadata index %d", effect.epoch, effect.end)
                 self._publisher.set_epoch(effect.epoch)
                 self._set_quorum_role("active")
+                if self.active:  # It may have served clients in an earlier epoch.
+                    self.apply_revocations(node.image.state)
             case raft.StepDown():
                 log.warning("Stepped down as the active coordinator of epoch %d: %s", effect.epoch, effect.reason)
                 self._publisher.set_epoch(rpc.NOT_ACTIVE)
@@ -548,6 +562,8 @@ class Coordinator(Actor[CoordinatorOptions]):
         state = node.image.state
         self._set_cluster_id(state.cluster_id)
         self.store_feature_level(state.feature_level)
+        if self.active:
+            self.apply_revocations(state)
         # The replay after a restart repeats settings that are older than those of the start.
         if state.settings.version >= self.options.settings.version and state.settings != self._settings:
             self._on_settings_changed(state)

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from rayqueue.data.writer import TopicWrite, written_by
     from rayqueue.producer import Producer
     from rayqueue.queue import Empty, Full, Queue
+    from rayqueue.security.acls import Acl
     from rayqueue.share_consumer import ShareConsumer
     from rayqueue.stage.api import Stage, get_stage, map_topic
     from rayqueue.stage.status import StageStatus
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
 __all__ = [
     "OFFSET_BEGINNING",
     "OFFSET_END",
+    "Acl",
     "AdminClient",
     "ConfigError",
     "Consumer",
@@ -95,6 +97,7 @@ __all__ = [
 
 # Maps each lazily imported name to the module that defines it.
 _LAZY = {
+    "Acl": "rayqueue.security.acls",
     "AdminClient": "rayqueue.admin",
     "Consumer": "rayqueue.consumer",
     "Empty": "rayqueue.queue",

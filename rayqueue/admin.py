@@ -23,6 +23,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionDescription,
     PartitionReassignment,
     TopicDescription,
+    UserDescription,
     format_partitions,
 )
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendResult, open_queue_request
@@ -38,6 +39,7 @@ from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
+from rayqueue.security.acls import Acl
 from rayqueue.types import TopicPartition
 
 __all__ = [
@@ -58,6 +60,7 @@ __all__ = [
     "TopicDescription",
     "TopicRestore",
     "TransactionDescription",
+    "UserDescription",
 ]
 
 T = TypeVar("T")
@@ -370,6 +373,68 @@ class AdminClient:
             RequestTimeout: A replica did not apply the change within 30 seconds. The change is not rolled back.
         """
         self._run(AdminCore.alter_cluster_config, config)
+
+    def create_user(self, name: str, password: str | None = None) -> None:
+        """Creates a user, who can do nothing until an ACL allows it. The cluster receives only salted hashes (KIP-554).
+
+        Args:
+            name: 1 to 255 printable characters.
+            password: 1 to 512 printable characters. Without a password, the user can log in only with a certificate
+                whose common name is `name`.
+
+        Raises:
+            UserAlreadyExists: A user has this name.
+            ConfigError: The name or the password is invalid.
+        """
+        self._run(AdminCore.set_user, name, password, False)
+
+    def alter_user(self, name: str, password: str) -> None:
+        """Replaces the password of a user. The user's open connections continue.
+
+        Raises:
+            UserNotFound: The user does not exist.
+            ConfigError: The password is invalid.
+        """
+        self._run(AdminCore.set_user, name, password, True)
+
+    def delete_user(self, name: str) -> None:
+        """Deletes a user and ends its connections. As in Kafka, its ACLs remain.
+
+        Raises:
+            UserNotFound: The user does not exist.
+        """
+        self._run(AdminCore.delete_user, name)
+
+    def list_users(self) -> list[UserDescription]:
+        """Returns the users in the order of their names."""
+        return self._run(AdminCore.list_users)
+
+    def create_acls(self, acls: Iterable[Acl]) -> None:
+        """Adds the ACLs that do not exist yet (KIP-140). They are in effect in all processes when the method returns.
+
+        Raises:
+            ConfigError: The cluster would have more than 50,000 ACLs.
+        """
+        self._run(AdminCore.create_acls, acls)
+
+    def list_acls(self, **fields: str | None) -> list[Acl]:
+        """Returns the ACLs in sorted order.
+
+        Args:
+            **fields: Values that the fields of an `Acl` must have, such as `user="ana"`. With `applies_to="orders"`,
+                the result has the ACLs that apply to that name, also through a prefix or `*`.
+
+        Raises:
+            ConfigError: A field is unknown or invalid.
+        """
+        return self._run(AdminCore.list_acls, fields)
+
+    def delete_acls(self, acls: Iterable[Acl]) -> None:
+        """Removes ACLs, such as a result of `list_acls`. It is no error if one does not exist.
+
+        A connection that has used a permission which its user loses is closed before the method returns.
+        """
+        self._run(AdminCore.delete_acls, acls)
 
     def preview_config_change(self, config: Mapping[str, Any], topic: str | None = None) -> list[AffectedTopic]:
         """Validates a change of settings without applying it, and returns the topics that would lose records.

@@ -35,6 +35,7 @@ from rayqueue.client.admin.descriptions import (
     OffsetReset,
     PartitionReassignment,
     TopicDescription,
+    UserDescription,
 )
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendResult, open_queue_request
 from rayqueue.client.admin.restores import TopicRestore
@@ -81,6 +82,7 @@ from rayqueue.config.clients import AdminConfig, ConsumerConfig, ShareConsumerCo
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.health.status import ClusterStatus
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
+from rayqueue.security.acls import Acl
 from rayqueue.types import ConsumerGroupMetadata, RecordMetadata, TopicPartition, Watermarks
 
 if TYPE_CHECKING:
@@ -253,6 +255,34 @@ class AdminClient:
     async def alter_cluster_config(self, config: Mapping[str, Any]) -> None:
         """Changes the cluster's settings. See `rayqueue.AdminClient.alter_cluster_config`."""
         await self._run(AdminCore.alter_cluster_config, config)
+
+    async def create_user(self, name: str, password: str | None = None) -> None:
+        """Creates a user. See `rayqueue.AdminClient.create_user`."""
+        await self._run(AdminCore.set_user, name, password, False)
+
+    async def alter_user(self, name: str, password: str) -> None:
+        """Replaces the password of a user. See `rayqueue.AdminClient.alter_user`."""
+        await self._run(AdminCore.set_user, name, password, True)
+
+    async def delete_user(self, name: str) -> None:
+        """Deletes a user and ends its connections. See `rayqueue.AdminClient.delete_user`."""
+        await self._run(AdminCore.delete_user, name)
+
+    async def list_users(self) -> list[UserDescription]:
+        """Returns the users. See `rayqueue.AdminClient.list_users`."""
+        return await self._run(AdminCore.list_users)
+
+    async def create_acls(self, acls: Iterable[Acl]) -> None:
+        """Adds ACLs. See `rayqueue.AdminClient.create_acls`."""
+        await self._run(AdminCore.create_acls, acls)
+
+    async def list_acls(self, **fields: str | None) -> list[Acl]:
+        """Returns the ACLs. See `rayqueue.AdminClient.list_acls`."""
+        return await self._run(AdminCore.list_acls, fields)
+
+    async def delete_acls(self, acls: Iterable[Acl]) -> None:
+        """Removes ACLs. See `rayqueue.AdminClient.delete_acls`."""
+        await self._run(AdminCore.delete_acls, acls)
 
     async def preview_config_change(self, config: Mapping[str, Any], topic: str | None = None) -> list[AffectedTopic]:
         """Returns the topics that would lose records. See `rayqueue.AdminClient.preview_config_change`."""

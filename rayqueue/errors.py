@@ -47,9 +47,51 @@ class ProcessReplaced(ClusterMismatch):
 
 
 class AuthenticationError(RayQueueError):
-    """The cluster's token is missing or wrong."""
+    """The cluster's token, or a user's name or password, is missing or wrong."""
 
     code = 58
+
+
+class AuthorizationError(RayQueueError):
+    """The user lacks a permission. The error does not show whether the resource exists. Catch this base class."""
+
+    code = 1080
+
+
+class TopicAuthorizationFailed(AuthorizationError):
+    """The user lacks a permission on a topic."""
+
+    code = 29
+
+
+class GroupAuthorizationFailed(AuthorizationError):
+    """The user lacks a permission on a group."""
+
+    code = 30
+
+
+class ClusterAuthorizationFailed(AuthorizationError):
+    """The user lacks a permission on the cluster."""
+
+    code = 31
+
+
+class TransactionalIdAuthorizationFailed(AuthorizationError):
+    """The user lacks a permission on a transactional id."""
+
+    code = 53
+
+
+class UserNotFound(RayQueueError):
+    """The user, or its credential for a mechanism, does not exist."""
+
+    code = 91
+
+
+class UserAlreadyExists(RayQueueError):
+    """A user with this name already exists."""
+
+    code = 92
 
 
 class ProtocolError(RayQueueError):

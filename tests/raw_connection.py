@@ -12,15 +12,18 @@ import pyarrow as pa
 from rayqueue.errors import BrokerNotAvailable, RequestTimeout, from_code
 from rayqueue.net import framing
 from rayqueue.net.framing import NO_CLIENT_ID, REQUEST_HEADER, RESPONSE_HEADER, RESPONSE_HEADER_END, SIZE
-from rayqueue.protocol.api import HANDSHAKE, Api, HandshakeRequest, encode
+from rayqueue.protocol.api import AUTHENTICATE, HANDSHAKE, Api, AuthenticateMessage, HandshakeRequest, encode
 
 TIMEOUT_S = 30.0
 
 
 class RawConnection:
-    """An authenticated connection to one server. Responses are returned in the order of their arrival."""
+    """An authenticated connection to one server. Responses are returned in the order of their arrival.
 
-    def __init__(self, host: str, port: int, token: str | None = None) -> None:
+    With `user`, the connection logs in with PLAIN, and `token` is the password.
+    """
+
+    def __init__(self, host: str, port: int, token: str | None = None, user: str | None = None) -> None:
         try:
             self._socket = socket.create_connection((host, port), TIMEOUT_S)
         except OSError as error:
@@ -28,6 +31,8 @@ class RawConnection:
         self._correlation_id = 0
         try:
             framing.configure_socket(self._socket, detect_unacknowledged=False)
+            if user is not None:
+                self.call(AUTHENTICATE, AuthenticateMessage("PLAIN", f"\0{user}\0{token}".encode()))
             self._write(framing.build_frame(framing.handshake_header(0, "test"), encode(HandshakeRequest(token or ""))))
             self.handshake = HANDSHAKE.decode_response(self.receive()[0])
         except BaseException:

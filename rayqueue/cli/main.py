@@ -15,6 +15,7 @@ import click
 
 import rayqueue
 from rayqueue.cli import output
+from rayqueue.cli.acl import acl_commands
 from rayqueue.cli.broker import broker_commands, quorum_commands
 from rayqueue.cli.cluster import exit_on_signal, restart, shutdown, start, status, upgrade
 from rayqueue.cli.config import config_commands
@@ -28,6 +29,7 @@ from rayqueue.cli.queue import queue_commands
 from rayqueue.cli.stage import stage_commands
 from rayqueue.cli.topic import topic_commands
 from rayqueue.cli.transaction import transaction_commands
+from rayqueue.cli.user import user_commands
 from rayqueue.config.settings import CONFIG_CLASSES
 from rayqueue.errors import RayQueueError
 
@@ -40,6 +42,8 @@ _COMMAND_EQUIVALENTS = {
     "brokers": "broker list",
     "transactions": "transaction list",
     "stages": "stage list",
+    "users": "user list",
+    "acls": "acl list",
 }
 _OPTION_HINTS = {
     "--from-beginning": "Use '-o start'.",
@@ -181,6 +185,8 @@ for _command in (
     queue_commands,
     transaction_commands,
     stage_commands,
+    user_commands,
+    acl_commands,
     log_commands,
     quorum_commands,
 ):

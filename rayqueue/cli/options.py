@@ -6,8 +6,9 @@ import functools
 import os
 import re
 import socket
+import sys
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -16,6 +17,7 @@ from rayqueue.cli import output
 from rayqueue.config.settings import parse_size
 from rayqueue.errors import BrokerNotAvailable
 from rayqueue.net.addresses import format_address, parse_addresses
+from rayqueue.security.sasl import MECHANISMS
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient
@@ -40,6 +42,11 @@ class ConnectionOptions:
     token: str | None
     security_protocol: str
     ssl_ca_location: str | None
+    ssl_certificate_location: str | None = None
+    ssl_key_location: str | None = None
+    username: str | None = None
+    sasl_mechanism: str = "SCRAM-SHA-256"
+    password: str | None = field(default=None, repr=False)
 
     @property
     def through_ray(self) -> bool:
@@ -63,6 +70,11 @@ class ConnectionOptions:
             "token": self.token,
             "security.protocol": self.security_protocol,
             "ssl.ca.location": self.ssl_ca_location,
+            "ssl.certificate.location": self.ssl_certificate_location,
+            "ssl.key.location": self.ssl_key_location,
+            "sasl.username": self.username,
+            "sasl.password": self.password,
+            "sasl.mechanism": self.sasl_mechanism,
         }
 
     def admin(self) -> AdminClient:
@@ -138,6 +150,14 @@ throttle_option = click.option(
 )
 
 
+def _password(username: str) -> str:
+    if password := os.environ.get("RAYQUEUE_PASSWORD"):
+        return password
+    if not sys.stdin.isatty():
+        raise click.UsageError(f"Set RAYQUEUE_PASSWORD to the password of user {username!r}.")
+    return click.prompt(f"Password of {username}", hide_input=True, err=True)
+
+
 def connection_options(command: F) -> F:
     """Add the options that locate a cluster. The command receives them as one `connection` argument."""
 
@@ -171,6 +191,33 @@ def connection_options(command: F) -> F:
         help="PEM file with the CA certificates that verify the brokers. Default: $RAYQUEUE_SSL_CA_LOCATION, or else "
         "the file is found through Ray, or the system's certificates apply.",
     )
+    @click.option(
+        "--ssl-certificate-location",
+        envvar="RAYQUEUE_SSL_CERTIFICATE_LOCATION",
+        metavar="FILE",
+        help="PEM file with the certificate of a user. Default: $RAYQUEUE_SSL_CERTIFICATE_LOCATION.",
+    )
+    @click.option(
+        "--ssl-key-location",
+        envvar="RAYQUEUE_SSL_KEY_LOCATION",
+        metavar="FILE",
+        help="PEM file with the key of that certificate. Default: $RAYQUEUE_SSL_KEY_LOCATION, or else the key is in the "
+        "certificate's file.",
+    )
+    @click.option(
+        "--username",
+        envvar="RAYQUEUE_USERNAME",
+        metavar="USER",
+        help="Log in as this user instead of with a token. The command takes the password from $RAYQUEUE_PASSWORD, or "
+        "asks for it. Default: $RAYQUEUE_USERNAME.",
+    )
+    @click.option(
+        "--sasl-mechanism",
+        envvar="RAYQUEUE_SASL_MECHANISM",
+        type=click.Choice(MECHANISMS, case_sensitive=False),
+        default="SCRAM-SHA-256",
+        help="Mechanism with which the user logs in. Default: $RAYQUEUE_SASL_MECHANISM, or else SCRAM-SHA-256.",
+    )
     @name_option
     @functools.wraps(command)
     def wrapper(
@@ -179,11 +226,21 @@ def connection_options(command: F) -> F:
         token: str | None,
         security_protocol: str | None,
         ssl_ca_location: str | None,
+        ssl_certificate_location: str | None,
+        ssl_key_location: str | None,
+        username: str | None,
+        sasl_mechanism: str,
         cluster: str,
         **kwargs: Any,
     ) -> Any:
-        protocol = security_protocol or ("ssl" if ssl_ca_location else "plaintext")
-        connection = ConnectionOptions(bootstrap_servers, cluster, token, protocol, ssl_ca_location)
+        protocol = security_protocol or ("ssl" if ssl_ca_location or ssl_certificate_location else "plaintext")
+        connection = ConnectionOptions(
+            bootstrap_servers, cluster, token, protocol, ssl_ca_location, ssl_certificate_location, ssl_key_location
+        )
+        if username is not None:
+            connection = replace(
+                connection, token=None, username=username, sasl_mechanism=sasl_mechanism, password=_password(username)
+            )
         return command(*args, connection=connection, **kwargs)
 
     return wrapper  # type: ignore[return-value]

@@ -38,6 +38,9 @@ from rayqueue.errors import ConfigError
 # The same limit as for a topic name.
 BY_DURATION = "by_duration"
 
+# A client that has not logged in can send only 4 KiB.
+MAX_PASSWORD_CHARACTERS = 512
+
 # A partition leader keeps the sequence numbers of this many batches per producer to detect duplicates.
 _IDEMPOTENT_MAX_IN_FLIGHT = 5
 _ISO_DURATION = re.compile(r"P(?!$)(?:(\d+)D)?(?:T(?=\d)(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?", re.ASCII)
@@ -75,7 +78,19 @@ def _cluster_name(value: Any) -> str:
 
 
 def _security_protocol(value: Any) -> str:
-    return one_of("PLAINTEXT", "SSL")(str(value).upper())
+    """Also accepts Kafka's names for SASL, which a client uses whenever it has a user name."""
+    return one_of("PLAINTEXT", "SSL")(str(value).upper().removeprefix("SASL_"))
+
+
+def _sasl_mechanism(value: Any) -> str:
+    return one_of("SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN")(str(value).upper())
+
+
+def password(value: Any) -> str:
+    """Validates a password. Unlike the errors of other settings, its `ConfigError` omits the value."""
+    if not (isinstance(value, str) and 0 < len(value) <= MAX_PASSWORD_CHARACTERS and value.isprintable()):
+        raise ConfigError(f"A password must be a string of 1 to {MAX_PASSWORD_CHARACTERS} printable characters.")
+    return value
 
 
 def _transactional_id(value: Any) -> str:
@@ -175,11 +190,31 @@ class CommonConfig(Config, kind="client"):
         "Ray.",
         secret=True,
     )
+    sasl_username: str | None = setting(
+        None,
+        optional(text),
+        "Name of the user as which the client logs in. The client then has only that user's permissions, and uses no "
+        "token.",
+        aliases=["sasl.plain.username"],
+    )
+    sasl_password: str | None = setting(
+        None,
+        optional(password),
+        "Password of the user in `sasl.username`.",
+        aliases=["sasl.plain.password"],
+        secret=True,
+    )
+    sasl_mechanism: str = setting(
+        "SCRAM-SHA-256",
+        _sasl_mechanism,
+        "Mechanism with which a user logs in: `SCRAM-SHA-256`, `SCRAM-SHA-512`, or `PLAIN`, which sends the password.",
+        aliases=["sasl.mechanisms"],
+    )
     security_protocol: str = setting(
         "PLAINTEXT",
         _security_protocol,
         "Protocol of the connections to the cluster: `PLAINTEXT`, or `SSL` for TLS. If `bootstrap.servers` is `auto`, "
-        "the client uses TLS whenever the cluster does.",
+        "the client uses TLS whenever the cluster does. `SASL_PLAINTEXT` and `SASL_SSL` are synonyms.",
     )
     ssl_ca_location: str | None = setting(
         None,
@@ -192,8 +227,8 @@ class CommonConfig(Config, kind="client"):
     ssl_certificate_location: str | None = setting(
         None,
         optional(path),
-        "Path of the PEM file with the client's certificate chain, for a TLS proxy that requires one. The brokers "
-        "authenticate clients by their token.",
+        "Path of the PEM file with the client's certificate chain. Without a token or a password, the client logs in "
+        "as the user whose name is the certificate's common name.",
         aliases=["ssl.certfile"],
     )
     ssl_key_location: str | None = setting(
@@ -233,6 +268,10 @@ class CommonConfig(Config, kind="client"):
     )
 
     def __post_init__(self) -> None:
+        if (self.sasl_username is None) != (self.sasl_password is None):
+            raise ConfigError("sasl.username and sasl.password must be set together.")
+        if self.sasl_username is not None and self.token:
+            raise ConfigError("A client logs in with either token or sasl.username. Omit one of them.")
         if self.ssl_key_location and not self.ssl_certificate_location:
             raise ConfigError("ssl.key.location requires ssl.certificate.location.")
         has_tls_files = self.ssl_ca_location or self.ssl_certificate_location

@@ -45,7 +45,7 @@ _UNSUPPORTED = {
     "brokers": "Pass the addresses as 'bootstrap.servers'.",
     "topic": _PASS_TOPIC,
     "topics": _PASS_TOPIC,
-    "sasl.": "rayqueue's clients do not use SASL. They authenticate with the setting 'token'.",
+    "sasl.": "rayqueue's clients need only sasl.username, sasl.password and sasl.mechanism.",
 }
 
 

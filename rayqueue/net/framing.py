@@ -73,10 +73,10 @@ def build_frame(header: bytes, message: bytes, buffers: Sequence[Buffer] = ()) -
     return [b"".join(head), *(memoryview(buffer).cast("B") for buffer in buffers if len(buffer))]
 
 
-def handshake_header(correlation_id: int, client_id: str) -> bytes:
-    """Returns the request header of the handshake. No other native request repeats the client id."""
+def handshake_header(correlation_id: int, client_id: str, api: Api[Any, Any] = HANDSHAKE) -> bytes:
+    """Returns the header of the handshake or of a request before it. No later request repeats the client id."""
     name = client_id.encode()[:MAX_CLIENT_ID_BYTES]
-    return REQUEST_HEADER.pack(HANDSHAKE.key, HANDSHAKE.max_version, correlation_id, len(name)) + name
+    return REQUEST_HEADER.pack(api.key, api.max_version, correlation_id, len(name)) + name
 
 
 def split_body(frame: memoryview, start: int, copy: bool) -> tuple[memoryview, list[Buffer]]:

@@ -80,7 +80,7 @@ class RejectionCounter:
 
     def _count(self, client: object, topic: str, error: str, message: str, is_missing_topic: bool) -> None:
         now_ms = self._clock()
-        peer, message = _printable(str(client), MAX_CLIENT_CHARACTERS), _printable(message, MAX_MESSAGE_CHARACTERS)
+        peer, message = printable(str(client), MAX_CLIENT_CHARACTERS), printable(message, MAX_MESSAGE_CHARACTERS)
         with self._lock:
             counts, key = self._by_topic[error], topic
             if not (topic in counts or (is_topic_name(topic) and _make_room(counts, now_ms))):
@@ -101,7 +101,7 @@ def _make_room(topics: dict[str, Rejection], now_ms: int) -> bool:
     return len(topics) < MAX_TOPICS_PER_ERROR
 
 
-def _printable(text: str, limit: int) -> str:
+def printable(text: str, limit: int) -> str:
     """Shortens a text that a client can influence, and replaces the characters that would control a terminal."""
     if len(text) > limit:
         text = text[: limit - 3] + "..."

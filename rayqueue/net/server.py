@@ -9,7 +9,6 @@ All methods must be called on the process's event loop.
 from __future__ import annotations
 
 import asyncio
-import hmac
 import inspect
 import logging
 import mmap
@@ -18,7 +17,7 @@ import socket
 import ssl
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -34,7 +33,10 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.net import framing
+from rayqueue.net.access import AccessControl, Login, Permission
+from rayqueue.net.addresses import format_address
 from rayqueue.net.admission import UnauthenticatedConnections
+from rayqueue.net.audit import AuditEvent
 from rayqueue.net.connection import WRITE_BUFFER_BYTES, Allocator, FramedConnection, receive_buffer
 from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, SMALL_FRAME_BYTES, Buffer
 from rayqueue.net.memory import Charges, MemoryAccount
@@ -42,9 +44,11 @@ from rayqueue.net.rejections import RejectionCounter
 from rayqueue.net.scheduler import FairScheduler, Principal, Share
 from rayqueue.net.stream import UNAUTHENTICATED_READ_BYTES, TlsStream
 from rayqueue.protocol.api import (
+    AUTHENTICATE,
     FIRST_NATIVE_KEY,
     HANDSHAKE,
     Api,
+    AuthenticateMessage,
     HandshakeRequest,
     HandshakeResponse,
     Identity,
@@ -53,6 +57,8 @@ from rayqueue.protocol.api import (
     malformed,
 )
 from rayqueue.protocol.metrics import Histogram
+from rayqueue.security.caller import Caller, SecurityMetadata
+from rayqueue.security.sasl import SaslServer
 
 log = logging.getLogger(__name__)
 
@@ -104,6 +110,8 @@ class Server:
         identity: This process. Its cluster id can be assigned later.
         client_token: The token that clients must present, or None to accept all clients.
         member_token: The token that the other processes of the cluster present.
+        metadata: Returns the users and the ACLs. See `AccessControl`.
+        permissions: What a user needs for each API. With `metadata`, it must have every API for clients.
         tls: The TLS context, or None for plaintext.
         max_request_bytes: The size of the largest request that a client may send.
         max_in_flight: The number of unanswered requests at which the server stops reading from a client.
@@ -113,6 +121,9 @@ class Server:
 
     Attributes:
         port: The port that the server listens on, or 0 before `listen`.
+        access: Authenticates the peers, and has the audit log.
+        permissions: The permission of each registered API for clients, by API key.
+        audited: The part of `permissions` for administrative changes.
         scheduler: Runs the work for the clients of this process.
         memory: The account for their requests and responses.
         unauthenticated: The connections that have not authenticated yet.
@@ -130,6 +141,8 @@ class Server:
         *,
         client_token: str | None,
         member_token: str,
+        metadata: Callable[[], SecurityMetadata] | None = None,
+        permissions: Mapping[Api[Any, Any], Permission] = {},
         tls: ssl.SSLContext | None = None,
         max_request_bytes: int = 100 << 20,
         max_in_flight: int = 64,
@@ -148,14 +161,17 @@ class Server:
         self.memory = MemoryAccount(queued_max_bytes)
         self.unauthenticated = UnauthenticatedConnections(MAX_UNAUTHENTICATED_WITH_TLS if tls else MAX_UNAUTHENTICATED)
         self.allocate = allocate
+        self.access = AccessControl(client_token, member_token, metadata)
+        self.permissions: dict[int, Permission] = {}
+        self.audited: dict[int, Permission] = {}
+        self._declared_permissions = None if metadata is None else permissions
         self.handlers: dict[int, tuple[Api[Any, Any], Callback[Any]]] = {HANDSHAKE.key: (HANDSHAKE, self._handshake)}
+        self.register_callback(AUTHENTICATE, self._authenticate)
         self.requires_token = bool(client_token)
         self.open_kafka_session: Callable[[ServerConnection], FrameHandler] | None = None
         self.request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
         self.kafka_request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
         self.rejections = RejectionCounter()
-        self._client_token = client_token
-        self._member_token = member_token
         self._tls = tls
         self._listener: asyncio.AbstractServer | None = None
         self._accepted = 0
@@ -196,8 +212,15 @@ class Server:
         """Adds an RPC whose handler responds through the connection, at any time and any number of times.
 
         A `RayQueueError` that the callback raises is sent to the peer and closes the connection.
+
+        Raises:
+            KeyError: Clients can send the request, but its permission is not declared.
         """
         assert api.key not in self.handlers, f"API key {api.key} is already registered."
+        if self._declared_permissions is not None and not api.members_only and api is not AUTHENTICATE:
+            permission = self.permissions[api.key] = self._declared_permissions[api]
+            if permission.audit is not None:
+                self.audited[api.key] = permission
         self.handlers[api.key] = api, callback
 
     async def listen(self, host: str, port: int) -> int:
@@ -221,6 +244,14 @@ class Server:
             connection.close()
         for task in list(self._tasks):
             task.cancel()
+        self.access.close()
+
+    def apply_revocations(self) -> None:
+        """Ends the connections of deleted users, and those that have used a permission which has been revoked."""
+        for connection in list(self._connections):
+            if connection.caller is not None and connection.caller.has_lost_access():
+                log.info("Closed the connection of %r, because its user has lost a permission", connection)
+                connection.close()
 
     def track(self, handler: Coroutine[Any, Any, Response]) -> asyncio.Task[Response]:
         """Runs the asynchronous part of a handler until it finishes or the server closes."""
@@ -254,32 +285,39 @@ class Server:
         self._connections.pop(connection, None)
         self.unauthenticated.remove(connection.close)
 
+    def _authenticate(
+        self, connection: ServerConnection, correlation_id: int, request: AuthenticateMessage, _: list[Buffer]
+    ) -> None:
+        if connection.principal is not Principal.NONE or connection.login is not None:
+            raise ProtocolError("The connection has already authenticated.")
+        exchange = connection.sasl = connection.sasl or self.access.start_sasl(request.mechanism)
+
+        async def respond() -> None:
+            try:
+                message, connection.login = await self.access.continue_sasl(connection, exchange, request.message)
+            except RayQueueError as error:
+                connection.reject(correlation_id, error)
+                return
+            connection.respond(AUTHENTICATE, correlation_id, AuthenticateMessage(request.mechanism, message))
+            connection.resume_reading()
+
+        connection.pause_reading()
+        connection.start_handler(respond(), len(request.message))
+
     def _handshake(
         self, connection: ServerConnection, correlation_id: int, request: HandshakeRequest, _: list[Buffer]
     ) -> None:
         if connection.principal is not Principal.NONE:
             raise ProtocolError("The connection has already completed its handshake.")
-        principal = self.authenticate(request.token)
+        if connection.sasl is not None and connection.login is None:
+            raise AuthenticationError("The SASL exchange is not complete.")
+        login = connection.login or (None if request.token else connection.certificate_login())
+        login = login or self.access.log_in_with_token(connection, request.token)
         self._check_identity(request)
-        connection.authenticated(principal)
+        connection.authenticated(login)
         versions = {key: (api.min_version, api.max_version) for key, (api, _) in self.handlers.items()}
         response = HandshakeResponse(self.identity, versions, connection.max_in_flight)
         connection.respond(HANDSHAKE, correlation_id, response)
-
-    def authenticate(self, token: str) -> Principal:
-        """Returns the principal that a token belongs to.
-
-        Raises:
-            AuthenticationError: The token is missing or wrong.
-        """
-        if hmac.compare_digest(token.encode(), self._member_token.encode()):
-            return Principal.MEMBER
-        if not self._client_token or hmac.compare_digest(token.encode(), self._client_token.encode()):
-            return Principal.CLIENT
-        raise AuthenticationError(
-            "The cluster's token is missing or wrong. Pass token=..., or set RAYQUEUE_TOKEN to the value that "
-            "`rayqueue start` printed."
-        )
 
     def _check_identity(self, request: HandshakeRequest) -> None:
         identity = self.identity
@@ -313,7 +351,7 @@ class Server:
             except Exception as error:
                 response = _to_wire_error(api, error)
         if not inspect.isawaitable(response):
-            self._send_outcome(api, connection, correlation_id, started_s, response)
+            self._send_outcome(api, connection, correlation_id, started_s, request, response)
             return
 
         async def finish() -> None:
@@ -326,7 +364,7 @@ class Server:
                 raise
             finally:
                 connection.request_finished()
-            self._send_outcome(api, connection, correlation_id, started_s, outcome)
+            self._send_outcome(api, connection, correlation_id, started_s, request, outcome)
 
         connection.request_started()
         if api.is_client_work:
@@ -335,8 +373,20 @@ class Server:
             self.track(finish())
 
     def _send_outcome(
-        self, api: Api[Any, Any], connection: ServerConnection, correlation_id: int, started_s: float, outcome: Any
+        self,
+        api: Api[Any, Any],
+        connection: ServerConnection,
+        correlation_id: int,
+        started_s: float,
+        request: Any,
+        outcome: Any,
     ) -> None:
+        if connection.caller is not None and not isinstance(outcome, RayQueueError):
+            try:
+                if (restrict := self.permissions[api.key].restrict) is not None:
+                    outcome = restrict(connection.caller, request, outcome)
+            except Exception as error:
+                outcome = _to_wire_error(api, error)
         if isinstance(outcome, RayQueueError):
             connection.fail(correlation_id, outcome)
         else:
@@ -367,6 +417,9 @@ class ServerConnection(FramedConnection):
         number: The position of this connection among those that the server has accepted.
         host: The peer's IP address.
         principal: What the peer has authenticated as.
+        caller: The user, or None if the peer is the superuser or a member, or has not authenticated.
+        sasl: The SASL exchange of a native client, once it has started.
+        login: The result of that exchange, which takes effect with the handshake.
         client_id: The name that the peer gave, for logs.
         callbacks: Callbacks that replace those of the server for this connection, by API key. The first request of a
             stream installs the method of its session here.
@@ -383,6 +436,9 @@ class ServerConnection(FramedConnection):
         self.number = number
         self.host = ""
         self.principal = Principal.NONE
+        self.caller: Caller | None = None
+        self.sasl: SaslServer | None = None
+        self.login: Login | None = None
         self.client_id = ""
         self.callbacks: dict[int, Callback[Any]] = {}
         self.scheduler = server.scheduler
@@ -392,6 +448,7 @@ class ServerConnection(FramedConnection):
         self._server = server
         self._kafka_session: FrameHandler | None = None
         self._versions: dict[int, int] = {}  # The version that the peer uses, by API key.
+        self._checked: Mapping[int, Permission] = {}  # The APIs that are authorized or audited for this peer.
         self._in_flight = 0
         self.max_in_flight = server.max_in_flight
         self._unauthenticated_requests = 0
@@ -404,8 +461,19 @@ class ServerConnection(FramedConnection):
             self._shared_buffer = self._shared_buffer[:UNAUTHENTICATED_READ_BYTES]
 
     def __repr__(self) -> str:
-        peer = self.transport.get_extra_info("peername") or ("unknown", 0)
-        return f"{self.client_id or self.principal.value} at {peer[0]}:{peer[1]}"
+        user = "" if self.caller is None else f" of user {self.caller.user!r}"
+        return f"{self.client_id or self.principal.value}{user} at {self.address}"
+
+    @property
+    def address(self) -> str:
+        """The peer's IP address and port."""
+        host, port, *_ = self.transport.get_extra_info("peername") or ("unknown", 0)
+        return format_address(host, port)
+
+    @property
+    def user(self) -> str | None:
+        """The name of the peer's user, or None if `caller` is None."""
+        return None if self.caller is None else self.caller.user
 
     @property
     def is_kafka(self) -> bool:
@@ -643,7 +711,7 @@ class ServerConnection(FramedConnection):
                 raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
             key, version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
             self._correlation_id = correlation_id
-            if self.principal is Principal.NONE and key != HANDSHAKE.key:
+            if self.principal is Principal.NONE and key not in (HANDSHAKE.key, AUTHENTICATE.key):
                 raise AuthenticationError("The first request on a connection must be the handshake.")
             api, callback = self._server.handlers.get(key, (None, None))
             if api is None or callback is None or not api.min_version <= version <= api.max_version:
@@ -668,13 +736,32 @@ class ServerConnection(FramedConnection):
             except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
                 raise malformed(api.request, error) from error
             self.request_bytes = 0 if is_member else len(message) * DECODED_SIZE_FACTOR
-            self.callbacks.get(key, callback)(self, correlation_id, request, buffers)
+            if key not in self._checked or self._authorize(api, correlation_id, request):
+                self.callbacks.get(key, callback)(self, correlation_id, request, buffers)
             self._correlation_id = 0
         finally:
             if not is_member:
                 scheduler.remaining_s -= scheduler.clock() - started_s
                 if memory.finishing is not None:
                     self.charges.request_dispatched()
+
+    def _authorize(self, api: Api[Any, Any], correlation_id: int, request: Any) -> bool:
+        """Checks and audits a request. If it is denied, this method sends the error and returns False."""
+        permission, caller = self._checked[api.key], self.caller
+        if caller is not None:
+            error = caller.find_denial(permission.needs(request, self._server.access.metadata()))
+            if error is not None:
+                self.fail(correlation_id, error)
+                return False
+            if permission.prepare is not None:
+                permission.prepare(caller, request)
+        if permission.audit is not None:
+            self.audit_change(api.name, permission.audit(request))
+        return True
+
+    def audit_change(self, api_name: str, description: str) -> None:
+        """Adds an administrative request that the peer is allowed to make to the audit log."""
+        self._server.access.audit.record(AuditEvent.CHANGE, self.user, self.address, f"{api_name}: {description}")
 
     def _inspect_unauthenticated(self, frame: memoryview) -> None:
         """Counts a request against the peer's budget, and opens a session if its first request is one of Kafka's."""
@@ -686,6 +773,11 @@ class ServerConnection(FramedConnection):
             key, _, _, _ = REQUEST_HEADER.unpack_from(frame, SIZE.size)
             if key < FIRST_NATIVE_KEY:
                 self._kafka_session = open_session(self)
+
+    def reject(self, correlation_id: int, error: RayQueueError) -> None:
+        """Responds to a native request with an error, and closes the connection."""
+        self._correlation_id = correlation_id
+        self.frame_rejected(error)
 
     def frame_rejected(self, error: RayQueueError) -> None:
         if self.closed:
@@ -714,8 +806,22 @@ class ServerConnection(FramedConnection):
         self.transport.set_write_buffer_limits(SMALL_FRAME_BYTES, 0)
         self._server.connection_opened(self)
 
-    def authenticated(self, principal: Principal) -> None:
-        """Lifts the limits of an unauthenticated connection."""
+    def certificate_login(self) -> Login | None:
+        """Returns the user that the peer's TLS certificate names, or None."""
+        return self._server.access.log_in_with_certificate(self.transport.get_extra_info("peercert"))
+
+    def authenticated(self, login: Login) -> None:
+        """Gives the connection an identity, and lifts the limits of an unauthenticated connection.
+
+        Raises:
+            AuthenticationError: The user no longer exists.
+        """
+        principal = login.principal
+        self.caller = None if login.user is None else self._server.access.create_caller(self, login.user)
+        if self.caller is not None:
+            self._checked = self._server.permissions
+        elif principal is Principal.CLIENT:
+            self._checked = self._server.audited
         self._server.unauthenticated.remove(self.close)
         self.principal = self.share.principal = principal
         self._shared_buffer = receive_buffer()

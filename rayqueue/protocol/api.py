@@ -136,7 +136,8 @@ class HandshakeRequest(ApiMessage):
     """Authenticates a connection.
 
     Attributes:
-        token: The client token or the member token. It is empty if the cluster needs no client token.
+        token: The client token or the member token. It is empty if the cluster needs no client token, or if the
+            client is a user.
         cluster_id: The cluster that the caller expects, or "" for any.
         broker_id: The broker or coordinator that the caller expects, or -1 for any.
         incarnation: The process that the caller expects, or "" for any. This protects against a reused port.
@@ -178,5 +179,15 @@ class HandshakeResponse(ApiMessage):
     max_in_flight: int
 
 
-# The caller does not know the server's versions yet, so the handshake is the same in all releases.
+class AuthenticateMessage(ApiMessage):
+    """One message of a SASL exchange, in either direction. The exchange precedes the handshake."""
+
+    mechanism: Name
+    message: bytes
+
+
+# The caller does not know the server's versions yet, so these APIs are the same in all releases.
+AUTHENTICATE = Api(
+    FIRST_NATIVE_KEY + 1, "Authenticate", AuthenticateMessage, AuthenticateMessage, min_version=0, max_version=0
+)
 HANDSHAKE = Api(FIRST_NATIVE_KEY, "Handshake", HandshakeRequest, HandshakeResponse, min_version=0, max_version=0)

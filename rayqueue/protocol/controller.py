@@ -163,7 +163,11 @@ class MetadataRequest(ApiMessage):
 
 
 class MetadataResponse(ApiMessage):
-    """The metadata after `index` records. Topics that do not exist are omitted."""
+    """The metadata after `index` records. Topics that do not exist are omitted.
+
+    Attributes:
+        forbidden: The requested names that the user may not describe, whether or not those topics exist.
+    """
 
     cluster_id: str
     index: int
@@ -172,6 +176,7 @@ class MetadataResponse(ApiMessage):
     coordinator_port: int
     coordinator_epoch: int
     topics: list[TopicInfo]
+    forbidden: list[str] = []
 
 
 class ChangeResponse(ApiMessage):
@@ -282,11 +287,16 @@ class DescribeGroupConfigRequest(ApiMessage):
 
 
 class AlterGroupConfigRequest(ApiMessage):
-    """Changes settings of a share group, which need not exist. A value of `None` removes the override."""
+    """Changes settings of a share group, which need not exist. A value of `None` removes the override.
+
+    Attributes:
+        user: The user who makes the change, or "" for the superuser. The server sets it.
+    """
 
     group_id: Name
     configs: Annotated[dict[Name, Name | None], _AT_MOST_100]
     validate_only: bool = False
+    user: Name = ""
 
 
 class GroupConfigResponse(ChangeResponse):
@@ -299,12 +309,17 @@ MAX_QUEUE_ITEM_BYTES = 64 << 20
 
 
 class OpenQueueRequest(ApiMessage):
-    """Creates a queue unless it exists, and applies the given settings to its topic and its share group."""
+    """Creates a queue unless it exists, and applies the given settings to its topic and its share group.
+
+    Attributes:
+        user: See `AlterGroupConfigRequest`.
+    """
 
     name: Name
     topic_configs: Annotated[dict[Name, Name], _AT_MOST_100] = {}
     group_configs: Annotated[dict[Name, Name], _AT_MOST_100] = {}
     timeout_ms: int = 30_000
+    user: Name = ""
 
 
 class AlterSchemaRequest(ApiMessage):
@@ -657,12 +672,14 @@ class HeartbeatRequest(ApiMessage, gc=False):
         fetch_index: The next index that the process needs, or `NO_FETCH` before its registration. Only a process that
             fetches has a session.
         applied_index: The process has acted on all records below this index.
+        omits_credentials: Whether the process must not receive the credentials of the users. The console sets it.
     """
 
     incarnation: str
     coordinator_epoch: int
     fetch_index: int
     applied_index: int
+    omits_credentials: bool = False
 
 
 class HeartbeatResponse(ApiMessage):

@@ -97,6 +97,7 @@ class CoordinatorClient:
         config: The settings for heartbeats.
         loader: Receives the metadata log.
         spawn: Starts a background task. Cancelling the tasks closes the connections.
+        omits_credentials: See `HeartbeatRequest`.
 
     Attributes:
         epoch: The highest coordinator epoch that this process has seen, or -1.
@@ -104,7 +105,13 @@ class CoordinatorClient:
     """
 
     def __init__(
-        self, connector: Connector, incarnation: str, config: BrokerConfig, loader: MetadataLoader, spawn: Spawn
+        self,
+        connector: Connector,
+        incarnation: str,
+        config: BrokerConfig,
+        loader: MetadataLoader,
+        spawn: Spawn,
+        omits_credentials: bool = False,
     ) -> None:
         self.epoch = NOT_ACTIVE
         self.active_address: Address | None = None
@@ -112,6 +119,7 @@ class CoordinatorClient:
         self._incarnation = incarnation
         self._loader = loader
         self._spawn = spawn
+        self._omits_credentials = omits_credentials
         self._config = config
         self._initial_addresses: set[Address] = set()
         self._tasks: dict[Address, asyncio.Task[None]] = {}
@@ -224,7 +232,9 @@ class CoordinatorClient:
 
     def _heartbeat_request(self) -> HeartbeatRequest:
         fetch_index = self._loader.index if self._has_session else NO_FETCH
-        return HeartbeatRequest(self._incarnation, self.epoch, fetch_index, self._applied_index)
+        return HeartbeatRequest(
+            self._incarnation, self.epoch, fetch_index, self._applied_index, self._omits_credentials
+        )
 
     def _send_extra_heartbeat(self) -> None:
         """Sends a one-way heartbeat, which also makes the coordinator answer the outstanding one."""

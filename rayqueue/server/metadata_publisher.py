@@ -20,6 +20,7 @@ from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.controller import HEARTBEAT, NO_FETCH, NOT_ACTIVE, HeartbeatRequest, HeartbeatResponse
 from rayqueue.server.coordination.controller import Applied, SessionClosed, SessionOpened, Stalled
+from rayqueue.server.coordination.metadata import without_credentials
 from rayqueue.server.coordination.node import SessionEvent
 
 log = logging.getLogger(__name__)
@@ -230,6 +231,8 @@ class MetadataPublisher:
         response = HeartbeatResponse(self._epoch)
         if self._has_records(subscriber):
             response.start_index, response.end_index, response.records = self.log.read(subscriber.request.fetch_index)
+            if subscriber.request.omits_credentials:
+                response.records = list(map(without_credentials, response.records))
         connection.respond(HEARTBEAT, correlation_id, response)
 
     def _disconnect(self, connection: ServerConnection) -> None:

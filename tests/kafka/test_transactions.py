@@ -14,8 +14,9 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import errors
+from rayqueue.errors import TopicAuthorizationFailed, TransactionalIdAuthorizationFailed
 from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import ErrorCode, TransactionAbortable, TransactionalIdAuthorizationFailed
+from rayqueue.protocol.kafka.apis import ErrorCode, TransactionAbortable
 from rayqueue.protocol.transactions import AddToTransactionResponse
 from rayqueue.server.kafka import record_reader
 from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
@@ -190,7 +191,7 @@ def test_partitions_are_added_together_or_not_at_all(env):
     expected = {
         producer.topic: ErrorCode.OPERATION_NOT_ATTEMPTED,
         "missing": errors.UnknownTopicOrPartition.code,
-        "__transaction_state": ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+        "__transaction_state": TopicAuthorizationFailed.code,
     }
     fields = producer.request(topics=[{"name": name, "partitions": [0]} for name in expected])
     response = producer.coordinator.call(

@@ -21,7 +21,7 @@ from msgspec import inspect
 from rayqueue import protocol
 from rayqueue.net import framing
 from rayqueue.protocol import replica
-from rayqueue.protocol.api import HANDSHAKE, MAX_SHORT_LIST, Api, encode
+from rayqueue.protocol.api import AUTHENTICATE, HANDSHAKE, MAX_SHORT_LIST, Api, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import KafkaApi
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
@@ -37,7 +37,8 @@ RECORD_BYTES = 500_000
 
 _MODULES = [importlib.import_module(one.name) for one in pkgutil.iter_modules(protocol.__path__, "rayqueue.protocol.")]
 _DECLARED = {api.key: api for module in _MODULES for api in vars(module).values() if isinstance(api, Api)}
-NATIVE_APIS = [api for _, api in sorted(_DECLARED.items()) if not api.members_only and api is not HANDSHAKE]
+_SETUP = (HANDSHAKE, AUTHENTICATE)
+NATIVE_APIS = [api for _, api in sorted(_DECLARED.items()) if not api.members_only and api not in _SETUP]
 KAFKA_APIS = list(apis.SUPPORTED.values())
 
 
@@ -98,6 +99,10 @@ class Builder:
 
     def text(self, path: Path, number: int) -> str:
         """Returns the real name for the first item of a list, and distinct unknown names for the others."""
+        if "host" in path[-1]:
+            return "127.0.0.1"
+        if path[-1] == "principal":
+            return f"User:unknown-{number}"
         if number or self.api_name == "DeleteTopics":
             return f"unknown-{number}"
         if "transactional_id" in path[-1]:
@@ -128,6 +133,10 @@ class Builder:
             return self.target.producer.producer_epoch
         if name == "resource_type":
             return 2  # A topic.
+        if name in ("operation", "permission_type", "resource_pattern_type"):
+            return 3  # An ACL that allows reading a literal name.
+        if name == "iterations":
+            return 4096
         if name in ("partitions", "num_partitions", "replication_factor") and self.api_name == "CreateTopics":
             return 1
         return number % self.target.partitions if "partition" in name or name == "index" else 0
@@ -155,8 +164,10 @@ class Builder:
                     path, kind.max_length, False, lambda at: (self.native(key, path, at), self.native(value, path, at))
                 )
                 return dict(pairs or ())
+            case inspect.BytesType() if kind.max_length == 16:
+                return self.topic_id(number)
             case inspect.BytesType():
-                return self.topic_id(number) if kind.max_length == 16 else bytes(self.bytes_length)
+                return bytes(min(max(self.bytes_length, kind.min_length or 0), kind.max_length or self.bytes_length))
             case inspect.StrType():
                 return self.text(path, number)
             case inspect.IntType():

@@ -14,6 +14,7 @@ import dataclasses
 import difflib
 import logging
 import os
+import secrets
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -61,6 +62,7 @@ from rayqueue.client.arguments import (
 )
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery, SendQueries, unknown_partition
 from rayqueue.client.network.scheduler import Operation
+from rayqueue.config import clients
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.group import GroupConfig
@@ -99,6 +101,7 @@ from rayqueue.format.schemas import (
 )
 from rayqueue.health.model import HealthModel
 from rayqueue.health.status import ClusterStatus
+from rayqueue.protocol import security
 from rayqueue.protocol import transactions as transaction_rpc
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import (
@@ -178,6 +181,8 @@ from rayqueue.protocol.share import (
     StartOffset,
 )
 from rayqueue.protocol.tiering import RESTORE_TOPIC, RestoreTopicRequest
+from rayqueue.security.acls import Acl, AclFilter, check_user_name
+from rayqueue.security.scram import SALT_BYTES, ScramCredential, ScramMechanism
 from rayqueue.types import OFFSET_END, TopicPartition
 
 log = logging.getLogger("rayqueue.client")
@@ -850,6 +855,44 @@ class AdminCore:
                 raise
         return [outcomes.get(number, reason) for number in range(len(queries))]
 
+    # Users and ACLs
+
+    async def set_user(self, name: str, password: str | None, must_exist: bool) -> None:
+        """Creates a user or changes its password. Only salted hashes leave this process."""
+        check_user_name(name)
+        credentials = []
+        if password is not None or must_exist:
+            text = clients.password(password)
+            credentials = [
+                ScramCredential.from_password(one, text, secrets.token_bytes(SALT_BYTES)) for one in ScramMechanism
+            ]
+        await self._change(security.ALTER_USER, security.AlterUserRequest(name, credentials, must_exist=must_exist))
+
+    async def delete_user(self, name: str) -> None:
+        check_user_name(name)
+        await self._change(security.DELETE_USER, security.DeleteUserRequest(name))
+
+    async def list_users(self) -> list[descriptions.UserDescription]:
+        response = await self._ask_coordinator(security.DESCRIBE_USERS, security.DescribeUsersRequest())
+        return [descriptions.UserDescription(user.name, sorted(map(str, user.iterations))) for user in response.users]
+
+    async def create_acls(self, acls: Iterable[Acl]) -> None:
+        listed = [acls] if isinstance(acls, Acl) else list(acls)
+        if not all(isinstance(acl, Acl) for acl in listed):
+            raise ConfigError("Pass a list of rayqueue.Acl objects.")
+        for start in range(0, len(listed), MAX_SHORT_LIST):
+            await self._change(security.CREATE_ACLS, security.CreateAclsRequest(listed[start : start + MAX_SHORT_LIST]))
+
+    async def list_acls(self, fields: Mapping[str, Any]) -> list[Acl]:
+        request = security.DescribeAclsRequest(_acl_filter(fields))
+        return sorted((await self._ask_coordinator(security.DESCRIBE_ACLS, request)).acls)
+
+    async def delete_acls(self, acls: Iterable[Acl]) -> None:
+        for acl in [acls] if isinstance(acls, Acl) else list(acls):
+            if not isinstance(acl, Acl):
+                raise ConfigError("Pass a list of rayqueue.Acl objects, such as the result of list_acls().")
+            await self._change(security.DELETE_ACLS, security.DeleteAclsRequest(_acl_filter(acl.to_dict())))
+
     # Requests to coordinators
 
     async def _ask_coordinator(self, api: Api[Any, T], request: Any) -> T:
@@ -1086,3 +1129,9 @@ def _reset_timestamp(to: Any) -> int:
         "The target must be 'earliest', 'latest', a datetime, milliseconds since the epoch, or a dict from partition "
         f"to offset, not {to!r}."
     )
+
+
+def _acl_filter(fields: Mapping[str, Any]) -> AclFilter:
+    if unknown := sorted(fields.keys() - AclFilter.__struct_fields__):
+        raise ConfigError(f"An ACL has no field {unknown[0]!r}. Use one of {', '.join(AclFilter.__struct_fields__)}.")
+    return AclFilter(**fields)

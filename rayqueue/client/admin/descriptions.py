@@ -872,3 +872,21 @@ def _describe_member(member: MemberDescription) -> GroupMember:
         ray_job_id=member.ray_process.job_id,
         ray_actor_id=member.ray_process.actor_id,
     )
+
+
+@dataclass(frozen=True)
+class UserDescription:
+    """A user.
+
+    Attributes:
+        name: The name with which the user logs in.
+        mechanisms: The variants of SCRAM for which the user has a password. PLAIN works with any of them. Without one,
+            the user can log in only with a certificate.
+    """
+
+    name: str
+    mechanisms: list[str]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns the fields as JSON values."""
+        return {"name": self.name, "mechanisms": self.mechanisms}

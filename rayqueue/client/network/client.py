@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 import logging
 import random
+import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -40,8 +41,18 @@ from rayqueue.net.framing import (
     SMALL_FRAME_BYTES,
     Buffer,
 )
-from rayqueue.protocol.api import HANDSHAKE, Api, HandshakeRequest, HandshakeResponse, encode, malformed
+from rayqueue.protocol.api import (
+    AUTHENTICATE,
+    HANDSHAKE,
+    Api,
+    AuthenticateMessage,
+    HandshakeRequest,
+    HandshakeResponse,
+    encode,
+    malformed,
+)
 from rayqueue.protocol.controller import Endpoint
+from rayqueue.security.sasl import SaslClient, SaslCredentials
 
 log = logging.getLogger("rayqueue.client")
 
@@ -51,6 +62,7 @@ T = TypeVar("T")
 ResponseHandler = Callable[[Any, Sequence[Buffer]], None]
 
 MAX_HANDSHAKE_BYTES = 64 * 1024
+SETUP_CORRELATION_ID = 1
 # An operation can retry for a minute, for example with a wrong address. It logs the reason after this time.
 RETRY_WARNING_S = 3.0
 
@@ -66,13 +78,14 @@ class Channel(enum.Enum):
 
 
 class Security(NamedTuple):
-    """How a client authenticates. The fields correspond to `token`, `security.protocol` and the `ssl.*` settings."""
+    """How a client authenticates. The fields correspond to `token`, `security.protocol`, `ssl.*` and `sasl.*`."""
 
     token: str | None = None
     tls: bool = False
     ca_location: str | None = None
     certificate_location: str | None = None
     key_location: str | None = None
+    sasl: SaslCredentials | None = None
 
 
 class _QueuedRequest(NamedTuple):
@@ -142,7 +155,7 @@ class NodeConnection:
         self._streams: dict[int, tuple[Api[Any, Any], ResponseHandler]] = {}
         self._queued: list[_QueuedRequest] = []
         self._close_callbacks: list[Callable[[], None]] = []
-        self._correlation_id = 0
+        self._correlation_id = SETUP_CORRELATION_ID
         self._timer: Timer | None = None
 
         self._max_frame_bytes = MAX_HANDSHAKE_BYTES
@@ -152,7 +165,13 @@ class NodeConnection:
         self.receive_buffer = self._buffer
 
         self.transport = network.open_transport(self)
-        self._send_handshake()
+        self._setup_deadline = self._scheduler.now() + network.config.socket_connection_setup_timeout_ms / 1000
+        self._check_deadlines_at(self._setup_deadline)
+        if (credentials := network.security.sasl) is None:
+            self._send_handshake()
+        else:
+            exchange = SaslClient(credentials, secrets.token_hex(16))
+            self._send_sasl(exchange, credentials.mechanism, exchange.start())
 
     def __repr__(self) -> str:
         return f"NodeConnection({self.address}, {self.channel.value})"
@@ -231,15 +250,26 @@ class NodeConnection:
         self._streams[self._correlation_id] = api, on_response
         return self._correlation_id
 
-    def _send_handshake(self) -> None:
-        network, endpoint = self._network, self.endpoint
-        request = HandshakeRequest(network.security.token or "", incarnation=endpoint.incarnation)
-        deadline = self._scheduler.now() + network.config.socket_connection_setup_timeout_ms / 1000
-        self._correlation_id = 1
-        self.pending[1] = HANDSHAKE, self._on_handshake, deadline
-        self._check_deadlines_at(deadline)
-        header = framing.handshake_header(1, network.config.client_id)
+    def _send_setup(self, api: Api[Any, Any], request: Any, on_response: ResponseHandler) -> None:
+        """Sends a request that opens the connection. Each one waits for the previous one, so they share their id."""
+        self.pending[SETUP_CORRELATION_ID] = api, on_response, self._setup_deadline
+        header = framing.handshake_header(SETUP_CORRELATION_ID, self._network.config.client_id, api)
         self.transport.write(framing.build_frame(header, encode(request)))
+
+    def _send_sasl(self, exchange: SaslClient, mechanism: str, message: bytes) -> None:
+        def on_response(response: AuthenticateMessage | RayQueueError, _: Sequence[Buffer]) -> None:
+            if isinstance(response, RayQueueError):
+                self.close(response)
+            elif (following := exchange.step(response.message)) is None:
+                self._send_handshake()
+            else:
+                self._send_sasl(exchange, mechanism, following)
+
+        self._send_setup(AUTHENTICATE, AuthenticateMessage(mechanism, message), on_response)
+
+    def _send_handshake(self) -> None:
+        request = HandshakeRequest(self._network.security.token or "", incarnation=self.endpoint.incarnation)
+        self._send_setup(HANDSHAKE, request, self._on_handshake)
 
     def _on_handshake(self, response: HandshakeResponse | RayQueueError, _: Sequence[Buffer]) -> None:
         if isinstance(response, ClusterMismatch) and self.endpoint.incarnation:

@@ -20,6 +20,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import ClusterNotRunning, ConfigError
 from rayqueue.protocol.groups import RayProcess
+from rayqueue.security.sasl import SaslCredentials
 
 
 class _Location(NamedTuple):
@@ -38,14 +39,19 @@ _lookup_lock = threading.Lock()
 
 
 def configured_security(config: CommonConfig) -> Security:
-    """Returns the credentials from a client's settings and from `RAYQUEUE_TOKEN`."""
-    token = config.token or settings.token(os.environ.get("RAYQUEUE_TOKEN", "")) or None
+    """Returns the credentials from a client's settings and from `RAYQUEUE_TOKEN`. A user never sends a token."""
+    token, sasl = config.token or None, None
+    if config.sasl_username is not None and config.sasl_password is not None:
+        sasl = SaslCredentials(config.sasl_mechanism, config.sasl_username, config.sasl_password)
+    elif token is None:
+        token = settings.token(os.environ.get("RAYQUEUE_TOKEN", "")) or None
     return Security(
         token,
         config.security_protocol == "SSL",
         config.ssl_ca_location,
         config.ssl_certificate_location,
         config.ssl_key_location,
+        sasl,
     )
 
 
@@ -71,7 +77,7 @@ def discover(config: CommonConfig) -> tuple[str, Security]:
     ca_location = own.ca_location
     if ca_location is None and os.access(broker_config.ssl_ca_location or "", os.R_OK):
         ca_location = broker_config.ssl_ca_location
-    return servers, own._replace(token=own.token or token, tls=uses_tls, ca_location=ca_location)
+    return servers, own._replace(token=None if own.sasl else own.token or token, tls=uses_tls, ca_location=ca_location)
 
 
 def _ask_ray(name: str) -> _Location:

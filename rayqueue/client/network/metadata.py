@@ -21,6 +21,7 @@ from rayqueue.errors import (
     NotLeaderOrFollower,
     RayQueueError,
     RequestTimeout,
+    TopicAuthorizationFailed,
     UnknownTopicOrPartition,
     from_code,
 )
@@ -45,6 +46,8 @@ from rayqueue.protocol.replica import (
     RangeQuery,
     SkippedResult,
 )
+from rayqueue.security import acls
+from rayqueue.security.caller import describe_denial
 
 log = logging.getLogger("rayqueue.client")
 
@@ -193,6 +196,9 @@ class ClusterMetadata:
             topics: The topic names. None requests all topics, and an empty list requests only the brokers.
             min_index: The metadata index for which the broker should wait briefly.
             auto_create: Whether the broker should create missing topics if `auto.create.topics.enable` is set.
+
+        Raises:
+            TopicAuthorizationFailed: The user may not describe one of the topics. The others have been updated.
         """
 
         def accept(response: MetadataResponse) -> None:
@@ -205,13 +211,22 @@ class ClusterMetadata:
                 )
 
         request = MetadataRequest(topics, min_index if topics == [] else max(min_index, self.index), auto_create)
-        return await self.call_broker(METADATA, request, accept=accept, slow=auto_create)
+        response = await self.call_broker(METADATA, request, accept=accept, slow=auto_create)
+        if response.forbidden:
+            sasl = self.network.security.sasl
+            user = None if sasl is None else sasl.user
+            raise TopicAuthorizationFailed(
+                describe_denial(user, acls.Operation.DESCRIBE, acls.ResourceType.TOPIC, response.forbidden[0])
+            )
+        return response
 
     def _update(self, response: MetadataResponse, requested: list[str] | None) -> None:
         self.cluster_id, self.index, self.brokers = response.cluster_id, response.index, response.brokers
-        self.error = None
+        if not response.forbidden:
+            self.error = None
         found = {topic.name: topic for topic in response.topics}
-        for name in list(self.topics) if requested is None else requested:
+        # A forbidden topic stays in the cache, so that its producer gets the leader's error and not that of a deletion.
+        for name in list(self.topics) if requested is None else set(requested).difference(response.forbidden):
             if name not in found:
                 self.topics.pop(name, None)
                 self._refreshed_at.pop(name, None)

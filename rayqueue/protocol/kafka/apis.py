@@ -21,6 +21,7 @@ from rayqueue.errors import (
     StorageError,
     TooManyProducers,
 )
+from rayqueue.security.acls import Operation
 
 NODE_IDS_PER_SLOT = 10_000
 NO_NODE = -1
@@ -125,6 +126,13 @@ ELECT_LEADERS = _supported(43, "ElectLeaders", 0, 2)
 ALTER_PARTITION_REASSIGNMENTS = _supported(45, "AlterPartitionReassignments", 0, 1)
 LIST_PARTITION_REASSIGNMENTS = _supported(46, "ListPartitionReassignments", 0, 0)
 
+# Users and ACLs
+DESCRIBE_ACLS = _supported(29, "DescribeAcls", 1, 3)
+CREATE_ACLS = _supported(30, "CreateAcls", 1, 3)
+DELETE_ACLS = _supported(31, "DeleteAcls", 1, 3)
+DESCRIBE_USER_SCRAM_CREDENTIALS = _supported(50, "DescribeUserScramCredentials", 0, 0)
+ALTER_USER_SCRAM_CREDENTIALS = _supported(51, "AlterUserScramCredentials", 0, 0)
+
 # The levels of Kafka's features that ApiVersions reports (KIP-584). A client that knows version 2 of the transaction
 # protocol uses it only if it finds it here (KIP-890).
 FINALIZED_FEATURES = {"transaction.version": 2}
@@ -137,8 +145,8 @@ class ErrorCode(enum.IntEnum):
     OFFSET_METADATA_TOO_LARGE = 12
     COORDINATOR_LOAD_IN_PROGRESS = 14
     INVALID_COMMIT_OFFSET_SIZE = 28
-    TOPIC_AUTHORIZATION_FAILED = 29
     UNSUPPORTED_SASL_MECHANISM = 33
+    ILLEGAL_SASL_STATE = 34
     POLICY_VIOLATION = 44
     OPERATION_NOT_ATTEMPTED = 55
     MEMBER_ID_REQUIRED = 79
@@ -153,44 +161,34 @@ class ErrorCode(enum.IntEnum):
     UNSUPPORTED_ENDPOINT_TYPE = 115
 
 
-class AclOperation(enum.IntFlag):
-    """The bits with which a response reports what the client may do with a resource (KIP-430)."""
+class ConfigResource(enum.IntEnum):
+    """The types of resource that have settings."""
 
-    READ = 1 << 3
-    WRITE = 1 << 4
-    CREATE = 1 << 5
-    DELETE = 1 << 6
-    ALTER = 1 << 7
-    DESCRIBE = 1 << 8
-    CLUSTER_ACTION = 1 << 9
-    DESCRIBE_CONFIGS = 1 << 10
-    ALTER_CONFIGS = 1 << 11
-    IDEMPOTENT_WRITE = 1 << 12
+    TOPIC = 2
+    BROKER = 4
+    GROUP = 32
 
 
-# There are no ACLs, so every client may use all operations that apply to a resource.
-_DESCRIBE_AND_CONFIGURE = AclOperation.DESCRIBE | AclOperation.DESCRIBE_CONFIGS | AclOperation.ALTER_CONFIGS
-GROUP_OPERATIONS = _DESCRIBE_AND_CONFIGURE | AclOperation.READ | AclOperation.DELETE
-TOPIC_OPERATIONS = GROUP_OPERATIONS | AclOperation.WRITE | AclOperation.CREATE | AclOperation.ALTER
-CLUSTER_OPERATIONS = (
-    _DESCRIBE_AND_CONFIGURE
-    | AclOperation.CREATE
-    | AclOperation.ALTER
-    | AclOperation.CLUSTER_ACTION
-    | AclOperation.IDEMPOTENT_WRITE
-)
+# The code of each operation in an ACL. It is also the number of its bit among the authorized operations (KIP-430).
+ACL_OPERATIONS = {
+    Operation.ALL: 2,
+    Operation.READ: 3,
+    Operation.WRITE: 4,
+    Operation.CREATE: 5,
+    Operation.DELETE: 6,
+    Operation.ALTER: 7,
+    Operation.DESCRIBE: 8,
+    Operation.CLUSTER_ACTION: 9,
+    Operation.DESCRIBE_CONFIGS: 10,
+    Operation.ALTER_CONFIGS: 11,
+    Operation.IDEMPOTENT_WRITE: 12,
+}
 
 
 class InvalidRequiredAcks(RayQueueError):
     """A produce request has a value of `acks` other than -1, 0 or 1."""
 
     code = 21
-
-
-class TransactionalIdAuthorizationFailed(RayQueueError):
-    """A produce request has a transactional batch, but no transactional id."""
-
-    code = 53
 
 
 class FetchSessionIdNotFound(RayQueueError):

@@ -34,6 +34,7 @@ from rayqueue.errors import (
     RequestTimeout,
 )
 from rayqueue.protocol import controller as messages
+from rayqueue.protocol import security as security_messages
 from rayqueue.protocol import tiering as tiering_messages
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import ChangeResponse, MetadataRequest
@@ -44,6 +45,7 @@ from rayqueue.server.coordination import (
     partitions,
     queues,
     recovery,
+    security,
     settings,
     tiering,
     topics,
@@ -207,6 +209,12 @@ COMMANDS: dict[type, _Handler] = {
     tiering_messages.CommitRemoteLogRequest: _with_state(tiering.commit_remote_log),
     tiering_messages.FinishRemoteDeletionRequest: _with_state(tiering.finish_remote_deletion),
     tiering_messages.AttachTopicRequest: _with_context(tiering.attach_topic),
+    security_messages.AlterUserRequest: _with_state(security.alter_user),
+    security_messages.DeleteUserRequest: _with_state(security.delete_user),
+    security_messages.DescribeUsersRequest: _with_state(security.describe_users),
+    security_messages.CreateAclsRequest: _with_state(security.create_acls),
+    security_messages.DeleteAclsRequest: _with_state(security.delete_acls),
+    security_messages.DescribeAclsRequest: _with_state(security.describe_acls),
     messages.DescribeClusterConfigRequest: _with_state(settings.describe_cluster_config),
     messages.AlterClusterConfigRequest: _with_state(settings.alter_cluster_config),
     settings.StartSettings: _with_state(settings.start_running_cluster),
@@ -274,7 +282,7 @@ class Controller:
         self.committed = image.end
         self._context = context
         self._deferred: dict[int, _DeferredReply] = {}
-        self._applied: dict[str, int] = {}  # The applied index of each replica actor, by incarnation.
+        self._applied: dict[str, int] = {}  # The applied index of each process, by incarnation.
         timeouts = context.session_timeouts(self.state.config)
         self._sessions = brokers.SessionManager(self.state, timeouts, now_ms, idle_ms or {})
         self._tasks = BackgroundTasks(self.state, now_ms)
@@ -333,7 +341,7 @@ class Controller:
         return self.has_session(actor.incarnation) and self._applied.get(actor.incarnation, 0) >= registered
 
     def _on_applied(self, event: Applied) -> None:
-        current = {actor.incarnation for actor in self.state.replica_actors.values()}
+        current = set(map(self.state.incarnation_of, self.state.followers()))
         self._applied = {incarnation: index for incarnation, index in self._applied.items() if incarnation in current}
         if event.incarnation in current:
             self._applied[event.incarnation] = max(event.index, self._applied.get(event.incarnation, 0))

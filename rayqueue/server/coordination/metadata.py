@@ -37,6 +37,9 @@ from rayqueue.protocol.controller import (
     TopicInfo,
 )
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
+from rayqueue.security.acls import Acl, PermissionType
+from rayqueue.security.authorizer import Authorizer
+from rayqueue.security.scram import ScramCredential
 from rayqueue.server.raft.messages import Voter
 
 NO_LEADER = -1
@@ -242,10 +245,35 @@ class ConfigRecord(_Record, frozen=True, tag=7):
 
 
 class GroupConfigRecord(_Record, frozen=True, tag=31):
-    """Replaces the settings that have been set for a share group. They are text by dotted name."""
+    """Replaces the settings that have been set for a share group. They are text by dotted name.
+
+    Attributes:
+        dead_letter_user: The user who last changed the settings for dead letters, or "" for the superuser.
+    """
 
     group_id: str
     overrides: dict[str, str]
+    dead_letter_user: str = ""
+
+
+class UserRecord(_Record, frozen=True, tag=40):
+    """Creates a user, or replaces its credentials. A user without any can log in only with a certificate."""
+
+    name: str
+    credentials: tuple[ScramCredential, ...]
+
+
+class RemoveUserRecord(_Record, frozen=True, tag=41):
+    """Deletes a user."""
+
+    name: str
+
+
+class AclRecord(_Record, frozen=True, tag=42):
+    """Adds or removes an ACL."""
+
+    acl: Acl
+    is_removed: bool = False
 
 
 class RemoteLogRecord(_Record, frozen=True, tag=32):
@@ -448,6 +476,9 @@ Record = (
     | PartitionRecord
     | ConfigRecord
     | GroupConfigRecord
+    | UserRecord
+    | RemoveUserRecord
+    | AclRecord
     | RemoteLogRecord
     | RemotePointerRecord
     | RemoteDeletionRecord
@@ -470,6 +501,7 @@ Record = (
 _encode = msgspec.msgpack.Encoder().encode
 _record_decoder: msgspec.msgpack.Decoder[Record] = msgspec.msgpack.Decoder(Record)
 _batch_decoder = msgspec.msgpack.Decoder(list[bytes])
+_USER_RECORD_PREFIX = _encode(UserRecord("", ()))[:2]  # The length of the array, and the tag.
 
 
 def encode_record(record: Record) -> bytes:
@@ -490,6 +522,15 @@ def decode_record(data: bytes | memoryview) -> Record:
     if isinstance(record, ClusterRecord) and record.feature_level > THIS_RELEASE.max_level:
         THIS_RELEASE.check_level(record.feature_level)
     return record
+
+
+def without_credentials(data: bytes) -> bytes:
+    """Returns an encoded record, but removes the credentials from a `UserRecord`."""
+    if not data.startswith(_USER_RECORD_PREFIX):
+        return data
+    record = decode_record(data)
+    assert isinstance(record, UserRecord)
+    return _encode(UserRecord(record.name, ()))
 
 
 def encode_batch(records: Iterable[Record]) -> bytes:
@@ -603,6 +644,10 @@ class ClusterState:
         deleted: The ids of the most recently deleted topics. A replica actor keeps the data of an unknown topic that
             is not listed here, because the metadata may have been restored from a backup.
         group_overrides: The settings of each share group that has any, as in `GroupConfigRecord`.
+        dead_letter_users: The `dead_letter_user` of each of those groups, unless it is the superuser.
+        users: The credentials of each user.
+        authorizer: The ACLs.
+        revocations: The number of replayed records that can take a permission away. It is not a part of a snapshot.
         remote_logs: The directory of each tiered topic, by topic id.
         remote_deletions: The directories whose files have not been deleted yet, by their location.
         lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
@@ -634,6 +679,10 @@ class ClusterState:
         self.topics_by_id: dict[bytes, Topic] = {}
         self.deleted: dict[bytes, None] = {}
         self.group_overrides: dict[str, dict[str, str]] = {}
+        self.dead_letter_users: dict[str, str] = {}
+        self.users: dict[str, tuple[ScramCredential, ...]] = {}
+        self.authorizer = Authorizer()
+        self.revocations = 0
         self.remote_logs: dict[bytes, RemoteLogRecord] = {}
         self.remote_deletions: dict[str, RemoteDeletionRecord] = {}
         self.lowered_min_isr: dict[bytes, LoweredMinIsrRecord] = {}
@@ -709,8 +758,18 @@ class ClusterState:
                     self.lowered_min_isr.pop(record.topic_id, None)
             case GroupConfigRecord():
                 self.group_overrides.pop(record.group_id, None)
+                self.dead_letter_users.pop(record.group_id, None)
                 if record.overrides:
                     self.group_overrides[record.group_id] = record.overrides
+                if record.overrides and record.dead_letter_user:
+                    self.dead_letter_users[record.group_id] = record.dead_letter_user
+            case UserRecord():
+                self.users[record.name] = record.credentials
+            case RemoveUserRecord():
+                self.users.pop(record.name, None)
+                self.revocations += 1
+            case AclRecord():
+                self._replay_acl(record)
             case RemoteLogRecord():
                 self._created_topic(record.topic_id).remote_pointers.clear()
                 self.remote_logs.pop(record.topic_id, None)
@@ -740,6 +799,14 @@ class ClusterState:
         """Applies records in order."""
         for record in records:
             self.replay(record)
+
+    def _replay_acl(self, record: AclRecord) -> None:
+        if record.is_removed:
+            self.authorizer.remove(record.acl)
+        else:
+            self.authorizer.add(record.acl)
+        if record.is_removed == (record.acl.permission is PermissionType.ALLOW):
+            self.revocations += 1
 
     def _replay_broker(self, record: BrokerRecord) -> None:
         previous = self.brokers.get(record.broker_id, record)
@@ -831,7 +898,10 @@ class ClusterState:
             if topic.topic_id in self.remote_logs:
                 records += [self.remote_logs[topic.topic_id], *topic.remote_pointers.values()]
         records += self.remote_deletions.values()
-        records += [GroupConfigRecord(*group) for group in self.group_overrides.items()]
+        for group_id, overrides in self.group_overrides.items():
+            records.append(GroupConfigRecord(group_id, overrides, self.dead_letter_users.get(group_id, "")))
+        records += [UserRecord(*user) for user in self.users.items()]
+        records += [AclRecord(acl) for acl in self.authorizer.acls]
         records += self.lowered_min_isr.values()
         if self.size:
             records.append(ClusterSizeRecord(self.size))
@@ -859,6 +929,15 @@ class ClusterState:
     def group_config(self, group_id: str) -> GroupConfig:
         """Returns the parsed effective settings of a share group."""
         return _parse_group_config(tuple(self.group_overrides.get(group_id, {}).items()))
+
+    def topic_name(self, topic_id: bytes) -> str | None:
+        """Returns the name of the topic with an id, or None if there is no such topic."""
+        topic = self.topics_by_id.get(topic_id)
+        return None if topic is None else topic.name
+
+    def is_deleted(self, topic_id: bytes) -> bool:
+        """Returns whether a topic id belongs to a topic that was deleted recently."""
+        return topic_id in self.deleted
 
     def store_uri(self, name: str) -> str | None:
         """Returns the root of the store in which the topic with this name is tiered, or would be."""
@@ -910,6 +989,12 @@ class ClusterState:
     def leader_actor(self, partition: PartitionRecord) -> ReplicaActorRecord | None:
         """Returns the leader's replica actor, or `None` if there is no leader or its actor is not registered."""
         return self.actor_of(partition, partition.leader)
+
+    def followers(self) -> list[ProcessKey]:
+        """Returns the registered processes that follow the metadata log."""
+        keys = [*self.replica_actors, *((broker_id, BROKER) for broker_id in self.brokers)]
+        keys += [(broker_id, GROUPS) for broker_id in self.group_actors]
+        return keys if self.console is None else [*keys, CONSOLE]
 
     def incarnation_of(self, key: ProcessKey) -> str:
         """Returns the registered incarnation of a process, or "" if it has never registered."""

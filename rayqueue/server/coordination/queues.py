@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 
 from rayqueue.config.group import DEAD_LETTER_SETTING, MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
 from rayqueue.config.names import INTERNAL_TOPICS, MAX_ID_CHARACTERS, check_topic_name, dead_letter_queue_name
-from rayqueue.errors import ConfigError, InvalidGroup, InvalidTopic
+from rayqueue.errors import ConfigError, InvalidGroup, InvalidTopic, TopicAuthorizationFailed
 from rayqueue.protocol.controller import (
     MAX_QUEUE_ITEM_BYTES,
     AlterConfigRequest,
@@ -21,12 +21,16 @@ from rayqueue.protocol.controller import (
     OpenQueueRequest,
     TopicSpec,
 )
+from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.caller import describe_denial
 from rayqueue.server.coordination import topics
 from rayqueue.server.coordination.metadata import ClusterState, ControllerResult, GroupConfigRecord, Record
 from rayqueue.server.coordination.topics import ControllerContext, TopicCreator
 
 # Every process keeps the settings of all groups in memory.
 MAX_CONFIGURED_GROUPS = 100_000
+
+_DEAD_LETTER_PREFIX = "errors.deadletterqueue."
 
 # A record is larger than its item, and a dead letter is larger than its record.
 _RECORD_MARGIN_BYTES = 1 << 20
@@ -56,7 +60,7 @@ def alter_group_config(state: ClusterState, request: AlterGroupConfigRequest) ->
     if request.validate_only:
         return ControllerResult([], response)
     actors = frozenset(state.replica_actors)
-    return ControllerResult(_group_records(state, group_id, overrides), response, actors.copy)
+    return ControllerResult(_group_records(state, group_id, overrides, request.user), response, actors.copy)
 
 
 def _changed_overrides(
@@ -72,8 +76,12 @@ def _changed_overrides(
     return {name: value for name, value in sorted(merged.items()) if value is not None}
 
 
-def _group_records(state: ClusterState, group_id: str, overrides: dict[str, str]) -> list[Record]:
-    return [] if overrides == state.group_overrides.get(group_id, {}) else [GroupConfigRecord(group_id, overrides)]
+def _group_records(state: ClusterState, group_id: str, overrides: dict[str, str], user: str) -> list[Record]:
+    """Returns the record for new overrides. A user who changes how dead letters are written becomes their writer."""
+    changes = overrides.items() ^ state.group_overrides.get(group_id, {}).items()
+    if not any(name.startswith(_DEAD_LETTER_PREFIX) for name, _ in changes):
+        user = state.dead_letter_users.get(group_id, "")
+    return [GroupConfigRecord(group_id, overrides, user)] if changes else []
 
 
 def check_dead_letter_topic(state: ClusterState, name: str) -> None:
@@ -87,6 +95,20 @@ def check_dead_letter_topic(state: ClusterState, name: str) -> None:
         )
     if topic.typed or state.topic_config(topic).compacted:
         raise ConfigError(f"The dead-letter topic {name!r} must be neither typed nor compacted. Choose another topic.")
+
+
+def check_dead_letter_user(state: ClusterState, group_id: str, source: str, target: str) -> None:
+    """Raises `TopicAuthorizationFailed` unless the user who has configured a group's dead letters may copy them.
+
+    The dead letters that a queue has by default need no user, so the queue outlives the user who has created it.
+    """
+    user = state.dead_letter_users.get(group_id)
+    is_default = source == group_id and state.is_queue(source) and target in (source, dead_letter_queue_name(source))
+    if user is None or is_default:
+        return
+    for operation, topic in ((Operation.READ, source), (Operation.WRITE, target)):
+        if user not in state.users or not state.authorizer.authorize(user, None, operation, ResourceType.TOPIC, topic):
+            raise TopicAuthorizationFailed(describe_denial(user, operation, ResourceType.TOPIC, topic))
 
 
 # --- Queues ---
@@ -114,9 +136,9 @@ def open_queue(state: ClusterState, request: OpenQueueRequest, context: Controll
         creator.add(_queue_spec(state, name, request.topic_configs, MAX_QUEUE_ITEM_BYTES + _RECORD_MARGIN_BYTES))
         group_settings = {**_QUEUE_GROUP_SETTINGS, DEAD_LETTER_SETTING: dead_letter_name, **group_settings}
     overrides = _changed_overrides(state, name, group_settings, [dead_letter_name])
-    records += _group_records(state, name, overrides)
+    records += _group_records(state, name, overrides, request.user)
     if overrides.get(DEAD_LETTER_SETTING) == dead_letter_name and dead_letter_name not in state.topics:
-        records += _add_dead_letter_queue(state, creator, dead_letter_name)
+        records += _add_dead_letter_queue(state, creator, dead_letter_name, request.user)
     waits = creator.waits if name not in state.topics else {name: topics.leader_waits(state, state.topics[name])}
     return topics.await_leaders([*records, *creator.records], [NamedError(name)], waits, request.timeout_ms)
 
@@ -132,9 +154,10 @@ def _altered_topic(
     return topics.config_records(state, AlterConfigRequest(name, dict(settings)), context) if settings else []
 
 
-def _add_dead_letter_queue(state: ClusterState, creator: TopicCreator, name: str) -> list[Record]:
+def _add_dead_letter_queue(state: ClusterState, creator: TopicCreator, name: str, user: str) -> list[Record]:
     """Creates a queue that is its own dead-letter topic, so that an item which fails there only moves to its end."""
     settings = {"errors.deadletterqueue.group.enable": "true"}
     creator.add(_queue_spec(state, name, settings, MAX_QUEUE_ITEM_BYTES + 2 * _RECORD_MARGIN_BYTES))
     group_settings = {DEAD_LETTER_SETTING: name, "share.delivery.count.limit": str(MAX_DELIVERY_COUNT)}
-    return _group_records(state, name, _changed_overrides(state, name, _QUEUE_GROUP_SETTINGS | group_settings, [name]))
+    overrides = _changed_overrides(state, name, _QUEUE_GROUP_SETTINGS | group_settings, [name])
+    return _group_records(state, name, overrides, user)

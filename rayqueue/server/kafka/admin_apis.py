@@ -47,11 +47,19 @@ from rayqueue.net.addresses import format_address
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Request, decode, encode
 from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ErrorCode, broker_of, error_code, node_id, slot_of
+from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ConfigResource, ErrorCode, broker_of, error_code, node_id, slot_of
 from rayqueue.protocol.kafka.codec import Message
+from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Topic, effective_configs
 from rayqueue.server.coordination.topics import topic_size
-from rayqueue.server.kafka.metadata_apis import describe_topic, missing_topic_code, replica_nodes
+from rayqueue.server.kafka.metadata_apis import (
+    deny_description,
+    describable_topics,
+    describe_topic,
+    missing_topic_code,
+    replica_nodes,
+)
+from rayqueue.server.kafka.permissions import authorized_operations
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 
 Change = TypeVar("Change", bound=rpc.ChangeResponse | rpc.MetadataResponse)
@@ -79,14 +87,6 @@ _LIST_SETTINGS = frozenset(
 _INT32_TEXT = re.compile("[0-9]{1,10}")
 # The types of resource that have settings in Kafka. Loggers and client metrics have none in rayqueue.
 _KAFKA_RESOURCE_TYPES = frozenset({2, 4, 8, 16, 32})
-
-
-class Resource(enum.IntEnum):
-    """The types of resource that have settings."""
-
-    TOPIC = 2
-    BROKER = 4
-    GROUP = 32
 
 
 class Source(enum.IntEnum):
@@ -281,11 +281,15 @@ class AdminApis:
         state, body = self._loader.state, request.body
         cursor = body["cursor"] or {"topic_name": "", "partition_index": 0}
         remaining = max(1, min(body["response_partition_limit"], MAX_DESCRIBED_PARTITIONS))
-        operations = {"topic_authorized_operations": apis.TOPIC_OPERATIONS}
+        caller = request.connection.caller
         topics: list[Message] = []
-        for name in sorted({topic["name"] for topic in body["topics"]} or state.topics):
+        for name in sorted({topic["name"] for topic in body["topics"]} or describable_topics(state, caller)):
             if name < cursor["topic_name"]:
                 continue
+            if (denial := deny_description(caller, name)) is not None:
+                topics.append(denial)
+                continue
+            operations = {"topic_authorized_operations": authorized_operations(caller, ResourceType.TOPIC, name)}
             if not remaining:
                 return {"topics": topics, "next_cursor": {"topic_name": name, "partition_index": 0}}
             if (topic := state.topics.get(name)) is None:
@@ -308,10 +312,10 @@ class AdminApis:
 
     def _list_config_resources(self, request: KafkaRequest) -> Message:
         state = self._loader.state
-        names: dict[Resource, Iterable[str]] = {
-            Resource.TOPIC: state.topics,
-            Resource.BROKER: [str(node_id(*key)) for key in state.replica_actors],
-            Resource.GROUP: state.group_overrides,
+        names: dict[ConfigResource, Iterable[str]] = {
+            ConfigResource.TOPIC: state.topics,
+            ConfigResource.BROKER: [str(node_id(*key)) for key in state.replica_actors],
+            ConfigResource.GROUP: state.group_overrides,
         }
         wanted = request.body["resource_types"] or names
         if not _KAFKA_RESOURCE_TYPES.issuperset(wanted):
@@ -334,7 +338,7 @@ class AdminApis:
                 if len(results) >= MAX_DESCRIBED_RESOURCES:
                     raise ProtocolError(f"A request can describe at most {MAX_DESCRIBED_RESOURCES} resources.")
                 entries = self._settings_of(kind, name)
-                if kind == Resource.TOPIC and (topic := self._loader.state.topics[name]).typed:
+                if kind == ConfigResource.TOPIC and (topic := self._loader.state.topics[name]).typed:
                     entries += await self._server.actor.run_blocking(_schema_settings, topic.schema)
             except RayQueueError as error:
                 results.append({**resource, **_failure(error)})
@@ -351,13 +355,13 @@ class AdminApis:
 
     def _settings_of(self, kind: int, name: str) -> list[Message]:
         state = self._loader.state
-        if kind == Resource.TOPIC:
+        if kind == ConfigResource.TOPIC:
             check_topic_name(name)
             topic = _find_topic(state, name)
             return _topic_settings(state, topic.overrides, topic.smallest_factor)
-        if kind == Resource.GROUP:
+        if kind == ConfigResource.GROUP:
             return _group_settings(_group_overrides(state, name))
-        if kind != Resource.BROKER:
+        if kind != ConfigResource.BROKER:
             raise ProtocolError(f"Only topics, brokers and groups have settings, not resources of type {kind}.")
         if not name:  # This stands for the dynamic defaults of all brokers.
             return [one for one in _cluster_settings(state) if one["config_source"] == Source.DYNAMIC_DEFAULT_BROKER]
@@ -380,7 +384,7 @@ class AdminApis:
         async def alter(resource: Message) -> Message:
             (kind, name), entries = _resource_key(resource), _without_repeats(resource["configs"])
             state = await calls.current_state()
-            if kind == Resource.TOPIC:
+            if kind == ConfigResource.TOPIC:
                 check_topic_name(name)
                 topic = _find_topic(state, name)
                 # AlterConfigs removes the overrides that the request lacks, except those described as read-only.
@@ -388,11 +392,12 @@ class AdminApis:
                 changes |= _changed_settings(entries, TopicConfig.find, state.configs(topic), self._config)
                 native = rpc.AlterConfigRequest(name, changes, calls.wait_ms, validate_only)
                 return (await calls.change_topics(rpc.ALTER_CONFIG, native))[name]
-            if kind == Resource.GROUP:
+            if kind == ConfigResource.GROUP:
                 overrides = _group_overrides(state, name)
                 changes = {} if is_incremental else dict.fromkeys(overrides)
                 changes |= _changed_settings(entries, GroupConfig.find, overrides, self._config)
-                await calls.call(rpc.ALTER_GROUP_CONFIG, rpc.AlterGroupConfigRequest(name, changes, validate_only))
+                group_request = rpc.AlterGroupConfigRequest(name, changes, validate_only, request.connection.user or "")
+                await calls.call(rpc.ALTER_GROUP_CONFIG, group_request)
                 return {}
             self._settings_of(kind, name)  # Raises an error if the resource does not exist.
             # In Kafka, AlterConfigs keeps the static settings of a broker. Here, it keeps all that the request lacks.
@@ -404,7 +409,7 @@ class AdminApis:
 
         results = await _apply_each(request.body["resources"], _resource_key, alter)
         _count_failures(
-            request, ((name if kind == Resource.TOPIC else "", one) for (kind, name), one in results.items())
+            request, ((name if kind == ConfigResource.TOPIC else "", one) for (kind, name), one in results.items())
         )
         return {
             "responses": [

@@ -8,12 +8,20 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
-from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RequestTimeout, StorageError
+from rayqueue.errors import (
+    AuthorizationError,
+    CorruptRecord,
+    OffsetOutOfRange,
+    RayQueueError,
+    RequestTimeout,
+    StorageError,
+)
 from rayqueue.net.memory import ALLOWANCE_BYTES
 from rayqueue.net.scheduler import ITEMS_PER_STEP
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import Message
+from rayqueue.security.acls import Operation
 from rayqueue.server.kafka.fetch_sessions import CachedPartition, FetchSessionCache, KafkaFetchSession
 from rayqueue.server.kafka.partitions import LocalPartitions, isolation_of
 from rayqueue.server.kafka.record_reader import RecordReader
@@ -120,7 +128,9 @@ class FetchApi:
                     await self._read(fetch, progress, partition)
                     await asyncio.sleep(0)  # The loop may have converted the records.
             except RayQueueError as error:
-                if isinstance(error, CorruptRecord | StorageError):  # A consumer handles the others itself.
+                if isinstance(
+                    error, AuthorizationError | CorruptRecord | StorageError
+                ):  # A consumer handles the others itself.
                     fetch.request.connection.count_rejection(self._partitions.topic_name(cached.key), error)
                 # A timeout means that the disk hangs. The Java consumer would treat that code as fatal.
                 progress.error_code = StorageError.code if isinstance(error, RequestTimeout) else error_code(error.code)
@@ -131,6 +141,7 @@ class FetchApi:
     def _examine(self, fetch: _Fetch, progress: _PartitionFetch) -> Partition | None:
         """Notes the offsets of a partition and watches it. Returns it if it has records to read."""
         cached = progress.cached
+        self._partitions.authorize(fetch.request.connection.caller, Operation.READ, cached.key)
         _, partition = self._partitions.leader(cached.key, cached.index, cached.leader_epoch)
         bounds = partition.read_bounds(fetch.isolation)
         cached.watch(partition)

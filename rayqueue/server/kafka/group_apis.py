@@ -36,10 +36,13 @@ from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, NO_OFFSET, C
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, TransactionAbortable, error_code
 from rayqueue.protocol.kafka.codec import Message
+from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.caller import Caller
 from rayqueue.server.groups import classic_group, consumer_protocol
 from rayqueue.server.groups.group import check_id
 from rayqueue.server.groups.records import by_topic
 from rayqueue.server.kafka.local_coordinator import REQUEST_TIMEOUT_S, LocalCoordinator
+from rayqueue.server.kafka.permissions import authorized_operations
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.kafka.topic_matcher import TopicMatcher
 from rayqueue.server.peers import PeerConnections
@@ -226,7 +229,7 @@ class GroupApis:
                 for number in topic["partitions"]
             ]
         try:
-            response = await self._send_heartbeat(heartbeat)
+            response = await self._send_heartbeat(heartbeat, request.connection.caller)
         except StaleMemberEpoch as error:
             return {**error_fields(error), "error_code": ErrorCode.FENCED_MEMBER_EPOCH}
         message: Message = {
@@ -239,20 +242,23 @@ class GroupApis:
             message["assignment"] = {"topic_partitions": topics}
         return message
 
-    async def _send_heartbeat(self, request: kafka_groups.KafkaHeartbeatRequest) -> kafka_groups.KafkaHeartbeatResponse:
+    async def _send_heartbeat(
+        self, request: kafka_groups.KafkaHeartbeatRequest, caller: Caller | None
+    ) -> kafka_groups.KafkaHeartbeatResponse:
         """Forwards a heartbeat, and keeps the matches of the member's regular expression up to date."""
         if request.regex is not None and request.member_epoch >= rpc.JOIN_EPOCH:
-            request.matched_topics = await self._match(request.regex)
+            request.matched_topics = await self._match(request.regex, caller)
         response = await self._coordinator.call(kafka_groups.KAFKA_HEARTBEAT, request)
-        if request.regex is None and (matches := await self._match(response.regex)) != response.matched_topics:
+        if request.regex is None and (matches := await self._match(response.regex, caller)) != response.matched_topics:
             request = replace(request, regex=response.regex, matched_topics=matches)
             response = await self._coordinator.call(kafka_groups.KAFKA_HEARTBEAT, request)
         return response
 
-    async def _match(self, regex: str) -> list[str]:
+    async def _match(self, regex: str, caller: Caller | None) -> list[str]:
         if not regex:
             return []
-        return await self._matcher.match(regex, list(self._loader.state.topics))
+        names = await self._matcher.match(regex, list(self._loader.state.topics))
+        return [name for name in names if caller is None or caller.may(Operation.DESCRIBE, ResourceType.TOPIC, name)]
 
     # Offsets
 
@@ -463,7 +469,7 @@ class GroupApis:
                 failure = error_fields(error) if request.version >= DESCRIBE_REPORTS_NOT_FOUND else {}
                 return {**failure, "group_state": "Dead"}
             return {
-                **authorized_operations(request),
+                **group_operations(request, group_id),
                 "group_state": CLASSIC_STATES.get(group.state, group.state),
                 "protocol_type": group.protocol_type,
                 "protocol_data": group.assignor if group.state == classic_group.STABLE else "",
@@ -479,7 +485,7 @@ class GroupApis:
             if group.group_type != CONSUMER_GROUP:  # The client then sends DescribeGroups.
                 raise GroupNotFound(f"Group {group_id!r} is not a consumer group.")
             return {
-                **authorized_operations(request),
+                **group_operations(request, group_id),
                 "group_state": group.state,
                 "group_epoch": group.group_epoch,
                 "assignment_epoch": group.assignment_epoch,
@@ -512,9 +518,11 @@ def _check_heartbeat(body: Message) -> None:
         raise ProtocolError("A member must send its subscription when it joins.")
 
 
-def authorized_operations(request: KafkaRequest) -> Message:
+def group_operations(request: KafkaRequest, group_id: str) -> Message:
     """Returns the field with the operations on a group, if the request asks for it."""
-    return {"authorized_operations": apis.GROUP_OPERATIONS} if request.body.get("include_authorized_operations") else {}
+    if not request.body.get("include_authorized_operations"):
+        return {}
+    return {"authorized_operations": authorized_operations(request.connection.caller, ResourceType.GROUP, group_id)}
 
 
 def _new_member_id(prefix: str) -> str:

@@ -11,6 +11,7 @@ from rayqueue.server.kafka.admin_apis import AdminApis
 from rayqueue.server.kafka.group_apis import GroupApis, LocalGroupCoordinator
 from rayqueue.server.kafka.local_coordinator import LocalCoordinator
 from rayqueue.server.kafka.metadata_apis import MetadataApis
+from rayqueue.server.kafka.security_apis import SecurityApis
 from rayqueue.server.kafka.server import KafkaServer
 from rayqueue.server.kafka.share_group_apis import ShareGroupApis
 from rayqueue.server.kafka.transaction_apis import TransactionApis
@@ -23,6 +24,7 @@ def serve_kafka_clients(actor: ServerProcess, cluster: ClusterService) -> KafkaS
     server = KafkaServer(actor)
     MetadataApis(server, cluster)
     AdminApis(server)
+    SecurityApis(server)
     peers = PeerConnections(actor)
     coordinator = LocalGroupCoordinator(actor, peers)
     GroupApis(server, coordinator)

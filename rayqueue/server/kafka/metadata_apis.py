@@ -18,8 +18,11 @@ from rayqueue.protocol.groups import FindGroupCoordinatorRequest
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import NO_NODE, NO_TOPIC_ID, ErrorCode, UnknownTopicId, node_id
 from rayqueue.protocol.kafka.codec import Message
+from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.caller import Action, Caller
 from rayqueue.server.cluster_service import ClusterService, find_group_coordinator
 from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, ReplicaActorRecord, Topic
+from rayqueue.server.kafka.permissions import authorized_operations, denial_code
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 
 log = logging.getLogger(__name__)
@@ -45,18 +48,23 @@ class MetadataApis:
         wanted = request.body["topics"]
         keys: Sequence[str | bytes]
         errors: dict[str, int] = {}
+        caller = request.connection.caller
         if wanted is None or (not wanted and request.version == 0):
-            keys = sorted(self._loader.state.topics)
+            keys = sorted(describable_topics(self._loader.state, caller))
         else:
             # Each topic is described once, so that a small request cannot cause a huge response.
             keys = list(dict.fromkeys(_requested_key(topic) for topic in wanted))
             if request.body.get("allow_auto_topic_creation", True):
-                errors = await self._create_missing([key for key in keys if isinstance(key, str)])
+                names = [key async for key in in_steps(keys) if isinstance(key, str) and _may_create(caller, key)]
+                errors = await self._create_missing(names)
             if missing := [key for key in keys if isinstance(key, str) and key not in self._loader.state.topics]:
                 request.connection.count_missing_topics(missing)
-        topics = [await self._describe_requested(key, errors) async for key in in_steps(keys)]
+        topics = [
+            deny_description(caller, key) or await self._describe_requested(key, errors) async for key in in_steps(keys)
+        ]
         if request.body.get("include_topic_authorized_operations"):
-            topics = [topic | {"topic_authorized_operations": apis.TOPIC_OPERATIONS} for topic in topics]
+            async for topic in in_steps([topic for topic in topics if "name" in topic]):
+                topic["topic_authorized_operations"] = authorized_operations(caller, ResourceType.TOPIC, topic["name"])
         return {**_describe_nodes(self._loader.state), **_cluster_operations(request), "topics": topics}
 
     async def _create_missing(self, names: list[str]) -> dict[str, int]:
@@ -119,6 +127,24 @@ class MetadataApis:
         return {"key": key, **_describe_node(leader)}
 
 
+def describable_topics(state: ClusterState, caller: Caller | None) -> list[str]:
+    """Returns the names of the topics that a client sees when it lists all of them."""
+    return [name for name in state.topics if caller is None or caller.may(Operation.DESCRIBE, ResourceType.TOPIC, name)]
+
+
+def deny_description(caller: Caller | None, key: str | bytes) -> Message | None:
+    """Returns the entry for a requested topic that the client may not describe, or None if it may."""
+    error = None if caller is None else caller.find_denial([Action(Operation.DESCRIBE, ResourceType.TOPIC, key)])
+    if error is None:
+        return None
+    return {"name" if isinstance(key, str) else "topic_id": key, "error_code": denial_code(error)}
+
+
+def _may_create(caller: Caller | None, name: str) -> bool:
+    operations = Operation.CREATE, Operation.DESCRIBE
+    return caller is None or all(caller.may(operation, ResourceType.TOPIC, name) for operation in operations)
+
+
 def missing_topic_code(name: str) -> int:
     """Returns the error for a topic that does not exist. Clients wait for a topic only if its name is valid."""
     return UnknownTopicOrPartition.code if is_topic_name(name) else InvalidTopic.code
@@ -131,8 +157,9 @@ def _requested_key(topic: Message) -> str | bytes:
 
 
 def _cluster_operations(request: KafkaRequest) -> Message:
-    is_requested = request.body.get("include_cluster_authorized_operations")
-    return {"cluster_authorized_operations": apis.CLUSTER_OPERATIONS} if is_requested else {}
+    if not request.body.get("include_cluster_authorized_operations"):
+        return {}
+    return {"cluster_authorized_operations": authorized_operations(request.connection.caller, ResourceType.CLUSTER)}
 
 
 def replica_nodes(state: ClusterState, partition: PartitionRecord, broker_ids: list[int]) -> list[int]:

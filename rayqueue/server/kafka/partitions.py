@@ -5,6 +5,8 @@ from __future__ import annotations
 from rayqueue.errors import FencedLeaderEpoch, NotLeaderOrFollower, UnknownLeaderEpoch, UnknownTopicOrPartition
 from rayqueue.protocol.kafka.apis import UnknownTopicId
 from rayqueue.protocol.kafka.codec import Message
+from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.caller import Caller, UnresolvedTopicId
 from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.coordinator_client import MetadataLoader
 from rayqueue.server.replication.partition import FetchIsolation, Partition
@@ -35,6 +37,19 @@ class LocalPartitions:
             return key
         topic = self.metadata.state.topics_by_id.get(key)
         return topic.name if topic else ""
+
+    def authorize(self, caller: Caller | None, operation: Operation, key: str | bytes) -> None:
+        """Checks an operation on the topic with a name or an id. Call it before `leader`, which shows what exists.
+
+        Raises:
+            TopicAuthorizationFailed: The user may not perform it.
+            UnknownTopicId: No topic has the id.
+        """
+        if caller is not None:
+            try:
+                caller.require(operation, ResourceType.TOPIC, key)
+            except UnresolvedTopicId as error:
+                raise UnknownTopicId(str(error)) from error
 
     def leader(self, key: str | bytes, index: int, leader_epoch: int = NO_EPOCH) -> tuple[Topic, Partition]:
         """Returns a partition that this process leads, and its topic.

@@ -11,7 +11,14 @@ from dataclasses import dataclass
 from functools import partial
 
 from rayqueue.config.names import MAX_TRANSACTIONAL_ID_CHARACTERS
-from rayqueue.errors import InvalidProducerIdMapping, InvalidTransactionState, RayQueueError, RequestTimeout, from_code
+from rayqueue.errors import (
+    InvalidProducerIdMapping,
+    InvalidTransactionState,
+    RayQueueError,
+    RequestTimeout,
+    TransactionalIdAuthorizationFailed,
+    from_code,
+)
 from rayqueue.format import codec
 from rayqueue.format.batch_header import NO_PRODUCER
 from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH
@@ -23,7 +30,6 @@ from rayqueue.protocol.kafka import apis, conversion, records
 from rayqueue.protocol.kafka.apis import (
     InvalidRequiredAcks,
     TransactionAbortable,
-    TransactionalIdAuthorizationFailed,
     error_code,
 )
 from rayqueue.protocol.kafka.codec import Message
@@ -31,6 +37,7 @@ from rayqueue.protocol.kafka.conversion import ProducedBatch
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord
 from rayqueue.protocol.kafka.records import KafkaBatch
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
+from rayqueue.security.acls import Operation
 from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
@@ -105,6 +112,7 @@ class ProduceApi:
         try:
             if request.body["acks"] not in (-1, 0, 1):
                 raise InvalidRequiredAcks(f"acks must be -1, 0 or 1, not {request.body['acks']}.")
+            self._partitions.authorize(request.connection.caller, Operation.WRITE, key)
             batch = records.read_batch(entry["records"] or memoryview(b""))
             if batch.is_transactional:
                 _check_transactional_id(request.body["transactional_id"])

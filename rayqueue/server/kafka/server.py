@@ -25,19 +25,21 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
+from rayqueue.net.access import Login
 from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE
 from rayqueue.net.scheduler import Principal
 from rayqueue.net.server import HANDLER_BYTES, ServerConnection
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas
+from rayqueue.security.sasl import MECHANISMS, SaslServer
+from rayqueue.server.kafka.permissions import BY_HANDLER, PERMISSIONS, Authorization
 from rayqueue.server.process import ServerProcess
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-SASL_MECHANISM = "PLAIN"
 # The maximum time for which a request waits while this process is starting.
 START_WAIT_S = 5.0
 # The memory that an array element takes in a decoded request and in its response.
@@ -85,11 +87,15 @@ class _Route(NamedTuple):
     Attributes:
         pipelined: Whether the connection's next request may start before the handler has finished.
         slots: Limits the number of responses that are being built, if they can be large.
+        is_checked: Whether the request of a user needs an `Authorization`.
+        audit: See `KafkaPermission`.
     """
 
     handler: Handler
     pipelined: bool = False
     slots: asyncio.Semaphore | None = None
+    is_checked: bool = False
+    audit: Callable[[Message], str] | None = None
 
 
 class KafkaServer:
@@ -118,10 +124,14 @@ class KafkaServer:
             large_response: Whether a small request can have a large response. A response is charged only once it has
                 been written, so such requests wait for memory and run a few at a time. The handler must be a
                 coroutine function.
+
+        Raises:
+            KeyError: The permission of the API is not declared.
         """
+        permission = PERMISSIONS[api]
         slots = asyncio.Semaphore(MAX_LARGE_RESPONSES) if large_response else None
         assert api.key not in self.handlers, f"{api.name} is already registered."
-        self.handlers[api.key] = _Route(handler, pipelined, slots)
+        self.handlers[api.key] = _Route(handler, pipelined, slots, permission is not BY_HANDLER, permission.audit)
 
 
 @dataclass(slots=True)
@@ -133,6 +143,7 @@ class _PendingResponse:
     schema: Schema
     started_s: float
     frame: bytes | bytearray | None = None
+    authorization: Authorization | None = None
 
 
 @types.coroutine
@@ -149,14 +160,18 @@ class KafkaSession:
         self._actor = server.actor
         self._connection = connection
         self._pending: deque[_PendingResponse] = deque()
-        self._sasl_version: int | None = None  # The version of a SaslHandshake whose credentials have not arrived.
+        self._sasl: SaslServer | None = None  # The exchange that is in progress.
+        self._has_bare_tokens = False  # After version 0 of SaslHandshake, the SASL messages have no header.
+        self._has_final_identity = False  # A login can replace the identity only before the first other request.
         self._own_handlers = {
             apis.API_VERSIONS.key: _Route(self._api_versions),
             apis.SASL_HANDSHAKE.key: _Route(self._sasl_handshake),
             apis.SASL_AUTHENTICATE.key: _Route(self._sasl_authenticate),
         }
-        if not self._actor.server.requires_token:
-            connection.authenticated(Principal.CLIENT)
+        if (login := connection.certificate_login()) is not None:
+            connection.authenticated(login)
+        elif not self._actor.server.requires_token:
+            connection.authenticated(Login(Principal.CLIENT))
 
     # Receiving
 
@@ -166,9 +181,9 @@ class KafkaSession:
         Raises:
             RayQueueError: The connection must be closed.
         """
-        if self._sasl_version == 0:  # This version sends the credentials in a frame without a header.
-            self._authenticate(bytes(frame[SIZE.size :]))
-            self._connection.write([SIZE.pack(0)])
+        if self._sasl is not None and self._has_bare_tokens:
+            self._connection.pause_reading()
+            self._connection.start_handler(self._answer_bare_token(bytes(frame[SIZE.size :])), len(frame))
             return
         if len(frame) < REQUEST_HEADER_END:
             raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
@@ -176,9 +191,11 @@ class KafkaSession:
         api = apis.SUPPORTED.get(key)
         if api is None or not (api.min_version <= version <= api.max_version or api is apis.API_VERSIONS):
             raise UnsupportedVersion(f"Version {version} of Kafka's API {key} is not supported.")
-        if self._connection.principal is Principal.NONE and api not in _BEFORE_AUTHENTICATION:
-            log.info("Rejected the Kafka client %r, which did not authenticate with SASL/PLAIN", self._connection)
-            raise AuthenticationError("The cluster requires SASL/PLAIN with its token as the password.")
+        if not self._has_final_identity and api not in _BEFORE_AUTHENTICATION:
+            if self._connection.principal is Principal.NONE or self._sasl is not None:
+                self._actor.server.access.record_failed_login(self._connection, "", "The client did not use SASL.")
+                raise AuthenticationError("The cluster requires SASL, with a user's password or the cluster's token.")
+            self._has_final_identity = True
         if len(frame) > MAX_REQUEST_BYTES and api is not apis.PRODUCE:
             raise ProtocolError(f"A {api.name} request has {len(frame)} bytes. The limit is {MAX_REQUEST_BYTES}.")
         if not api.min_version <= version <= api.max_version:
@@ -219,7 +236,7 @@ class KafkaSession:
         registered = self._own_handlers.get(api.key) or self._server.handlers.get(api.key)
         if registered is None:
             raise ProtocolError(f"A bootstrap address does not serve {api.name} requests.")
-        handler, pipelined, slots = registered
+        handler, pipelined, slots, is_checked, audit = registered
         request_schema, response_schema = self._server.schemas[api.key, version]
         _, sent_version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
         body_at = REQUEST_HEADER_END + max(0, name_length)
@@ -231,6 +248,17 @@ class KafkaSession:
 
         pending = _PendingResponse(api, correlation_id, response_schema, time.perf_counter())
         self._pending.append(pending)
+        if is_checked and connection.caller is not None:
+            authorization = Authorization(api, connection.caller, body)
+            denial = yield from authorization.check()
+            if authorization.error is not None:
+                connection.count_rejection("", authorization.error)
+            if denial is not None:
+                yield from self._respond(pending, denial)
+                return
+            pending.authorization = authorization
+        if audit is not None:
+            connection.audit_change(api.name, audit(body))
         size = len(frame) + reader.elements * ELEMENT_BYTES
         response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame), size))
         if pipelined and isinstance(response, asyncio.Future):
@@ -296,6 +324,8 @@ class KafkaSession:
         if response is None or self._connection.closed:
             pending.frame = b""
         else:
+            if pending.authorization is not None:
+                response = pending.authorization.finish(response)
             # The header of an ApiVersions response never has tagged fields, so that any client can read it.
             has_tagged_fields = pending.schema.flexible and pending.api is not apis.API_VERSIONS
             header = bytearray(_RESPONSE_HEADER.size + has_tagged_fields)
@@ -339,31 +369,37 @@ class KafkaSession:
         }
 
     def _sasl_handshake(self, request: KafkaRequest) -> Message:
-        if request.body["mechanism"] != SASL_MECHANISM:
-            return {"error_code": ErrorCode.UNSUPPORTED_SASL_MECHANISM, "mechanisms": [SASL_MECHANISM]}
-        self._sasl_version = request.version
-        return {"mechanisms": [SASL_MECHANISM]}
+        if self._has_final_identity or self._sasl is not None:
+            return {"error_code": ErrorCode.ILLEGAL_SASL_STATE}
+        if request.body["mechanism"] not in MECHANISMS:
+            return {"error_code": ErrorCode.UNSUPPORTED_SASL_MECHANISM, "mechanisms": MECHANISMS}
+        self._sasl = self._actor.server.access.start_sasl(request.body["mechanism"])
+        self._has_bare_tokens = request.version == 0
+        return {"mechanisms": MECHANISMS}
 
-    def _sasl_authenticate(self, request: KafkaRequest) -> Message:
-        if self._sasl_version is None:
-            raise ProtocolError("A SaslHandshake request must precede the SaslAuthenticate request.")
+    async def _sasl_authenticate(self, request: KafkaRequest) -> Message:
         try:
-            self._authenticate(request.body["auth_bytes"])
+            return {"auth_bytes": await self._continue_sasl(bytes(request.body["auth_bytes"]))}
         except AuthenticationError as error:
             self._actor.loop.call_soon(self._connection.frame_rejected, error)  # The response is sent first.
             self._connection.pause_reading()
             return {"error_code": error.code, "error_message": str(error)}
-        return {}
 
-    def _authenticate(self, credentials: bytes) -> None:
-        """Checks a message of the PLAIN mechanism (RFC 4616), whose last field is the password."""
-        self._sasl_version = None
-        fields = credentials.split(b"\0", 2)
+    async def _answer_bare_token(self, message: bytes) -> None:
         try:
-            self._actor.server.authenticate(fields[2].decode(errors="replace") if len(fields) == 3 else "")
-        except AuthenticationError:
-            log.info("Rejected the Kafka client %r, which sent a wrong password", self._connection)
-            raise AuthenticationError(
-                "The password is wrong. Use any user name, and the token that `rayqueue start` printed as the password."
-            ) from None
-        self._connection.authenticated(Principal.CLIENT)
+            response = await self._continue_sasl(message)
+        except Exception as error:
+            self._fail(apis.SASL_AUTHENTICATE, error)
+            return
+        self._connection.write([SIZE.pack(len(response)) + response])
+        self._connection.resume_reading()
+
+    async def _continue_sasl(self, message: bytes) -> bytes:
+        """Handles a SASL message, and returns the response."""
+        if self._sasl is None:
+            raise ProtocolError("A SaslHandshake request must precede the SaslAuthenticate request.")
+        response, login = await self._actor.server.access.continue_sasl(self._connection, self._sasl, message)
+        if login is not None:
+            self._connection.authenticated(login)
+            self._sasl, self._has_final_identity = None, True
+        return response

@@ -26,6 +26,8 @@ from rayqueue.protocol.kafka.apis import (
 )
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message
 from rayqueue.protocol.share import Acknowledgement, AcknowledgeType
+from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.caller import Action
 from rayqueue.server.kafka.record_reader import convert_batches
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.partition import Partition
@@ -78,8 +80,11 @@ class ShareFetchApis:
         except RayQueueError as error:
             return _reject(request, error)
         entries: dict[GroupPartition, Message] = {key: {} for key in listed}
+        wanted = list(session.partitions)
+        denied = await self._find_denied(request, wanted)
+        entries |= denied
         for key, fields in (await self._acknowledge(request, session, listed)).items():
-            entries[key] = {f"acknowledge_{name}": value for name, value in fields.items()}
+            entries[key] = entries[key] | {f"acknowledge_{name}": value for name, value in fields.items()}
         if epoch == CLOSE_EPOCH:
             self._manager.close_session(session)
         elif not body.get("is_renew_ack"):
@@ -92,7 +97,8 @@ class ShareFetchApis:
                 # A Kafka client gives up its records when it loses its session or when their leader changes.
                 held={} if has_new_partitions else None,
             )
-            result = await self._manager.fetch(session, list(session.partitions), params, _encode)
+            allowed = [key for key in wanted if key not in denied]
+            result = await self._manager.fetch(session, allowed, params, _encode)
             await self._add_result(request, entries, result)
         return await self._response(session, entries, {"records": b""})
 
@@ -158,6 +164,15 @@ class ShareFetchApis:
 
     # Records
 
+    async def _find_denied(self, request: KafkaRequest, keys: list[GroupPartition]) -> dict[GroupPartition, Message]:
+        """Returns the error fields for the partitions that the client may not read."""
+        denied = {}
+        if (caller := request.connection.caller) is not None:
+            async for key in in_steps(keys):
+                if error := caller.find_denial([Action(Operation.READ, ResourceType.TOPIC, key.topic_id)]):
+                    denied[key] = self._partition_error(request, key, error)
+        return denied
+
     async def _acknowledge(
         self, request: KafkaRequest, session: ShareSession, listed: Listed
     ) -> dict[GroupPartition, Message]:
@@ -167,6 +182,8 @@ class ShareFetchApis:
 
         async def acknowledge(key: GroupPartition) -> None:
             try:
+                if (caller := request.connection.caller) is not None:
+                    caller.require(Operation.READ, ResourceType.TOPIC, key.topic_id)
                 (error,) = await self._manager.acknowledge(session, key, [_acknowledgements(listed[key], types)])
             except RayQueueError as raised:
                 error = raised

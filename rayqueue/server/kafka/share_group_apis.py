@@ -20,11 +20,11 @@ from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.coordination.metadata import ReplicaActorRecord
 from rayqueue.server.kafka.group_apis import (
     LocalGroupCoordinator,
-    authorized_operations,
     describe_assignment,
     describe_member,
     error_fields,
     for_each_group,
+    group_operations,
     or_error,
 )
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
@@ -83,7 +83,7 @@ class ShareGroupApis:
             if group.group_type != SHARE_GROUP:
                 raise GroupNotFound(f"Group {group_id!r} is not a share group.")
             return {
-                **authorized_operations(request),
+                **group_operations(request, group_id),
                 "group_state": group.state,
                 "group_epoch": group.group_epoch,
                 "assignment_epoch": group.assignment_epoch,

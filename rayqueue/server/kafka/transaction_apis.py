@@ -17,6 +17,7 @@ from rayqueue.errors import (
     ProducerFenced,
     ProtocolError,
     RayQueueError,
+    TopicAuthorizationFailed,
     UnknownTopicOrPartition,
 )
 from rayqueue.net.scheduler import in_steps, map_in_steps
@@ -114,7 +115,7 @@ class TransactionApis:
         """Returns the error code for a partition that must not receive the marker of a transaction, or else 0."""
         state = self._loader.state
         if name in INTERNAL_TOPICS:
-            return ErrorCode.TOPIC_AUTHORIZATION_FAILED
+            return TopicAuthorizationFailed.code
         topic = state.topics.get(name)
         if topic is None or not 0 <= number < len(topic.partitions):
             return UnknownTopicOrPartition.code

@@ -178,8 +178,8 @@ class ReplicaApis:
     def _share_memory(self, connection: ServerConnection, correlation_id: int, _: Empty, __: list[Buffer]) -> None:
         if rpc.PRODUCE.key in connection.callbacks:
             raise ProtocolError("Shared memory can be requested only once, before the first produce request.")
-        if not connection.is_local:
-            connection.fail(correlation_id, StorageError("Only a producer on the same host can share memory."))
+        if not connection.is_local or connection.caller is not None:
+            connection.fail(correlation_id, StorageError("Only the superuser can share memory, on the same host."))
             return
         try:
             memory = ServerMemory()

@@ -36,6 +36,7 @@ from rayqueue.protocol.replica import (
     ReplicatePartition,
     ReplicateRequest,
 )
+from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.server.replication.context import TICK_INTERVAL_S
 from rayqueue.server.replication.isr import FollowerState
 from rayqueue.server.replication.leader import MAX_INLINE_BYTES, Leader
@@ -439,7 +440,7 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
         self, connection: ServerConnection, correlation_id: int, request: FetchRequest, buffers: list[Buffer]
     ) -> None:
         """Applies a request of the consumer."""
-        for reads in request.mapped_reads:
+        for reads in request.mapped_reads if connection.caller is None else ():
             self.manager.count_mapped_reads(reads)
         if len(request.add) > ITEMS_PER_STEP or len(request.remove) > ITEMS_PER_STEP:
             connection.pause_reading()  # Later requests must not overtake this one.
@@ -474,6 +475,9 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
 
     def _subscribe(self, request: FetchPartition) -> None:
         self.check_new_id(request.subscription)
+        if (caller := self._connection.caller) is not None:
+            caller.require(Operation.READ, ResourceType.TOPIC, request.topic_id)
+            request.mapped = False
         partition = self.manager.get_partition(request.topic_id, request.partition)
         if request.leader_epoch > partition.record.leader_epoch:
             raise FencedLeaderEpoch(f"This replica of partition {partition} has not seen epoch {request.leader_epoch}.")

@@ -45,6 +45,8 @@ from rayqueue.protocol.replica import (
     ProduceResult,
 )
 from rayqueue.protocol.transactions import PartitionMarker
+from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.caller import Caller
 from rayqueue.server.coordination.metadata import (
     ClusterState,
     ConfigRecord,
@@ -223,7 +225,7 @@ class ReplicaManager:
         context = self.context
         deadline_s = context.loop.time() + timeout_ms / 1000
         request = DelayedProduce(len(batches), acks, deadline_s, on_complete, (connection.host, connection.number))
-        steps = self._queue_batches(request, batches, data, origin, on_written)
+        steps = self._queue_batches(request, batches, data, origin, connection.caller, on_written)
         if len(batches) <= BATCHES_PER_STEP:
             next(steps, None)
         else:
@@ -237,6 +239,7 @@ class ReplicaManager:
         batches: Sequence[ProduceBatch],
         data: Sequence[Buffer],
         origin: AppendOrigin,
+        caller: Caller | None,
         on_written: Callable[[], None] | None,
     ) -> Iterator[None]:
         """Passes the batches to their partitions, and yields between steps of `BATCHES_PER_STEP` batches."""
@@ -248,6 +251,10 @@ class ReplicaManager:
             if index and not index % BATCHES_PER_STEP:
                 yield
             try:
+                if caller is not None:
+                    caller.require(Operation.WRITE, ResourceType.TOPIC, batch.topic_id)
+                    if batch.transactional_id:
+                        caller.require(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, batch.transactional_id)
                 key = batch.topic_id, batch.partition
                 partition = self.partitions.get(key) or self.get_partition(*key)  # This saves a call for each batch.
                 pending = PendingBatch(request, index, batch, origin, None)

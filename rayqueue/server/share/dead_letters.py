@@ -21,7 +21,7 @@ from rayqueue.protocol import replica as rpc
 from rayqueue.protocol import share
 from rayqueue.protocol.kafka.json_records import JsonCodec
 from rayqueue.protocol.share import StateBatch
-from rayqueue.server.coordination.queues import check_dead_letter_topic
+from rayqueue.server.coordination.queues import check_dead_letter_topic, check_dead_letter_user
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import ReplicaContext
@@ -79,6 +79,7 @@ class DeadLetterWriter:
         target = config.errors_deadletterqueue_topic_name
         if not target:
             return batch.end_offset
+        check_dead_letter_user(self._metadata.state, group_id, partition.topic.name, target)
         if not config.errors_deadletterqueue_copy_record_enable:
             omission = "errors.deadletterqueue.copy.record.enable is false."
         isolation = FetchIsolation.HIGH_WATERMARK  # The group has received these records, whatever its own isolation.

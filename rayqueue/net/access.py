@@ -1,0 +1,218 @@
+"""`AccessControl`, which finds out who the peer of a connection is, and `Permission`, which declares what an API needs.
+
+A peer presents a token, a user's password through SASL, or a certificate with a user's name. The client token makes it
+the superuser, and so does the lack of any credential if the cluster has no token. Only a user has a `Caller`, and only
+the requests of a `Caller` are checked against the ACLs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+from weakref import WeakValueDictionary
+
+from rayqueue.errors import AuthenticationError, AuthorizationError, BrokerNotAvailable
+from rayqueue.net.audit import AuditEvent, AuditLog
+from rayqueue.net.scheduler import Principal
+from rayqueue.security.acls import canonical_host
+from rayqueue.security.authorizer import Authorizer
+from rayqueue.security.caller import Action, Caller, SecurityMetadata
+from rayqueue.security.sasl import MECHANISMS, Claim, SaslServer, wrong_credentials
+from rayqueue.security.scram import ScramCredential
+
+# After a wrong password, the next login with that user name from that host waits for this long.
+FAILED_LOGIN_DELAY_S = 0.25
+MAX_SASL_BYTES = 4096
+
+
+@dataclass(frozen=True)
+class Permission:
+    """What a user needs for a native API.
+
+    Attributes:
+        needs: Receives a request and the `ClusterState`, and returns actions. The user must be allowed all of them.
+        prepare: Changes a request before its handler receives it.
+        restrict: Receives the caller, the request and the response. Returns the response without the parts that the
+            user may not see. It must not change the response, whose parts may be shared.
+        audit: Describes a request for the audit log, without secrets. Only an administrative change has it.
+    """
+
+    needs: Callable[[Any, Any], Iterable[Action]]
+    prepare: Callable[[Caller, Any], None] | None = None
+    restrict: Callable[[Caller, Any, Any], Any] | None = None
+    audit: Callable[[Any], str] | None = None
+
+
+class Peer(Protocol):
+    """The part of a `ServerConnection` that a login needs."""
+
+    host: str
+
+    @property
+    def address(self) -> str: ...
+
+    def on_close(self, callback: Callable[[], None]) -> None: ...
+
+
+class Login(NamedTuple):
+    """The identity that a peer has proved. `user` is None for the superuser and for a member of the cluster."""
+
+    principal: Principal
+    user: str | None = None
+
+
+@dataclass(frozen=True)
+class _NoUsers:
+    """The metadata of a server that accepts only tokens."""
+
+    users: Mapping[str, Sequence[ScramCredential]] = field(default_factory=dict)
+    authorizer: Authorizer = field(default_factory=Authorizer)
+
+    def topic_name(self, topic_id: bytes) -> None:
+        return None
+
+    def is_deleted(self, topic_id: bytes) -> bool:
+        return False
+
+
+class AccessControl:
+    """Authenticates the peers of one process. All methods must be called on its event loop.
+
+    Args:
+        client_token: The token of the superuser, or None if a peer without credentials is the superuser.
+        member_token: The token of the cluster's processes.
+        metadata: Returns the current metadata. It raises a retriable error while the process does not have it. Without
+            this function, there are no users.
+
+    Attributes:
+        audit: The audit log of the process.
+    """
+
+    def __init__(
+        self, client_token: str | None, member_token: str, metadata: Callable[[], SecurityMetadata] | None
+    ) -> None:
+        self.metadata = metadata or _NoUsers
+        self.audit = AuditLog()
+        self._client_token = client_token
+        self._member_token = member_token
+        self._attempts: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+        self._hashing = ThreadPoolExecutor(1, "passwords")
+
+    def close(self) -> None:
+        """Ends the thread that hashes passwords."""
+        self._hashing.shutdown(wait=False, cancel_futures=True)
+
+    def log_in_with_token(self, peer: Peer, token: str) -> Login:
+        """Returns the identity that a token proves.
+
+        Raises:
+            AuthenticationError: The token is missing or wrong.
+        """
+        if _is_same(token, self._member_token):
+            return Login(Principal.MEMBER)
+        if not self._client_token or _is_same(token, self._client_token):
+            return Login(Principal.CLIENT)
+        self.record_failed_login(peer, None, "The token is missing or wrong.")
+        raise AuthenticationError(
+            "The cluster's token is missing or wrong. Pass token=..., or set RAYQUEUE_TOKEN to the value that "
+            "`rayqueue start` printed. To log in as a user, pass sasl.username and sasl.password."
+        )
+
+    def log_in_with_certificate(self, certificate: Mapping[str, Any] | None) -> Login | None:
+        """Returns the user whose name is the common name of a verified certificate, or None if there is none."""
+        subject = (certificate or {}).get("subject", ())
+        names = [value for part in subject for key, value in part if key == "commonName"]
+        return Login(Principal.CLIENT, names[0]) if len(names) == 1 and names[0] in self.metadata().users else None
+
+    def start_sasl(self, mechanism: str) -> SaslServer:
+        """Starts an exchange. Raises `AuthenticationError` if the mechanism is not supported."""
+        if mechanism not in MECHANISMS:
+            raise AuthenticationError(f"The SASL mechanism must be one of {', '.join(MECHANISMS)}.")
+        return SaslServer(mechanism, self._credentials_of, self._member_token.encode(), secrets.token_hex(16))
+
+    def _credentials_of(self, user: str) -> Sequence[ScramCredential]:
+        return self.metadata().users.get(user, ())
+
+    async def continue_sasl(self, peer: Peer, exchange: SaslServer, message: bytes) -> tuple[bytes, Login | None]:
+        """Handles a message. Returns the response, and the peer's identity if the exchange has ended.
+
+        Raises:
+            AuthenticationError: The login has failed, and the connection must be closed.
+            BrokerNotAvailable: The process does not know the users at the moment, or the peer has disconnected.
+        """
+        user = ""
+        try:
+            if len(message) > MAX_SASL_BYTES:
+                raise AuthenticationError(f"A SASL message can have at most {MAX_SASL_BYTES} bytes.")
+            claim = exchange.step(message)
+            if not isinstance(claim, Claim):
+                return claim, None
+            user = claim.user
+            if claim.password is not None and (login := self._find_token_login(user, claim.password)):
+                return b"", login
+            attempt = asyncio.get_running_loop().create_task(self._verify(peer.host, claim))
+            peer.on_close(partial(_cancel, attempt))
+            await asyncio.wait([attempt])
+            if attempt.cancelled():
+                raise BrokerNotAvailable("The client has disconnected.")
+            return attempt.result(), Login(Principal.CLIENT, user)
+        except AuthenticationError:
+            self.record_failed_login(peer, user, "The SASL exchange has failed.")
+            raise
+
+    def _find_token_login(self, user: str, password: str) -> Login | None:
+        """Returns the identity of a PLAIN login that does not depend on a user's password, or None."""
+        if _is_same(password, self._member_token):  # The console acts as the user who has logged in to it.
+            return Login(Principal.CLIENT, user)
+        if _is_same(password, self._client_token) if self._client_token else user not in self.metadata().users:
+            return Login(Principal.CLIENT)
+        return None
+
+    async def _verify(self, host: str, claim: Claim) -> bytes:
+        """Verifies the logins with one name from one host in turn, so that more connections do not guess faster."""
+        loop = asyncio.get_running_loop()
+        turn = self._attempts.setdefault((host, claim.user), asyncio.Lock())
+        await turn.acquire()
+        try:
+            if claim.password is None:
+                response = claim.verify()
+            else:
+                response = await loop.run_in_executor(self._hashing, claim.verify)
+        except BaseException:  # A peer must not get its next turn earlier by disconnecting.
+            loop.call_later(FAILED_LOGIN_DELAY_S, turn.release)
+            raise
+        turn.release()
+        return response
+
+    def record_failed_login(self, peer: Peer, user: str | None, reason: str) -> None:
+        """Adds an entry to the audit log. `user` is the name that the peer gave, or None if it gave a token."""
+        self.audit.record(AuditEvent.FAILED_LOGIN, user, peer.address, reason)
+
+    def create_caller(self, peer: Peer, user: str) -> Caller:
+        """Returns the caller for a user who has logged in.
+
+        Raises:
+            AuthenticationError: The user has been deleted in the meantime.
+        """
+        if user not in self.metadata().users:
+            raise wrong_credentials()
+        address = peer.address
+
+        def record_denial(error: AuthorizationError) -> None:
+            self.audit.record(AuditEvent.DENIED, user, address, str(error).partition(" An administrator")[0])
+
+        return Caller(user, canonical_host(peer.host), self.metadata, record_denial)
+
+
+def _is_same(given: str, secret: str) -> bool:
+    return hmac.compare_digest(given.encode(), secret.encode())
+
+
+def _cancel(task: asyncio.Task[Any]) -> None:
+    task.cancel()

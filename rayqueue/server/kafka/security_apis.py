@@ -1,0 +1,232 @@
+"""The Kafka APIs that manage ACLs (KIP-140) and SCRAM credentials (KIP-554). They are forwarded to the coordinator."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import TypeVar
+
+from rayqueue.errors import ConfigError, ProtocolError, RayQueueError, UserAlreadyExists, UserNotFound
+from rayqueue.net.scheduler import in_steps
+from rayqueue.protocol import security as rpc
+from rayqueue.protocol.api import MAX_SHORT_LIST
+from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.kafka.apis import ACL_OPERATIONS, ErrorCode, error_code
+from rayqueue.protocol.kafka.codec import Message
+from rayqueue.security.acls import Acl, AclFilter, PatternType, PermissionType, ResourceType
+from rayqueue.security.scram import MAX_ITERATIONS, MAX_SALT_BYTES, MIN_ITERATIONS, ScramCredential, ScramMechanism
+from rayqueue.server.kafka.admin_apis import ControllerCalls
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+
+T = TypeVar("T")
+
+USER_PREFIX = "User:"
+# In a filter, the code 1 matches every value. The pattern type 2 selects the ACLs that apply to the filter's name.
+ANY = 1
+MATCH = 2
+
+_RESOURCE_TYPES = {
+    ResourceType.TOPIC: 2,
+    ResourceType.GROUP: 3,
+    ResourceType.CLUSTER: 4,
+    ResourceType.TRANSACTIONAL_ID: 5,
+}
+_PATTERN_TYPES = {PatternType.LITERAL: 3, PatternType.PREFIXED: 4}
+_PERMISSION_TYPES = {PermissionType.DENY: 2, PermissionType.ALLOW: 3}
+_MECHANISMS = {ScramMechanism.SHA_256: 1, ScramMechanism.SHA_512: 2}
+
+
+class UnsupportedSaslMechanism(RayQueueError):
+    """A request names an unknown variant of SCRAM."""
+
+    code = ErrorCode.UNSUPPORTED_SASL_MECHANISM
+
+
+class UnacceptableCredential(RayQueueError):
+    """A user's name, salt or number of iterations is invalid."""
+
+    code = 93
+
+
+class SecurityApis:
+    """Handles these requests on a broker or a replica actor."""
+
+    def __init__(self, server: KafkaServer) -> None:
+        self._server = server
+        server.register(apis.DESCRIBE_ACLS, self._describe_acls, large_response=True)
+        server.register(apis.CREATE_ACLS, self._create_acls)
+        server.register(apis.DELETE_ACLS, self._delete_acls, large_response=True)
+        server.register(apis.DESCRIBE_USER_SCRAM_CREDENTIALS, self._describe_users, large_response=True)
+        server.register(apis.ALTER_USER_SCRAM_CREDENTIALS, self._alter_users)
+
+    # ACLs
+
+    async def _describe_acls(self, request: KafkaRequest) -> Message:
+        try:
+            selection = _to_filter(request.body)
+            state = await ControllerCalls(self._server, request).current_state()
+        except RayQueueError as error:
+            return _failure(error)
+        resources: dict[tuple[ResourceType, str, PatternType], list[Message]] = {}
+        async for acl in in_steps(list(state.authorizer.acls)):
+            if selection is not None and selection.matches(acl):
+                resources.setdefault((acl.resource_type, acl.name, acl.pattern_type), []).append(_describe_acl(acl))
+        return {"resources": [{**entries[0], "acls": entries} for entries in resources.values()]}
+
+    async def _create_acls(self, request: KafkaRequest) -> Message:
+        calls, acls, results = ControllerCalls(self._server, request), [], []
+        async for entry in in_steps(request.body["creations"]):
+            try:
+                acls.append(_to_acl(entry))
+                results.append({})
+            except RayQueueError as error:
+                results.append(_failure(error))
+        try:
+            await calls.call(rpc.CREATE_ACLS, rpc.CreateAclsRequest(acls))
+        except RayQueueError as error:
+            results = [result or _failure(error) for result in results]
+        return {"results": results}
+
+    async def _delete_acls(self, request: KafkaRequest) -> Message:
+        calls, results = ControllerCalls(self._server, request), list[Message]()
+        async for entry in in_steps(request.body["filters"]):
+            try:
+                _check_count(len(request.body["filters"]))
+                deleted = []
+                if (selection := _to_filter(entry)) is not None:
+                    deleted = (await calls.call(rpc.DELETE_ACLS, rpc.DeleteAclsRequest(selection))).acls
+                results.append({"matching_acls": [_describe_acl(acl) async for acl in in_steps(deleted)]})
+            except RayQueueError as error:
+                results.append(_failure(error))
+        return {"filter_results": results}
+
+    # Users
+
+    async def _describe_users(self, request: KafkaRequest) -> Message:
+        try:
+            users = (await ControllerCalls(self._server, request).current_state()).users
+        except RayQueueError as error:
+            return _failure(error)
+        named = Counter(entry["name"] for entry in request.body["users"] or ())
+        results = []
+        async for name in in_steps(list(named) or sorted(name for name in users if users[name])):
+            if named[name] > 1:
+                result = _failure(UserAlreadyExists(f"The request lists the user {name!r} more than once."))
+            elif not (credentials := users.get(name)):
+                result = _failure(UserNotFound(f"The user {name!r} has no SCRAM credential."))
+            else:
+                infos = [{"mechanism": _MECHANISMS[one.mechanism], "iterations": one.iterations} for one in credentials]
+                result = {"credential_infos": infos}
+            results.append({"user": name, **result})
+        return {"results": results}
+
+    async def _alter_users(self, request: KafkaRequest) -> Message:
+        calls, results = ControllerCalls(self._server, request), []
+        changes: dict[str, list[Message]] = {}
+        async for entry in in_steps([*request.body["deletions"], *request.body["upsertions"]]):
+            changes.setdefault(entry["name"], []).append(entry)
+        async for name, entries in in_steps(changes.items()):
+            try:
+                _check_count(len(changes))
+                await calls.call(rpc.ALTER_USER, _to_alteration(name, entries))
+                results.append({"user": name})
+            except RayQueueError as error:
+                is_invalid = isinstance(error, ConfigError)
+                results.append({"user": name, **_failure(UnacceptableCredential(str(error)) if is_invalid else error)})
+        return {"results": results}
+
+
+def _failure(error: RayQueueError) -> Message:
+    code = ProtocolError.code if isinstance(error, ConfigError) else error_code(error.code)
+    return {"error_code": code, "error_message": str(error)}
+
+
+def _check_count(count: int) -> None:
+    if count > MAX_SHORT_LIST:
+        raise ProtocolError(f"A request can have at most {MAX_SHORT_LIST} entries. Split it.")
+
+
+def _find(codes: Mapping[T, int], code: int) -> T | None:
+    return next((value for value, known in codes.items() if known == code), None)
+
+
+def _decode(codes: Mapping[T, int], code: int, description: str) -> T:
+    if (value := _find(codes, code)) is None:
+        raise ProtocolError(f"An ACL cannot have the {description} with the code {code}.")
+    return value
+
+
+def _to_acl(entry: Message) -> Acl:
+    if not entry["principal"].startswith(USER_PREFIX):
+        raise ProtocolError(f"A principal must have the form {USER_PREFIX}NAME.")
+    return Acl(
+        user=entry["principal"].removeprefix(USER_PREFIX),
+        operation=_decode(ACL_OPERATIONS, entry["operation"], "operation"),
+        resource_type=_decode(_RESOURCE_TYPES, entry["resource_type"], "resource type"),
+        name=entry["resource_name"],
+        pattern_type=_decode(_PATTERN_TYPES, entry["resource_pattern_type"], "pattern type"),
+        permission=_decode(_PERMISSION_TYPES, entry["permission_type"], "permission type"),
+        host=entry["host"],
+    )
+
+
+def _to_filter(entry: Message) -> AclFilter | None:
+    """Converts a filter. Returns None if no ACL can have one of its values, such as a delegation token."""
+    principal, name, pattern = entry["principal_filter"], entry["resource_name_filter"], entry["pattern_type_filter"]
+    codes = (
+        entry["operation"],
+        entry["resource_type_filter"],
+        ANY if pattern == MATCH else pattern,
+        entry["permission_type"],
+    )
+    operation, kind = _find(ACL_OPERATIONS, codes[0]), _find(_RESOURCE_TYPES, codes[1])
+    pattern_type, permission = _find(_PATTERN_TYPES, codes[2]), _find(_PERMISSION_TYPES, codes[3])
+    values = operation, kind, pattern_type, permission
+    if any(value is None and code != ANY for value, code in zip(values, codes, strict=True)):
+        return None
+    if principal is not None and not principal.startswith(USER_PREFIX):
+        return None
+    return AclFilter(
+        user=None if principal is None else principal.removeprefix(USER_PREFIX),
+        operation=operation,
+        resource_type=kind,
+        name=None if pattern == MATCH else name,
+        pattern_type=pattern_type,
+        permission=permission,
+        host=entry["host_filter"],
+        applies_to=name if pattern == MATCH else None,
+    )
+
+
+def _describe_acl(acl: Acl) -> Message:
+    return {
+        "resource_type": _RESOURCE_TYPES[acl.resource_type],
+        "resource_name": acl.name,
+        "pattern_type": _PATTERN_TYPES[acl.pattern_type],
+        "principal": USER_PREFIX + acl.user,
+        "host": acl.host,
+        "operation": ACL_OPERATIONS[acl.operation],
+        "permission_type": _PERMISSION_TYPES[acl.permission],
+    }
+
+
+def _to_alteration(name: str, entries: list[Message]) -> rpc.AlterUserRequest:
+    """Combines the deletions and the new credentials of one user."""
+    if len({entry["mechanism"] for entry in entries}) < len(entries):
+        raise UserAlreadyExists(f"The request changes a credential of the user {name!r} more than once.")
+    request = rpc.AlterUserRequest(name)
+    for entry in entries:
+        if (mechanism := _find(_MECHANISMS, entry["mechanism"])) is None:
+            raise UnsupportedSaslMechanism(f"The SCRAM mechanism with the code {entry['mechanism']} is unknown.")
+        if "salt" not in entry:
+            request.removed.append(mechanism)
+            continue
+        salt, iterations = bytes(entry["salt"]), entry["iterations"]
+        if not MIN_ITERATIONS <= iterations <= MAX_ITERATIONS or not 0 < len(salt) <= MAX_SALT_BYTES:
+            raise UnacceptableCredential(
+                f"A credential needs {MIN_ITERATIONS} to {MAX_ITERATIONS} iterations, and a salt of 1 to "
+                f"{MAX_SALT_BYTES} bytes."
+            )
+        salted_password = bytes(entry["salted_password"])
+        request.credentials.append(ScramCredential.from_salted_password(mechanism, salt, iterations, salted_password))
+    return request

@@ -1,0 +1,243 @@
+"""What ACLs allow and hide, with real clients."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import closing
+
+import confluent_kafka
+import confluent_kafka.admin as kafka_admin
+import pytest
+
+import rayqueue
+from rayqueue import Acl, errors
+from rayqueue.testing import wait_until
+from tests.acceptance.support import TIMEOUT, take, unique_name
+from tests.security.support import SecureEnv
+
+EARLIEST = {"auto_offset_reset": "earliest"}
+
+
+def kafka_error(consumer: confluent_kafka.Consumer) -> str:
+    """Returns the name of the first error that a consumer reports, and fails if it returns a record first."""
+    message = wait_until(lambda: [one] if (one := consumer.poll(0.1)) is not None else None, TIMEOUT)[0]
+    assert message.error() is not None, message.value()
+    return message.error().name()
+
+
+# Producers and consumers
+
+
+def test_producer_continues_with_the_topics_that_it_may_write(env: SecureEnv):
+    allowed, readable = env.topic(), env.topic()
+    user = env.user(f"write topic {allowed}", f"read topic {readable}")
+    producer = env.open(rayqueue.Producer(**env.login(user)))
+    for topic in (readable, env.topic(), "missing"):
+        with pytest.raises(errors.TopicAuthorizationFailed):
+            producer.produce(topic, b"denied").result(TIMEOUT)
+    assert producer.produce(allowed, b"allowed").result(TIMEOUT).offset == 0
+    assert env.admin.describe_topic(readable).records == 0
+
+
+def test_revocation_stops_a_producer_and_a_grant_resumes_it(env: SecureEnv):
+    topic, other = env.topic(), env.topic()
+    user = env.user(f"write topic {topic}", f"write topic {other}")
+    producer = env.open(rayqueue.Producer(**env.login(user)))
+    producer.produce(topic, b"first").result(TIMEOUT)
+    env.revoke(user, f"write topic {topic}")
+    with pytest.raises(errors.TopicAuthorizationFailed):
+        producer.produce(topic, b"denied").result(TIMEOUT)
+    producer.produce(other, b"other").result(TIMEOUT)
+    env.allow(user, f"write topic {topic}")
+    assert producer.produce(topic, b"second").result(TIMEOUT).offset == 1
+
+
+@pytest.mark.parametrize("remaining", ["describe", "describe_configs"])
+def test_revocation_ends_a_subscription(env: SecureEnv, remaining: str):
+    topic = env.topic(records=1)
+    user = env.user(f"read topic {topic}", f"{remaining} topic {topic}")
+    consumer = env.open(rayqueue.Consumer(topic, **env.login(user, **EARLIEST)))
+    take(consumer, 1)
+    env.revoke(user, f"read topic {topic}")
+    env.fill(topic, 1)
+    with pytest.raises(errors.TopicAuthorizationFailed):
+        take(consumer, 1)
+
+
+def test_deny_ends_the_fetch_session_of_a_kafka_consumer(env: SecureEnv):
+    topic, group = env.topic(records=1), unique_name("g")
+    user = env.user("read topic *", f"read group {group}")
+    with closing(confluent_kafka.Consumer(env.kafka_login(user, group_id=group, **EARLIEST))) as consumer:
+        consumer.subscribe([topic])
+        assert consumer.poll(TIMEOUT).value() == b"0"
+        env.admin.create_acls([Acl(user, "read", "topic", topic, permission="deny")])
+        env.fill(topic, 1)
+        assert kafka_error(consumer) == "TOPIC_AUTHORIZATION_FAILED"
+
+
+def test_consumer_needs_its_group(env: SecureEnv):
+    topic, group = env.topic(records=2), unique_name("g")
+    user = env.user(f"read topic {topic}", f"describe group {group}")
+    with (
+        pytest.raises(errors.GroupAuthorizationFailed),
+        rayqueue.Consumer(topic, **env.login(user, group_id=group)) as one,
+    ):
+        take(one, 1)
+    with closing(confluent_kafka.Consumer(env.kafka_login(user, group_id=group))) as consumer:
+        consumer.subscribe([topic])
+        assert kafka_error(consumer) == "GROUP_AUTHORIZATION_FAILED"
+
+    env.allow(user, f"read group {group}")
+    with rayqueue.Consumer(topic, **env.login(user, group_id=group, **EARLIEST)) as consumer:
+        take(consumer, 2)
+        consumer.commit()
+    assert env.open(rayqueue.AdminClient(**env.login(user))).describe_group(group).lag == 0
+
+
+def test_regular_expression_of_a_kafka_consumer_matches_only_visible_topics(env: SecureEnv):
+    visible, hidden, group = env.topic(records=1), env.topic(records=1), unique_name("g")
+    user = env.user(f"read topic {visible}", f"read group {group}")
+    settings = env.kafka_login(user, group_id=group, group_protocol="consumer", **EARLIEST)
+    with closing(confluent_kafka.Consumer(settings)) as consumer:
+        consumer.subscribe([f"^({visible}|{hidden})"])
+        assert consumer.poll(TIMEOUT).topic() == visible
+        (member,) = env.admin.describe_group(group).members
+        assert member.topics == [visible]
+
+
+def test_transaction_needs_its_id(env: SecureEnv):
+    topic, name = env.topic(), unique_name("id")
+    user = env.user(f"write topic {topic}")
+
+    def write() -> None:
+        with rayqueue.Producer(**env.login(user, transactional_id=name)) as producer, producer.transaction():
+            producer.produce(topic, b"value")
+
+    with pytest.raises(errors.TransactionalIdAuthorizationFailed):
+        write()
+    env.allow(user, f"write transactional_id {name}")
+    write()
+    assert env.admin.describe_topic(topic).records == 1
+
+
+# Queues and dead letters
+
+
+def test_worker_of_a_queue_needs_only_read(env: SecureEnv):
+    name = unique_name("queue")
+    names = [f"{kind} {one}" for kind in ("topic", "group") for one in (name, f"dlq.{name}")]
+    owner, worker = env.user(*(f"all {one}" for one in names)), env.user(f"read topic {name}", f"read group {name}")
+    with closing(rayqueue.Queue(name=name, max_deliveries=1, **env.login(owner))) as queue:
+        queue.put_nowait_batch(["good", "bad"])
+    env.admin.delete_user(owner)
+    with pytest.raises(errors.GroupAuthorizationFailed):
+        rayqueue.Queue(name=name, max_deliveries=2, **env.login(worker))
+
+    with closing(rayqueue.Queue(name=name, max_deliveries=1, **env.login(worker))) as queue:
+        assert queue.get(timeout=TIMEOUT) == "good"
+        with pytest.raises(errors.AuthorizationError):
+            queue.put("more")
+        with pytest.raises(ZeroDivisionError), queue.receive(timeout=TIMEOUT):
+            raise ZeroDivisionError
+    wait_until(lambda: env.admin.describe_topic(f"dlq.{name}").records == 1, TIMEOUT)
+
+
+def test_dead_letters_need_the_permissions_of_the_user_who_configured_them(env: SecureEnv, caplog):
+    caplog.set_level(logging.WARNING)
+    secret, group = env.topic(records=1), unique_name("g")
+    target = env.topic(config={"errors.deadletterqueue.group.enable": True})
+    user = env.user(f"alter_configs group {group}")
+    admin = env.open(rayqueue.AdminClient(**env.login(user)))
+    with pytest.raises(errors.TopicAuthorizationFailed):
+        admin.alter_group_config(group, {"errors.deadletterqueue.topic.name": target})
+    env.allow(user, f"write topic {target}")
+    admin.alter_group_config(group, {"errors.deadletterqueue.topic.name": target})
+    env.admin.alter_group_config(group, {"share.auto.offset.reset": "earliest"})
+
+    with rayqueue.ShareConsumer(secret, group_id=group, **env.superuser) as consumer:
+        consumer.reject(consumer.poll(TIMEOUT))
+    wait_until(lambda: "Failed to write the dead letters" in caplog.text, TIMEOUT)
+    assert env.admin.describe_topic(target).records == 0
+    env.allow(user, f"read topic {secret}")
+    wait_until(lambda: env.admin.describe_topic(target).records == 1, TIMEOUT)
+
+
+# What a user sees
+
+
+def test_lists_have_only_what_the_user_may_describe(env: SecureEnv):
+    visible, hidden, own_group, other_group = env.topic(1), env.topic(1), unique_name("g"), unique_name("g")
+    for group in (own_group, other_group):
+        env.admin.reset_group_offsets(group, {(visible, 0): 1, (hidden, 0): 1})
+    user = env.user(f"write topic {visible}", f"describe group {own_group}")
+
+    admin = env.open(rayqueue.AdminClient(**env.login(user)))
+    assert [topic.name for topic in admin.list_topics()] == [visible]
+    assert [group.group_id for group in admin.list_groups()] == [own_group]
+    assert hidden not in str(admin.describe_group(own_group).to_dict())
+    assert admin.list_transactions() == []
+
+    kafka = kafka_admin.AdminClient(env.kafka_login(user))
+    assert list(kafka.list_topics(timeout=TIMEOUT).topics) == [visible]
+    assert [group.group_id for group in kafka.list_consumer_groups().result(TIMEOUT).valid] == [own_group]
+    offsets = kafka.list_consumer_group_offsets([confluent_kafka.ConsumerGroupTopicPartitions(own_group)])
+    assert [one.topic for one in offsets[own_group].result(TIMEOUT).topic_partitions] == [visible]
+
+
+def test_error_does_not_show_whether_a_topic_exists(env: SecureEnv):
+    existing, admin = env.topic(), env.open(rayqueue.AdminClient(**env.login(env.user())))
+    for call in (admin.describe_topic, admin.delete_topic, admin.create_topic):
+        messages = set()
+        for topic in (existing, existing[:-1]):
+            with pytest.raises(errors.TopicAuthorizationFailed) as caught:
+                call(topic)
+            messages.add(str(caught.value).replace(topic, ""))
+        assert len(messages) == 1
+
+
+def test_topic_is_created_automatically_only_with_the_permission(env: SecureEnv):
+    env.admin.alter_cluster_config({"auto.create.topics.enable": True})
+    prefix = unique_name("auto")
+    user = env.user("write topic *")
+    try:
+        with rayqueue.Producer(**env.login(user)) as producer, pytest.raises(errors.UnknownTopicOrPartition):
+            producer.produce(f"{prefix}-a", b"").result(TIMEOUT)
+        kafka = confluent_kafka.Producer(env.kafka_login(user))
+        assert kafka.list_topics(f"{prefix}-b", TIMEOUT).topics[f"{prefix}-b"].error is not None
+        env.allow(user, f"create topic {prefix} prefixed")
+        with rayqueue.Producer(**env.login(user)) as producer:
+            producer.produce(f"{prefix}-c", b"").result(TIMEOUT)
+    finally:
+        env.admin.alter_cluster_config({"auto.create.topics.enable": None})
+    assert [topic.name for topic in env.admin.list_topics() if topic.name.startswith(prefix)] == [f"{prefix}-c"]
+
+
+def test_acl_applies_only_to_its_host(env: SecureEnv):
+    here, elsewhere, user = env.topic(), env.topic(), env.user()
+    hosts = {here: "127.0.0.1", elsewhere: "192.0.2.1"}
+    env.admin.create_acls([Acl(user, "describe", "topic", topic, host=host) for topic, host in hosts.items()])
+    assert [topic.name for topic in env.open(rayqueue.AdminClient(**env.login(user))).list_topics()] == [here]
+
+
+# Kafka's APIs for ACLs
+
+
+def test_kafka_admin_manages_acls_and_sees_its_operations(env: SecureEnv):
+    topic, user = env.topic(), env.user()
+    admin = kafka_admin.AdminClient(env.kafka_login(env.user("alter cluster")))
+    binding = kafka_admin.AclBinding("TOPIC", topic[:-1], "PREFIXED", f"User:{user}", "*", "WRITE", "ALLOW")
+    admin.create_acls([binding])[binding].result(TIMEOUT)
+    assert env.admin.list_acls(user=user) == [Acl(user, "write", "topic", topic[:-1], "prefixed")]
+
+    own = kafka_admin.AdminClient(env.kafka_login(user))
+    topics = own.describe_topics(confluent_kafka.TopicCollection([topic]), include_authorized_operations=True)
+    assert {one.name for one in topics[topic].result(TIMEOUT).authorized_operations} == {"WRITE", "DESCRIBE"}
+
+    def selection(pattern: str) -> kafka_admin.AclBindingFilter:
+        return kafka_admin.AclBindingFilter("ANY", topic, pattern, f"User:{user}", None, "ANY", "ANY")
+
+    assert admin.describe_acls(selection("ANY")).result(TIMEOUT) == []
+    assert admin.describe_acls(selection("MATCH")).result(TIMEOUT) == [binding]
+    (deleted,) = admin.delete_acls([selection("MATCH")]).values()
+    assert deleted.result(TIMEOUT) == [binding]
+    assert env.admin.list_acls(user=user) == []

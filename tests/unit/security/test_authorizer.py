@@ -1,0 +1,110 @@
+"""The decisions of the authorizer, and the rule by which a connection ends."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rayqueue import Acl, errors
+from rayqueue.security.acls import Operation, PatternType, PermissionType, ResourceType
+from rayqueue.security.authorizer import Authorizer
+from rayqueue.security.caller import MAX_REMEMBERED_BYTES, Caller
+from rayqueue.security.scram import ScramCredential, ScramMechanism
+from rayqueue.server.coordination.metadata import (
+    AclRecord,
+    ClusterState,
+    MetadataImage,
+    RemoveUserRecord,
+    UserRecord,
+    decode_record,
+    encode_record,
+    without_credentials,
+)
+
+READ, DESCRIBE, TOPIC = Operation.READ, Operation.DESCRIBE, ResourceType.TOPIC
+
+names = st.text("ab", min_size=1, max_size=3)
+acls = st.builds(
+    Acl,
+    st.sampled_from(["ana", "bo", "*"]),
+    st.sampled_from([Operation.ALL, READ, Operation.WRITE, DESCRIBE]),
+    st.sampled_from([TOPIC, ResourceType.GROUP]),
+    names | st.just("*"),
+    st.sampled_from(PatternType),
+    st.sampled_from(PermissionType),
+    st.sampled_from(["*", "10.0.0.1", "10.0.0.2"]),
+)
+
+
+@given(st.lists(acls, max_size=12), st.lists(st.integers(0, 11)), st.sampled_from([READ, DESCRIBE]), names)
+def test_decision_equals_that_of_a_search_through_all_acls(added, removed, operation, name):
+    authorizer, gone = Authorizer(), [added[number] for number in removed if number < len(added)]
+    for acl in added:
+        authorizer.add(acl)
+    for acl in gone:
+        authorizer.remove(acl)
+    relevant = [
+        acl
+        for acl in set(added) - set(gone)
+        if acl.user != "bo" and acl.host != "10.0.0.2" and acl.resource_type is TOPIC and acl.covers(name)
+    ]
+    exact = {acl.permission for acl in relevant if acl.operation in (operation, Operation.ALL)}
+    is_implied = operation is DESCRIBE and any(acl.permission == "allow" for acl in relevant)
+    expected = "deny" not in exact and ("allow" in exact or is_implied)
+    assert authorizer.authorize("ana", "10.0.0.1", operation, TOPIC, name) == expected
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        ("", "read", "topic", "t"),
+        ("u", "eat", "topic", "t"),
+        ("u", "read", "topic"),
+        ("u", "alter", "cluster", "other"),
+    ],
+)
+def test_invalid_acl_is_rejected(fields):
+    with pytest.raises(errors.ConfigError):
+        Acl(*fields)
+
+
+@pytest.fixture
+def state() -> ClusterState:
+    state = ClusterState()
+    state.replay_all([UserRecord("ana", ()), *(AclRecord(Acl("ana", READ, TOPIC, p, "prefixed")) for p in "ab")])
+    return state
+
+
+def test_connection_ends_only_if_it_has_used_the_revoked_permission(state: ClusterState):
+    callers = {name: Caller("ana", "10.0.0.1", lambda: state) for name in "ab"}
+    for name, caller in callers.items():
+        caller.require(READ, TOPIC, name)
+    state.replay(AclRecord(Acl("ana", READ, TOPIC, "a", permission="deny")))
+    assert [caller.has_lost_access() for caller in callers.values()] == [True, False]
+    state.replay(RemoveUserRecord("ana"))
+    assert callers["b"].has_lost_access()
+
+
+def test_connection_that_has_used_too_many_permissions_ends_with_any_revocation(state: ClusterState):
+    caller = Caller("ana", "10.0.0.1", lambda: state)
+    for number in range(MAX_REMEMBERED_BYTES // 100):
+        caller.require(READ, TOPIC, f"a{number}")
+    assert caller.has_lost_access()
+
+
+def test_unknown_topic_id_is_not_authorized(state: ClusterState):
+    state.replay(AclRecord(Acl("ana", "all", TOPIC, "*")))
+    with pytest.raises(errors.NotLeaderOrFollower):
+        Caller("ana", "10.0.0.1", lambda: state).require(READ, TOPIC, bytes(16))
+
+
+def test_snapshot_has_the_credentials_and_the_console_gets_none():
+    user = UserRecord("ana", (ScramCredential.from_password(ScramMechanism.SHA_256, "password", b"salt"),))
+    acl, image = AclRecord(Acl("ana", READ, TOPIC, "a")), MetadataImage()
+    for record in (user, acl):
+        image.replay(record)
+    loaded = MetadataImage.load(image.dump()).state
+    assert (loaded.users, loaded.authorizer) == (image.state.users, image.state.authorizer)
+    stripped = [decode_record(without_credentials(encode_record(record))) for record in (user, acl)]
+    assert stripped == [UserRecord("ana", ()), acl]
