@@ -81,7 +81,7 @@ def _selection_options(command: Callable[..., None]) -> Callable[..., None]:
         "queues",
         multiple=True,
         metavar="NAME",
-        help="A queue. This stands for the topics and the groups of the queue and of its dead letters. Can be repeated.",
+        help="A queue, which stands for its topic, its group, and those of its dead letters. Can be repeated.",
     )
     @click.option(
         "--transactional-id",

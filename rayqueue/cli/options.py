@@ -201,8 +201,8 @@ def connection_options(command: F) -> F:
         "--ssl-key-location",
         envvar="RAYQUEUE_SSL_KEY_LOCATION",
         metavar="FILE",
-        help="PEM file with the key of that certificate. Default: $RAYQUEUE_SSL_KEY_LOCATION, or else the key is in the "
-        "certificate's file.",
+        help="PEM file with the key of that certificate. Default: $RAYQUEUE_SSL_KEY_LOCATION, or else the key is in "
+        "the certificate's file.",
     )
     @click.option(
         "--username",

@@ -61,5 +61,6 @@ class SecureEnv:
 
     def kafka_login(self, user: str, **settings: Any) -> dict[str, Any]:
         """Returns the settings of a client of confluent-kafka."""
-        defaults = {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "SCRAM-SHA-512", "log_level": 0}
-        return {name.replace("_", "."): value for name, value in self.login(user, **defaults | settings).items()}
+        defaults = {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "SCRAM-SHA-512"}
+        given = self.login(user, **defaults | settings)
+        return {"log_level": 0} | {name.replace("_", "."): value for name, value in given.items()}

@@ -127,13 +127,13 @@ def test_worker_of_a_queue_needs_only_read(env: SecureEnv):
     name = unique_name("queue")
     names = [f"{kind} {one}" for kind in ("topic", "group") for one in (name, f"dlq.{name}")]
     owner, worker = env.user(*(f"all {one}" for one in names)), env.user(f"read topic {name}", f"read group {name}")
-    with closing(rayqueue.Queue(name=name, max_deliveries=1, **env.login(owner))) as queue:
+    with rayqueue.Queue(name=name, max_deliveries=1, **env.login(owner)) as queue:
         queue.put_nowait_batch(["good", "bad"])
     env.admin.delete_user(owner)
     with pytest.raises(errors.GroupAuthorizationFailed):
         rayqueue.Queue(name=name, max_deliveries=2, **env.login(worker))
 
-    with closing(rayqueue.Queue(name=name, max_deliveries=1, **env.login(worker))) as queue:
+    with rayqueue.Queue(name=name, max_deliveries=1, **env.login(worker)) as queue:
         assert queue.get(timeout=TIMEOUT) == "good"
         with pytest.raises(errors.AuthorizationError):
             queue.put("more")
@@ -155,7 +155,7 @@ def test_dead_letters_need_the_permissions_of_the_user_who_configured_them(env: 
     env.admin.alter_group_config(group, {"share.auto.offset.reset": "earliest"})
 
     with rayqueue.ShareConsumer(secret, group_id=group, **env.superuser) as consumer:
-        consumer.reject(consumer.poll(TIMEOUT))
+        consumer.acknowledge(consumer.poll(TIMEOUT), "reject")
     wait_until(lambda: "Failed to write the dead letters" in caplog.text, TIMEOUT)
     assert env.admin.describe_topic(target).records == 0
     env.allow(user, f"read topic {secret}")
@@ -172,7 +172,7 @@ def test_lists_have_only_what_the_user_may_describe(env: SecureEnv):
     user = env.user(f"write topic {visible}", f"describe group {own_group}")
 
     admin = env.open(rayqueue.AdminClient(**env.login(user)))
-    assert [topic.name for topic in admin.list_topics()] == [visible]
+    assert admin.list_topics() == [visible]
     assert [group.group_id for group in admin.list_groups()] == [own_group]
     assert hidden not in str(admin.describe_group(own_group).to_dict())
     assert admin.list_transactions() == []
@@ -209,14 +209,14 @@ def test_topic_is_created_automatically_only_with_the_permission(env: SecureEnv)
             producer.produce(f"{prefix}-c", b"").result(TIMEOUT)
     finally:
         env.admin.alter_cluster_config({"auto.create.topics.enable": None})
-    assert [topic.name for topic in env.admin.list_topics() if topic.name.startswith(prefix)] == [f"{prefix}-c"]
+    assert [name for name in env.admin.list_topics() if name.startswith(prefix)] == [f"{prefix}-c"]
 
 
 def test_acl_applies_only_to_its_host(env: SecureEnv):
     here, elsewhere, user = env.topic(), env.topic(), env.user()
     hosts = {here: "127.0.0.1", elsewhere: "192.0.2.1"}
     env.admin.create_acls([Acl(user, "describe", "topic", topic, host=host) for topic, host in hosts.items()])
-    assert [topic.name for topic in env.open(rayqueue.AdminClient(**env.login(user))).list_topics()] == [here]
+    assert env.open(rayqueue.AdminClient(**env.login(user))).list_topics() == [here]
 
 
 # Kafka's APIs for ACLs

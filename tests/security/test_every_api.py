@@ -198,6 +198,9 @@ def test_kafka_api(world: World, api: KafkaApi):
     def is_denied_in(version: int, user: str) -> bool:
         entity = importlib.import_module("kio.index").load_request_schema(api.key, version)
         body = QuickBuilder(api.name, world.target).kafka(entity) | {"acks": 1, "session_epoch": -1}
+        if api in (apis.SHARE_FETCH, apis.SHARE_ACKNOWLEDGE):
+            body |= {"group_id": world.target.share_group, "member_id": user}
+            body["topics"][0]["partitions"][0]["acknowledgement_batches"] = []
         if api is apis.METADATA or (api is apis.DELETE_TOPICS and "topics" in body):
             body["topics"] = [{"name": "doomed" if api is apis.DELETE_TOPICS else world.target.topic}]
         with closing(RawKafkaConnection(*world.addresses["replica"])) as connection:

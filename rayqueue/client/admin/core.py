@@ -66,7 +66,7 @@ from rayqueue.config import clients
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.group import GroupConfig
-from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC, check_topic_name
+from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC, check_topic_name, is_topic_name
 from rayqueue.config.settings import merge
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
@@ -253,6 +253,7 @@ class AdminCore:
     async def delete_topic(self, name: str) -> None:
         names = await self.list_topics(internal=True)
         if name not in names:
+            await self._check_visible(name)
             similar = difflib.get_close_matches(str(name), names, n=1)
             hint = f"Did you mean {similar[0]!r}?" if similar else "Run `rayqueue topic list` to see all topics."
             raise UnknownTopicOrPartition(f"Cannot delete topic {name!r} because it does not exist. {hint}")
@@ -664,6 +665,7 @@ class AdminCore:
         names = topic_names(names)
         for name in names:
             if name not in topics:
+                await self._check_visible(name)
                 raise UnknownTopicOrPartition(
                     f"Queue {name!r} does not exist. Run `rayqueue queue list` to see all queues."
                 )
@@ -768,6 +770,11 @@ class AdminCore:
     async def _all_topics(self) -> dict[str, TopicInfo]:
         """Returns all topics by name. A lookup of a name that does not exist would count as a rejected request."""
         return {topic.name: topic for topic in (await self._refresh()).topics}
+
+    async def _check_visible(self, name: str) -> None:
+        """Raises `TopicAuthorizationFailed` if a topic is missing from a list because the user may not describe it."""
+        if is_topic_name(name):
+            await self._refresh([name])
 
     async def _topics_by_id(self) -> dict[bytes, TopicInfo]:
         return {topic.topic_id: topic for topic in (await self._refresh()).topics}

@@ -50,6 +50,7 @@ from rayqueue.client.network.scheduler import Future, Task, Timer
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import (
     AuthenticationError,
+    AuthorizationError,
     ConfigError,
     FencedInstance,
     GroupMaxSizeReached,
@@ -100,6 +101,7 @@ MAX_LISTED_ITEMS = 5
 
 FATAL_ERRORS = (
     AuthenticationError,
+    AuthorizationError,
     ConfigError,
     FencedInstance,
     GroupMaxSizeReached,

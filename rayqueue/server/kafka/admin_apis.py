@@ -49,7 +49,7 @@ from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Request, decode, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ConfigResource, ErrorCode, broker_of, error_code, node_id, slot_of
 from rayqueue.protocol.kafka.codec import Message
-from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.acls import ResourceType
 from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Topic, effective_configs
 from rayqueue.server.coordination.topics import topic_size
 from rayqueue.server.kafka.metadata_apis import (
