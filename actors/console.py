@@ -110,7 +110,6 @@ class Console(BrokerActor):
 
     async def close(self) -> None:
         await self._http.stop()
-        await self.context.close()
 
     def registered_incarnation(self, state: ClusterState) -> str | None:
         return state.incarnation_of(CONSOLE) or None

@@ -11,6 +11,7 @@ from rayqueue.console import export, messages, prometheus, query, rescued, sampl
 from rayqueue.console.connection import overload_middleware
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import error_middleware
+from rayqueue.console.visitor import public
 
 STATIC_DIRECTORY = Path(__file__).parent / "static"
 # The package "chartkick" has no dependencies, and bundles Chart.js.
@@ -38,10 +39,12 @@ def create_app(context: ConsoleContext) -> web.Application:
     return app
 
 
+@public
 async def _serve_chart_library(request: web.Request) -> web.StreamResponse:
     return web.FileResponse(str(distribution("chartkick").locate_file(CHART_LIBRARY)))
 
 
+@public
 async def _serve_page(request: web.Request) -> web.StreamResponse:
     """Serves the same page for every view. Its script selects the view from the URL."""
     if security.is_api_path(request.path):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Mapping
 from typing import Any, TypeVar
 
 from aiohttp import web
 
 from rayqueue import aio
+from rayqueue.client.admin.settings import AffectedTopic
 from rayqueue.errors import BrokerNotAvailable, UnknownTopicOrPartition
 from rayqueue.net.addresses import format_addresses
 from rayqueue.server.coordination.metadata import ClusterState, Record
@@ -32,6 +33,7 @@ class ConsoleContext:
         options: The options of the broker on whose node the console runs. They include the cluster's settings.
         connector: Opens connections to the cluster's processes, with the member credential.
         coordinator: The client for the active coordinator.
+        access: Creates callers, slows guessing down, and has the audit log.
         ready: Set when the metadata has been loaded.
         metadata_listeners: Functions that are called after each change of the metadata, with the arguments of
             `ServerProcess.on_metadata`. The first call is a snapshot.
@@ -42,10 +44,10 @@ class ConsoleContext:
         self.options = actor.options
         self.connector = actor.connector
         self.coordinator = actor.coordinator
+        self.access = actor.server.access
         self.ready = asyncio.Event()
         self.metadata_listeners: list[MetadataListener] = []
         self._actor = actor
-        self._admin: aio.AdminClient | None = None
 
     @property
     def state(self) -> ClusterState:
@@ -67,14 +69,16 @@ class ConsoleContext:
         """The index of the next record in the metadata log."""
         return self._actor.metadata.index
 
-    @property
-    def admin(self) -> aio.AdminClient:
-        """The shared admin client. Raises the same error as `state`."""
-        if self._admin is None:
-            self._admin = aio.AdminClient(self.client_settings())
-        return self._admin
+    async def preview_config_change(self, config: Mapping[str, Any], topic: str | None) -> list[AffectedTopic]:
+        """Returns the topics that a change of settings would delete records from, which the caller must filter.
 
-    def client_settings(self) -> dict[str, Any]:
+        This is the only request that the console makes as itself for a visitor. With the visitor's permissions, it
+        would miss the topics that the visitor cannot see, and it could not read the cluster's defaults.
+        """
+        async with aio.AdminClient(self._client_settings()) as admin:
+            return await admin.preview_config_change(config, topic)
+
+    def _client_settings(self) -> dict[str, Any]:
         """Returns the settings for a client of the cluster. They contain the client token, never the member token."""
         config = self.options.config
         return {
@@ -84,6 +88,11 @@ class ConsoleContext:
             "security.protocol": config.security_protocol,
             "ssl.ca.location": config.ssl_ca_location,
         }
+
+    def login_settings(self, user: str, password: str) -> dict[str, Any]:
+        """Returns the settings for a client that logs in with a password instead of the token."""
+        login = {"token": None, "sasl.mechanism": "PLAIN", "sasl.username": user, "sasl.password": password}
+        return self._client_settings() | login
 
     async def wait_for_topic(self, name: str) -> None:
         """Waits briefly until `state` contains a topic, because it can lag behind a creation.
@@ -105,11 +114,6 @@ class ConsoleContext:
         self.ready.set()
         for listener in self.metadata_listeners:
             listener(state, records, index, is_snapshot)
-
-    async def close(self) -> None:
-        """Closes the admin client."""
-        if self._admin is not None:
-            await self._admin.close()
 
 
 CONTEXT = web.AppKey("context", ConsoleContext)

@@ -17,8 +17,10 @@ from rayqueue.console.http import read_query, write
 from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import StorageLayout, small_slices
+from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.json_columns import encode_json
+from rayqueue.security.acls import Operation
 
 Batches = Iterable[pa.RecordBatch]
 
@@ -39,6 +41,7 @@ def setup(app: web.Application) -> None:
 
 
 @routes.get("/api/topics/{topic}/export", allow_head=False)
+@requires(on_topic(Operation.READ))
 async def export(request: web.Request) -> web.StreamResponse:
     """Sends the file. After an error in the middle of it, the connection is aborted so that the download fails."""
     topic, selection = request.match_info["topic"], read_query(request, ExportRequest)
@@ -49,7 +52,7 @@ async def export(request: web.Request) -> web.StreamResponse:
         with closing(reader.batches(offsets)) as batches:
             yield from encode(layout, map(record_filter.apply, batches))
 
-    async with aclosing(request.app[READERS].run(chunks)) as file:
+    async with aclosing(request.app[READERS].run(VISITOR.get(), chunks)) as file:
         first = await anext(file)  # Most errors occur here, and can still get an error response.
         disposition = f'attachment; filename="{topic}.{selection.format}"'
         response = web.StreamResponse(headers={"Content-Type": content_type, "Content-Disposition": disposition})

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from contextvars import ContextVar
 from typing import Any, TypeVar
 
 import msgspec
@@ -25,10 +26,16 @@ T = TypeVar("T")
 
 WRITE_TIMEOUT_S = 60.0
 
+_EVENT_STREAM_TYPE = "text/event-stream"
+# The event stream that the current request has started.
+_EVENT_STREAM: ContextVar[web.StreamResponse | None] = ContextVar("event stream", default=None)
+
 # The first matching entry applies. Other errors are 503 if they are retriable, and 400 otherwise.
 _STATUSES: tuple[tuple[tuple[type[RayQueueError], ...], int], ...] = (
     ((errors.UnknownTopicOrPartition, errors.GroupNotFound, errors.OffsetOutOfRange), 404),
-    ((errors.TopicAlreadyExists, errors.GroupNotEmpty), 409),
+    ((errors.UserNotFound,), 404),
+    ((errors.AuthorizationError,), 403),
+    ((errors.TopicAlreadyExists, errors.GroupNotEmpty, errors.UserAlreadyExists), 409),
     ((errors.StorageError, errors.CorruptRecord), 500),
     ((errors.DeliveryTimeout,), 503),
 )
@@ -63,6 +70,15 @@ def read_query(request: web.Request, query_type: type[T]) -> T:
         raise ConfigError(f"A query parameter is not valid: {error}") from error
 
 
+class _Id(msgspec.Struct):
+    id: str
+
+
+def read_id(request: web.Request) -> str:
+    """Returns the query parameter `id`. A name that can contain any character is passed there, and not in the path."""
+    return read_query(request, _Id).id
+
+
 async def write(request: web.Request, response: web.StreamResponse, data: bytes) -> None:
     """Writes a part of a streamed response. A client that has stopped reading is disconnected, to free its reader."""
     try:
@@ -77,22 +93,27 @@ async def write(request: web.Request, response: web.StreamResponse, data: bytes)
 async def send_events(request: web.Request, events: AsyncGenerator[tuple[str, Any]]) -> web.StreamResponse:
     """Sends the names and the values that a generator yields as server-sent events with JSON data.
 
-    A `RayQueueError` ends the stream with the event `failure`, which has the body of an error response. A browser
-    cannot read the status of an event stream. The generator is closed when the client disconnects.
+    The generator is closed when the client disconnects. `error_middleware` reports its errors.
     """
-    response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
-    await response.prepare(request)
-
-    async def send(name: str, value: Any) -> None:
-        await write(request, response, b"event: %s\ndata: %s\n\n" % (name.encode(), msgspec.json.encode(value)))
-
     async with aclosing(events):
-        try:
-            async for name, value in events:
-                await send(name, value)
-        except RayQueueError as error:
-            await send("failure", _error_body(type(error).__name__, str(error), error.retriable))
-    return response
+        stream = await _event_stream(request)
+        async for name, value in events:
+            await _send_event(request, name, value)
+    return stream
+
+
+async def _event_stream(request: web.Request) -> web.StreamResponse:
+    """Returns the event stream of a request. The first call starts it."""
+    if (stream := _EVENT_STREAM.get()) is None:
+        stream = web.StreamResponse(headers={"Content-Type": _EVENT_STREAM_TYPE, "X-Accel-Buffering": "no"})
+        _EVENT_STREAM.set(stream)
+        await stream.prepare(request)
+    return stream
+
+
+async def _send_event(request: web.Request, name: str, value: Any) -> None:
+    event = b"event: %s\ndata: %s\n\n" % (name.encode(), msgspec.json.encode(value))
+    await write(request, await _event_stream(request), event)
 
 
 def _error_body(error_type: str, message: str, retriable: bool) -> dict[str, Any]:
@@ -101,30 +122,42 @@ def _error_body(error_type: str, message: str, retriable: bool) -> dict[str, Any
 
 @web.middleware
 async def error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Converts exceptions to error responses. If a response has already started, it closes the connection instead."""
+    """Converts exceptions to error responses.
+
+    A browser cannot read the status of an event stream, so an error ends a stream with the event `failure`, which has
+    the body of an error response. If any other response has already started, the connection is closed instead.
+    """
     try:
-        return await handler(request)
+        return await _handle_or_report(request, handler)
     except ConnectionError:
         log.debug("The client of %s disconnected", request.path)
         return web.Response(status=499)
+
+
+async def _handle_or_report(request: web.Request, handler: Handler) -> web.StreamResponse:
+    headers = {}
+    try:
+        return await handler(request)
     except web.HTTPError as error:
-        name = type(error).__name__.removeprefix("HTTP")
-        response = json_response(
-            _error_body(name, error.text or error.reason, error.status in (429, 503)), error.status
-        )
-        response.headers.update(
-            {key: error.headers[key] for key in ("Allow", "WWW-Authenticate") if key in error.headers}
-        )
-    except web.HTTPException:
-        raise  # A redirect.
+        name, status = type(error).__name__.removeprefix("HTTP"), error.status
+        body = _error_body(name, error.text or error.reason, status in (429, 503))
+        headers = {key: error.headers[key] for key in ("Allow", "WWW-Authenticate") if key in error.headers}
+    except (ConnectionError, web.HTTPException):  # The second one is a redirect.
+        raise
     except RayQueueError as error:
         default = 503 if error.retriable else 400
         status = next((status for types, status in _STATUSES if isinstance(error, types)), default)
-        response = json_response(_error_body(type(error).__name__, str(error), error.retriable), status)
+        body = _error_body(type(error).__name__, str(error), error.retriable)
     except Exception as error:
         log.exception("Failed to handle %s %r", request.method, request.path)
         message = f"The console failed with {type(error).__name__}. See its log file for details."
-        response = json_response(_error_body("InternalServerError", message, False), 500)
+        body, status = _error_body("InternalServerError", message, False), 500
+    wants_events = request.headers.get("Accept") == _EVENT_STREAM_TYPE and not request.writer.output_size
+    if wants_events or _EVENT_STREAM.get() is not None:
+        await _send_event(request, "failure", body)
+        return await _event_stream(request)
+    response = json_response(body, status)
+    response.headers.update(headers)
     if request.writer.output_size and request.transport is not None:
         # The client must not mistake an incomplete download for a complete one.
         log.warning("Aborted the response to %r: %s", request.path, response.text)

@@ -25,12 +25,14 @@ from rayqueue.console.http import json_response, read_body, read_query, send_eve
 from rayqueue.console.reader import NonNegative, Selection, TopicReader
 from rayqueue.console.reader_threads import READERS, ReaderThreads
 from rayqueue.console.records import TIMESTAMP, StorageLayout
+from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.data.topic_range import Slice
 from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.json_columns import InvalidJson
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
+from rayqueue.security.acls import Operation
 from rayqueue.server.coordination.metadata import describe_topic
 from rayqueue.types import TopicPartition
 
@@ -57,7 +59,7 @@ routes = web.RouteTableDef()
 
 def setup(app: web.Application) -> None:
     """Adds the routes, and the threads that exports use too."""
-    app[READERS] = ReaderThreads(app[CONTEXT])
+    app[READERS] = ReaderThreads()
     app.on_cleanup.append(app[READERS].wait_closed)
     app.add_routes(routes)
 
@@ -78,6 +80,7 @@ class PageRequest(Selection):
 
 
 @routes.get("/api/topics/{topic}/messages", allow_head=False)
+@requires(on_topic(Operation.READ))
 async def browse(request: web.Request) -> web.StreamResponse:
     """Streams one page of matching records as the events `start`, `records`, `progress` and `done`."""
 
@@ -85,7 +88,7 @@ async def browse(request: web.Request) -> web.StreamResponse:
         page = read_query(request, PageRequest)
         yield from Search(reader, request.match_info["topic"], page).events()
 
-    return await send_events(request, request.app[READERS].run(events))
+    return await send_events(request, request.app[READERS].run(VISITOR.get(), events))
 
 
 @dataclass
@@ -209,6 +212,7 @@ def _parse_cursor(cursor: str) -> list[Slice]:
 
 
 @routes.get(r"/api/topics/{topic}/messages/{partition:[0-9]{1,9}}/{offset:[0-9]{1,18}}")
+@requires(on_topic(Operation.READ))
 async def get_record(request: web.Request) -> web.Response:
     """Returns one record without truncating it."""
     topic = request.match_info["topic"]
@@ -219,7 +223,7 @@ async def get_record(request: web.Request) -> web.Response:
         for batch in list(reader.batches(offsets)):
             yield json_response(layout.records(batch, whole=True)[0])
 
-    async with aclosing(request.app[READERS].run(read)) as responses:
+    async with aclosing(request.app[READERS].run(VISITOR.get(), read)) as responses:
         async for response in responses:
             return response
     raise OffsetOutOfRange(f"{topic}-{partition} has no record at offset {offset}. It may have been deleted.")
@@ -229,6 +233,7 @@ async def get_record(request: web.Request) -> web.Response:
 
 
 @routes.get("/api/topics/{topic}/tail", allow_head=False)
+@requires(on_topic(Operation.READ))
 async def tail(request: web.Request) -> web.StreamResponse:
     """Streams the records that arrive from now on as the events `start`, `records` and `progress`.
 
@@ -238,7 +243,7 @@ async def tail(request: web.Request) -> web.StreamResponse:
     def events(reader: TopicReader) -> Generator[Event]:
         yield from _tail_events(reader, request.match_info["topic"], read_query(request, Selection))
 
-    return await send_events(request, request.app[READERS].run(events, is_endless=True))
+    return await send_events(request, request.app[READERS].run(VISITOR.get(), events, is_endless=True))
 
 
 def _tail_events(reader: TopicReader, topic: str, selection: Selection) -> Generator[Event]:
@@ -311,6 +316,7 @@ class NewMessage(msgspec.Struct, forbid_unknown_fields=True):
 
 
 @routes.post("/api/topics/{topic}/messages")
+@requires(on_topic(Operation.WRITE))
 async def produce(request: web.Request) -> web.Response:
     """Produces one record and returns its position."""
     context, name = request.app[CONTEXT], request.match_info["topic"]
@@ -321,7 +327,7 @@ async def produce(request: web.Request) -> web.Response:
     record = InputRecord(_encode(message.value), _encode(message.key), headers)
     table = await asyncio.to_thread(_to_table, schema, record) if schema.typed else None
     timeouts = {"delivery.timeout.ms": PRODUCE_TIMEOUT_MS, "max.block.ms": PRODUCE_TIMEOUT_MS}
-    async with aio.Producer(context.client_settings() | timeouts) as producer:
+    async with aio.Producer(VISITOR.get().client_settings() | timeouts) as producer:
         if table is None:
             _, partition, offset, _ = await producer.send_and_wait(
                 name, record.value, record.key, message.partition, headers

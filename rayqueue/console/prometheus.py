@@ -21,13 +21,15 @@ from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.client.admin.stages import StageDescription
 from rayqueue.console.sample import BrokerSample, Sample, TieringSample, add_known
-from rayqueue.console.sampler import SAMPLER
+from rayqueue.console.visibility import visible_sample
+from rayqueue.console.visitor import on_cluster, requires
 from rayqueue.health.status import PartitionStatus
 from rayqueue.net.addresses import format_address
 from rayqueue.net.rejections import MAX_TOPICS_PER_ERROR
 from rayqueue.protocol.groups import SHARE_GROUP
 from rayqueue.protocol.metrics import BUCKETS_S, Histogram, ProcessMetrics, ReplicaMetrics
 from rayqueue.protocol.replica import LogDescription
+from rayqueue.security.acls import Operation
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -633,16 +635,23 @@ class Renderer:
         return self._rendered[family.name][1]
 
 
+_RENDERER = web.AppKey("renderer", Renderer)
+_THREAD = web.AppKey("metrics thread", ThreadPoolExecutor)
+
+
+@requires(on_cluster(Operation.DESCRIBE))
+async def scrape(request: web.Request) -> web.Response:
+    """Returns the metrics of the cluster, and those of the topics and groups that the visitor may see."""
+    app, sample = request.app, await visible_sample(request)
+    body = await asyncio.get_running_loop().run_in_executor(app[_THREAD], app[_RENDERER].render, sample)
+    return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
+
+
 def setup(app: web.Application) -> None:
     """Adds the route `/metrics`."""
-    renderer = Renderer()
+    app[_RENDERER] = Renderer()
     # With a thread of their own, scrapes neither overlap nor wait for the console's other work.
-    thread = ThreadPoolExecutor(1, "metrics")
-
-    async def scrape(request: web.Request) -> web.Response:
-        sample = await request.app[SAMPLER].sample()
-        body = await asyncio.get_running_loop().run_in_executor(thread, renderer.render, sample)
-        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
+    thread = app[_THREAD] = ThreadPoolExecutor(1, "metrics")
 
     async def close(_: web.Application) -> None:
         thread.shutdown(wait=False, cancel_futures=True)

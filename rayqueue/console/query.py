@@ -1,7 +1,8 @@
 """The API of the Query page. Each query runs in a new process, which `query_worker` describes.
 
 DuckDB's own limits cover neither all of its allocations nor all of its loops. A separate process can be given a hard
-memory limit and can be killed, so that no query takes the metrics down. It also never holds the member token.
+memory limit and can be killed, so that no query takes the metrics down. It holds no token, only a
+password that has the permissions of the visitor.
 """
 
 from __future__ import annotations
@@ -15,12 +16,13 @@ import sys
 import msgspec
 from aiohttp import web
 
-from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_query
 from rayqueue.console.query_worker import MAX_ROWS, QueryFailure, QueryRequest
 from rayqueue.console.reader import Selection
 from rayqueue.console.security import not_a_write
+from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.errors import ConfigError, from_code
+from rayqueue.security.acls import Operation
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +63,7 @@ def _duckdb_problem() -> str:
 
 
 @routes.get("/api/query")
+@requires()
 async def describe_queries(request: web.Request) -> web.Response:
     """Returns whether queries are available, and their limits."""
     message = _duckdb_problem()
@@ -68,13 +71,14 @@ async def describe_queries(request: web.Request) -> web.Response:
 
 
 @routes.post("/api/topics/{topic}/query")
+@requires(on_topic(Operation.READ))
 @not_a_write
 async def run_query(request: web.Request) -> web.Response:
     """Runs one SELECT statement on the selected records. The process is killed if the client disconnects."""
     if problem := _duckdb_problem():
         raise web.HTTPNotImplemented(text=problem)
     sql, selection = (await read_body(request, _Statement)).sql, read_query(request, Selection)
-    query = QueryRequest(request.app[CONTEXT].client_settings(), request.match_info["topic"], selection, sql, TIMEOUT_S)
+    query = QueryRequest(VISITOR.get().client_settings(), request.match_info["topic"], selection, sql, TIMEOUT_S)
     slots = request.app[_SLOTS]
     if slots.locked():
         raise web.HTTPTooManyRequests(text=f"{MAX_CONCURRENT_QUERIES} queries are already running. Retry later.")

@@ -14,8 +14,8 @@ from typing import TypeVar
 
 from aiohttp import web
 
-from rayqueue.console.context import ConsoleContext
 from rayqueue.console.reader import TopicReader
+from rayqueue.console.visitor import Visitor
 from rayqueue.errors import BrokerNotAvailable
 
 log = logging.getLogger(__name__)
@@ -31,20 +31,20 @@ RESERVED_READERS = 4
 class ReaderThreads:
     """Limits the number of concurrent readers, and stops a reader when its request ends.
 
-    Args:
-        context: The console's context.
-
     Attributes:
         active: The number of readers that have not been closed yet.
     """
 
-    def __init__(self, context: ConsoleContext) -> None:
+    def __init__(self) -> None:
         self.active = 0
-        self._context = context
         self._closing: set[asyncio.Future[None]] = set()
 
-    async def run(self, work: Callable[[TopicReader], Generator[T]], is_endless: bool = False) -> AsyncGenerator[T]:
+    async def run(
+        self, visitor: Visitor, work: Callable[[TopicReader], Generator[T]], is_endless: bool = False
+    ) -> AsyncGenerator[T]:
         """Yields the results of a generator, which must not yield None. The caller must close the result.
+
+        The generator receives a reader that has the visitor's permissions.
 
         Raises:
             BrokerNotAvailable: There are too many readers.
@@ -54,7 +54,7 @@ class ReaderThreads:
                 f"The console is already serving {self.active} readers. Close a tab, or retry later."
             )
         loop = asyncio.get_running_loop()
-        reader = TopicReader(self._context.client_settings())
+        reader = TopicReader(visitor.client_settings())
         steps, thread = work(reader), ThreadPoolExecutor(1, "console-reader")
 
         def close() -> None:

@@ -19,10 +19,12 @@ from rayqueue.console.http import json_response
 from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import PREVIEW_BYTES, StorageLayout, describe_bytes, small_slices
+from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.data.topic_range import Slice, TopicRange
 from rayqueue.errors import IncompatibleSchema, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
 from rayqueue.protocol.controller import TopicInfo
+from rayqueue.security.acls import Operation
 from rayqueue.server.coordination.metadata import describe_topic
 
 # A scan reads the newest records of the partitions in turns, until it reaches one of these limits.
@@ -45,6 +47,7 @@ def setup(app: web.Application) -> None:
 
 
 @routes.get("/api/topics/{topic}/rescued")
+@requires(on_topic(Operation.READ))
 async def describe_rescued(request: web.Request) -> web.Response:
     """Returns the reasons of the newest rescued records with counts and examples, and the fields that they need."""
     context, name = request.app[CONTEXT], request.match_info["topic"]
@@ -60,7 +63,7 @@ async def describe_rescued(request: web.Request) -> web.Response:
             summary.add(batch)
         yield json_response({**summary.describe(), "total": offsets.offsets, "fields": summary.propose(topic, layout)})
 
-    async with aclosing(request.app[READERS].run(scan)) as responses:
+    async with aclosing(request.app[READERS].run(VISITOR.get(), scan)) as responses:
         return await anext(responses)
 
 

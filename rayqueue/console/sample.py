@@ -82,6 +82,7 @@ class TopicSample:
     Attributes:
         groups: The lag in this topic of each group that consumes it.
         tiering: The figures of the object store, or None if the topic is not tiered.
+        is_partial: Whether `groups` omits groups that the visitor may not see.
     """
 
     info: TopicInfo
@@ -91,6 +92,7 @@ class TopicSample:
     rates: Rates | None
     groups: dict[str, int | None]
     tiering: TieringSample | None
+    is_partial: bool = False
 
     @property
     def internal(self) -> bool:
@@ -117,6 +119,7 @@ class GroupSample:
     Attributes:
         consume_rate: The records per second by which its committed offsets advance.
         produce_rate: The records per second that are written to its topics.
+        is_partial: Whether the description omits the offsets of topics that the visitor may not see.
     """
 
     description: GroupDescription
@@ -124,6 +127,7 @@ class GroupSample:
     lag_s: float | None
     consume_rate: float | None
     produce_rate: float | None
+    is_partial: bool = False
 
     @property
     def catch_up_s(self) -> float | None:

@@ -14,9 +14,11 @@ from rayqueue.client.admin.schema_changes import SchemaVersion, describe_version
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_query
 from rayqueue.console.sampler import SAMPLER
+from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.errors import ConfigError
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import field_tree
+from rayqueue.security.acls import Operation
 from rayqueue.server.coordination.metadata import describe_topic
 
 # A field's path with dots, or its names from the column down.
@@ -49,6 +51,7 @@ class _Version(msgspec.Struct):
 
 
 @routes.get("/api/topics/{topic}/schema")
+@requires(on_topic(Operation.DESCRIBE))
 async def describe_schema(request: web.Request) -> web.Response:
     """Returns all versions, newest first, and the columns of one version. The default is the current one."""
     context, name = request.app[CONTEXT], request.match_info["topic"]
@@ -89,7 +92,7 @@ async def _alter(request: web.Request, change: SchemaChange, dry_run: bool) -> S
         for path, count in Counter(path for path, _ in pairs).items():
             if count > 1:
                 raise ConfigError(f"The field {path!r} is given more than once.")
-    return await request.app[CONTEXT].admin.alter_topic_schema(
+    return await VISITOR.get().admin.alter_topic_schema(
         request.match_info["topic"],
         add=dict(change.add),
         rename=dict(change.rename),
@@ -101,6 +104,7 @@ async def _alter(request: web.Request, change: SchemaChange, dry_run: bool) -> S
 
 
 @routes.post("/api/topics/{topic}/schema/preview")
+@requires(on_topic(Operation.ALTER))
 async def preview_change(request: web.Request) -> web.Response:
     """Returns the version that a change would create."""
     result = await _alter(request, await read_body(request, SchemaChange), dry_run=True)
@@ -109,6 +113,7 @@ async def preview_change(request: web.Request) -> web.Response:
 
 
 @routes.post("/api/topics/{topic}/schema")
+@requires(on_topic(Operation.ALTER))
 async def apply_change(request: web.Request) -> web.Response:
     """Applies a change. The response has status 409 if the schema has changed since the preview."""
     confirmed = await read_body(request, _ConfirmedChange)

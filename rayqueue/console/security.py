@@ -1,22 +1,26 @@
 """The console's protections. They apply to every route, so that a new handler cannot forget one.
 
 * If the cluster has a token, `/api/` and `/metrics` require it as a Bearer token, or a session cookie.
+* A user needs the permissions that the route declares. A read ends when its user loses one of them, or its session.
 * Against DNS rebinding, the `Host` header must be an IP address or a known name, unless the request has the token.
 * Against cross-site requests, fetch metadata and `Origin` must name this origin, and only JSON bodies are accepted.
 * The Content-Security-Policy allows only the console's own files, and forbids framing.
 * Read-only mode rejects every method except GET and HEAD, unless the handler is marked `@not_a_write`.
 
-A session cookie is an expiry time with a signature, so it survives a restart of the console. It does not contain the
-token. A ticket is a random value that can be exchanged for a session once. `rayqueue console` puts it into a URL.
+The superuser's cookie is an expiry time with a signature, so it survives a restart of the console. It does not contain
+the token. A ticket is a random value that can be exchanged for that cookie once. `rayqueue console` puts it into a URL.
+The cookie of a user is the key of a session in `sessions`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import ipaddress
 import secrets
 import socket
 import time
+from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
 from typing import TypeVar
 from urllib.parse import urlsplit
@@ -26,8 +30,14 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 import rayqueue
-from rayqueue.console.context import CONTEXT
+from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import json_response, read_body
+from rayqueue.console.sessions import Session, UserSessions
+from rayqueue.console.visitor import VISITOR, Needs, Visitor, needs_of, public, requires
+from rayqueue.errors import AuthenticationError, AuthorizationError
+from rayqueue.net.audit import AuditEvent
+from rayqueue.security.acls import MAX_USER_CHARACTERS, OPERATIONS, ResourceType, canonical_host
+from rayqueue.server.coordination.metadata import ClusterState, Record
 from rayqueue.server.options import BrokerOptions
 
 H = TypeVar("H", bound=Handler)
@@ -69,10 +79,17 @@ class Authenticator:
     """Checks tokens, session cookies and tickets.
 
     Args:
-        options: The console's options.
+        context: The console's context.
+
+    Attributes:
+        sessions: The sessions of users.
+        watchers: Functions that are called whenever a permission or a session may have ended.
     """
 
-    def __init__(self, options: BrokerOptions) -> None:
+    def __init__(self, context: ConsoleContext) -> None:
+        options = context.options
+        self.sessions = UserSessions(context)
+        self.watchers: set[Callable[[], None]] = set()
         # Browsers do not separate cookies by port, and one host can run the consoles of several clusters.
         self.cookie_name = f"rayqueue-{options.cluster_id[:12]}"
         self._token = options.token
@@ -91,18 +108,36 @@ class Authenticator:
 
     def is_authenticated(self, request: web.Request) -> bool:
         """Returns whether a request may access the cluster."""
+        return self.user_session(request) is not None or self.is_superuser(request)
+
+    def is_superuser(self, request: web.Request) -> bool:
+        """Returns whether a request without the session of a user is the superuser's."""
         if self._token is None or self.has_bearer_token(request):
             return True
         cookie = request.cookies.get(self.cookie_name, "")
         expiry = cookie.partition(".")[0]
         return expiry.isascii() and _equal(cookie, self._session(expiry)) and time.time() < int(expiry)
 
-    def start_session(self, request: web.Request, response: web.StreamResponse) -> None:
-        """Sets the session cookie."""
+    def user_session(self, request: web.Request) -> Session | None:
+        """Returns the session of a request's user, or None. The Bearer token takes precedence over a cookie."""
+        return None if self.has_bearer_token(request) else self.sessions.find(request.cookies.get(self.cookie_name, ""))
+
+    def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
+        """Ends the sessions and the reads that a change of the metadata has revoked."""
+        self.sessions.on_metadata(state, records, index, is_snapshot)
+        self.notify_watchers()
+
+    def notify_watchers(self) -> None:
+        """Calls the `watchers`."""
+        for watcher in list(self.watchers):
+            watcher()
+
+    def set_cookie(self, request: web.Request, response: web.StreamResponse, session: Session | None = None) -> None:
+        """Sets the cookie for the session of a user, or else for the superuser."""
         is_https = request.secure or request.headers.get("X-Forwarded-Proto") == "https"
-        session = self._session(str(int(time.time()) + SESSION_LIFETIME_S))
+        value = session.key if session else self._session(str(int(time.time()) + SESSION_LIFETIME_S))
         response.set_cookie(
-            self.cookie_name, session, max_age=SESSION_LIFETIME_S, httponly=True, samesite="Strict", secure=is_https
+            self.cookie_name, value, max_age=SESSION_LIFETIME_S, httponly=True, samesite="Strict", secure=is_https
         )
 
     def _session(self, expiry: str) -> str:
@@ -130,13 +165,21 @@ def _equal(given: str, secret: str) -> bool:
 
 def setup(app: web.Application) -> None:
     """Adds the protections and the routes for logging in."""
-    app[AUTHENTICATOR] = Authenticator(app[CONTEXT].options)
+    authenticator = app[AUTHENTICATOR] = Authenticator(app[CONTEXT])
+    app[CONTEXT].metadata_listeners.append(authenticator.on_metadata)
     app.middlewares.append(_protect)
+    app.on_startup.append(_check_declarations)
     app.on_response_prepare.append(_add_headers)
     app.add_routes(routes)
 
 
 # Checks
+
+
+async def _check_declarations(app: web.Application) -> None:
+    """Keeps the console from starting if a route does not declare its permissions."""
+    for route in app.router.routes():
+        needs_of(route)
 
 
 @web.middleware
@@ -145,16 +188,85 @@ async def _protect(request: web.Request, handler: Handler) -> web.StreamResponse
     # A page that uses DNS rebinding cannot know the token, and Prometheus often uses the name of a service.
     if not authenticator.has_bearer_token(request):
         _check_host(request, options)
-    if is_api_path(request.path):
+    is_api, is_routed = is_api_path(request.path), request.match_info.http_exception is None
+    if is_api:
         _check_same_origin(request, options)
-        if request.path not in (_SESSION_PATH, _LOGIN_PATH) and not authenticator.is_authenticated(request):
-            raise _unauthorized("The cluster requires its token. Log in, or send 'Authorization: Bearer <token>'.")
-    if request.method not in ("GET", "HEAD") and request.match_info.http_exception is None:
+    needs = needs_of(request.match_info.route) if is_routed else None
+    is_protected = needs is not None or (is_api and request.path not in (_SESSION_PATH, _LOGIN_PATH))
+    session = authenticator.user_session(request)
+    if is_protected and session is None and not authenticator.is_superuser(request):
+        if "Authorization" in request.headers:
+            _record_failed_login(request, None, "The token for the console is wrong.")
+        raise _unauthorized("The cluster requires a login. Log in, or send 'Authorization: Bearer <token>'.")
+    is_write = False
+    if request.method not in ("GET", "HEAD") and is_routed:
         if request.content_type != "application/json":
             raise web.HTTPUnsupportedMediaType(text="The request must have the content type application/json.")
-        if options.config.console_read_only and request.match_info.handler not in _not_writes:
+        is_write = request.match_info.handler not in _not_writes
+        if is_write and options.config.console_read_only:
             raise web.HTTPForbidden(text="The console is read-only, because the cluster sets console.read.only.")
-    return await handler(request)
+    return await (handler(request) if needs is None else _serve_visitor(request, handler, session, needs, is_write))
+
+
+async def _serve_visitor(
+    request: web.Request, handler: Handler, session: Session | None, needs: Sequence[Needs], is_write: bool
+) -> web.StreamResponse:
+    VISITOR.set(visitor := _visitor(request, session))
+    try:
+        if session is None:
+            return await handler(request)
+        actions = [action for need in needs for action in await need(request)]
+
+        def check_access() -> None:
+            if request.app[AUTHENTICATOR].sessions.find(session.key) is None:
+                raise _unauthorized("The session has ended. Log in again.")
+            visitor.require(actions)
+
+        check_access()
+        # A change can revoke its own permission, and it still needs its response.
+        return await (handler(request) if is_write else _serve_until_revoked(request, handler, check_access))
+    finally:
+        await visitor.close()
+
+
+async def _serve_until_revoked(
+    request: web.Request, handler: Handler, check_access: Callable[[], None]
+) -> web.StreamResponse:
+    """Runs a handler, and cancels it when `check_access` fails after a change of the permissions or the sessions."""
+    watchers = request.app[AUTHENTICATOR].watchers
+    errors: list[Exception] = []
+
+    def watch() -> None:
+        try:
+            check_access()
+        except (web.HTTPUnauthorized, AuthorizationError) as error:
+            errors.append(error)
+            watchers.remove(watch)
+            scope.reschedule(0)
+
+    watchers.add(watch)
+    try:
+        async with asyncio.timeout(None) as scope:
+            return await handler(request)
+    except TimeoutError as timeout:
+        raise (errors[0] if errors else timeout) from None
+    finally:
+        watchers.discard(watch)
+
+
+def _visitor(request: web.Request, session: Session | None) -> Visitor:
+    return Visitor(request.app[CONTEXT], None if session is None else session.user, _browser_host(request))
+
+
+def _browser_host(request: web.Request) -> str:
+    """Returns the IP address of the browser."""
+    if not request.remote:
+        raise ConnectionError("The client has disconnected.")
+    return canonical_host(request.remote)
+
+
+def _record_failed_login(request: web.Request, user: str | None, reason: str) -> None:
+    request.app[CONTEXT].access.audit.record(AuditEvent.FAILED_LOGIN, user, _browser_host(request), reason)
 
 
 def _check_host(request: web.Request, options: BrokerOptions) -> None:
@@ -215,47 +327,70 @@ async def _add_headers(request: web.Request, response: web.StreamResponse) -> No
 
 
 class _Login(msgspec.Struct):
-    token: str
+    """Either the token, or the name and the password of a user."""
+
+    token: str = ""
+    user: str = ""
+    password: str = ""
 
 
 @routes.get(_SESSION_PATH)
+@public
 async def describe_session(request: web.Request) -> web.Response:
-    """Returns whether the browser must log in. If it need not, the result also describes the console."""
-    options = request.app[CONTEXT].options
-    is_authenticated = request.app[AUTHENTICATOR].is_authenticated(request)
-    session: dict[str, object] = {"token_required": options.token is not None, "authenticated": is_authenticated}
+    """Returns whether the browser must log in. If not, the result also describes the visitor and the console."""
+    options, authenticator = request.app[CONTEXT].options, request.app[AUTHENTICATOR]
+    session = authenticator.user_session(request)
+    is_authenticated = session is not None or authenticator.is_superuser(request)
+    result: dict[str, object] = {"token_required": options.token is not None, "authenticated": is_authenticated}
     if is_authenticated:
-        session |= {
+        visitor, cluster = _visitor(request, session), ResourceType.CLUSTER
+        result |= {
+            "user": visitor.user,
+            "cluster_operations": [operation for operation in OPERATIONS[cluster] if visitor.may(operation, cluster)],
             "read_only": options.config.console_read_only,
             "cluster": options.name,
             "cluster_id": options.cluster_id,
             "version": rayqueue.__version__,
         }
-    return json_response(session)
+    return json_response(result)
 
 
 @routes.post(_SESSION_PATH)
+@public
 @not_a_write
 async def log_in(request: web.Request) -> web.Response:
-    """Exchanges the token for a session cookie."""
-    authenticator = request.app[AUTHENTICATOR]
-    if not authenticator.is_token((await read_body(request, _Login)).token):
-        raise _unauthorized("The token is not correct.")
+    """Exchanges the token or a password for a session cookie. As with SASL, the token is also a valid password."""
+    authenticator, login = request.app[AUTHENTICATOR], await read_body(request, _Login)
+    name, session = login.user[: MAX_USER_CHARACTERS + 1], None
+    try:
+        async with request.app[CONTEXT].access.login_turn(_browser_host(request), name):
+            if not authenticator.is_token(login.token or login.password):
+                session = await authenticator.sessions.start(name, login.password, SESSION_LIFETIME_S)
+    except AuthenticationError:
+        _record_failed_login(request, name or None, "The login to the console has failed.")
+        raise _unauthorized("The user name or the password is wrong." if name else "The token is wrong.") from None
+    authenticator.notify_watchers()  # The login may have ended the user's oldest session.
     response = json_response({})
-    authenticator.start_session(request, response)
+    authenticator.set_cookie(request, response, session)
     return response
 
 
 @routes.delete(_SESSION_PATH)
+@public
 @not_a_write
 async def log_out(request: web.Request) -> web.Response:
-    """Deletes the session cookie."""
+    """Ends the session of a user, and deletes the cookie."""
+    authenticator = request.app[AUTHENTICATOR]
+    if (session := authenticator.user_session(request)) is not None:
+        authenticator.sessions.end(session)
+        authenticator.notify_watchers()
     response = json_response({})
-    response.del_cookie(request.app[AUTHENTICATOR].cookie_name)
+    response.del_cookie(authenticator.cookie_name)
     return response
 
 
 @routes.post("/api/tickets")
+@requires()
 @not_a_write
 async def create_ticket(request: web.Request) -> web.Response:
     """Returns the path that logs one browser in. It needs the token, so that a session cannot renew itself."""
@@ -266,10 +401,13 @@ async def create_ticket(request: web.Request) -> web.Response:
 
 
 @routes.get(_LOGIN_PATH, allow_head=False)
+@public
 async def redeem_ticket(request: web.Request) -> web.Response:
     """Exchanges a ticket for a session cookie. After an invalid ticket, the start page asks for the token."""
     response = web.Response(status=303, headers={"Location": "/"})
     authenticator = request.app[AUTHENTICATOR]
     if authenticator.redeem(request.query.get("ticket", "")):
-        authenticator.start_session(request, response)
+        authenticator.set_cookie(request, response)
+    else:
+        _record_failed_login(request, None, "The ticket for the console is wrong or has expired.")
     return response

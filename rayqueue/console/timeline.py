@@ -48,6 +48,8 @@ class Event:
         message: One or two sentences. They contain names that clients have chosen.
         topic: The topic that the event concerns, if it is only one.
         group: The group that the event concerns, if it is only one.
+        named_topics: The topics that the message names. A user must be allowed to describe all of them.
+        named_groups: The same for groups.
     """
 
     time_ms: int
@@ -56,6 +58,8 @@ class Event:
     message: str
     topic: str | None = None
     group: str | None = None
+    named_topics: tuple[str, ...] = ()
+    named_groups: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -90,9 +94,18 @@ class Timeline:
         return list(self._events)
 
     def _add(
-        self, time_ms: int, kind: str, severity: str, message: str, topic: str | None = None, group: str | None = None
+        self,
+        time_ms: int,
+        kind: str,
+        severity: str,
+        message: str,
+        topics: Sequence[str] = (),
+        groups: Sequence[str] = (),
     ) -> None:
-        self._events.append(Event(time_ms, kind, severity, message, topic, group))
+        """Adds an event. `topics` and `groups` have the subjects in the order in which the message enumerates them."""
+        topic, group = (names[0] if len(set(names)) == 1 else None for names in (topics, groups))
+        named = tuple(topics[:MAX_NAMES]), tuple(groups[:MAX_NAMES])
+        self._events.append(Event(time_ms, kind, severity, message, topic, group, *named))
 
     # Changes of the metadata
 
@@ -121,9 +134,8 @@ class Timeline:
             names = _enumerate([topic if number is None else f"{topic}-{number}" for topic, number in unique])
             noun = ("topic" if change.kind in ("topic", "schema") else "partition") + ("s" if len(unique) > 1 else "")
             message = change.template.format(f"{noun} {names}")
-            topics = {topic for topic, _ in unique}
-            topic = topics.pop() if len(topics) == 1 else None
-            self._add(time_ms, change.kind, change.severity, message[0].upper() + message[1:], topic)
+            topics = [topic for topic, _ in unique]
+            self._add(time_ms, change.kind, change.severity, message[0].upper() + message[1:], topics)
         return bool(pending)
 
     def _compare_processes(self, state: ClusterState) -> Iterable[_Change]:
@@ -186,10 +198,11 @@ class Timeline:
         previous = groups if self._groups is None else self._groups
         messages = {key: text for key, new in groups.items() if (text := _describe_rebalance(previous.get(key), new))}
         if len(messages) > MAX_REBALANCES_PER_SAMPLE:
-            self._add(sample.time_ms, "rebalance", "info", f"Groups {_enumerate(list(messages))} rebalanced.")
+            names = list(messages)
+            self._add(sample.time_ms, "rebalance", "info", f"Groups {_enumerate(names)} rebalanced.", groups=names)
         else:
             for group_id, message in messages.items():
-                self._add(sample.time_ms, "rebalance", "info", message, group=group_id)
+                self._add(sample.time_ms, "rebalance", "info", message, groups=[group_id])
         if sample.groups_complete:
             self._groups = groups
         elif self._groups is not None:

@@ -1,18 +1,18 @@
 """The API behind the Overview, Topics, Groups, Queues, Stages and Transactions pages.
 
 The figures come from the sampler, so that a page responds immediately even while a broker hangs. Changes go through
-the admin client. A group id can contain any character, so it is a query parameter and not a part of the path.
+the visitor's admin client.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import aclosing
 from dataclasses import asdict, fields, replace
 from itertools import groupby, islice
 from operator import attrgetter
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from aiohttp import web
@@ -24,12 +24,14 @@ from rayqueue.client.admin.descriptions import (
     describe_partition,
     number_spans,
 )
-from rayqueue.client.admin.queues import DeadLetter, QueueDescription, is_queue
+from rayqueue.client.admin.queues import DeadLetter, QueueDescription, is_queue, resend_group_name
 from rayqueue.client.admin.settings import describe_group_config, describe_topic_config
 from rayqueue.client.admin.stages import StageDescription
 from rayqueue.client.admin.transactions import TransactionDescription
+from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.console.context import CONTEXT
-from rayqueue.console.http import json_response, read_body, read_query, send_events
+from rayqueue.console.http import json_response, read_body, read_id, read_query, send_events
+from rayqueue.console.listing import Json, Listing, page_of, sort_rows
 from rayqueue.console.reader import TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import PREVIEW_BYTES, describe_bytes
@@ -37,17 +39,20 @@ from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSamp
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.schemas import describe_columns
 from rayqueue.console.security import not_a_write
-from rayqueue.errors import ConfigError, GroupCoordinatorNotAvailable, GroupNotFound, UnknownTopicOrPartition
+from rayqueue.console.visibility import Visibility, visible_sample, without_figure
+from rayqueue.console.visitor import VISITOR, on_cluster, on_id, on_topic, requires
+from rayqueue.errors import GroupCoordinatorNotAvailable, GroupNotFound, UnknownTopicOrPartition
 from rayqueue.format.log_schema import field_tree
 from rayqueue.format.type_text import parse_schema
 from rayqueue.health.status import LONG_TRANSACTION_S, PartitionStatus
 from rayqueue.protocol.groups import SHARE_GROUP
+from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.caller import Action
+from rayqueue.server.coordination.metadata import ClusterState
 from rayqueue.types import TopicPartition
 
-T = TypeVar("T")
-Json = dict[str, Any]
+TOPIC, GROUP = ResourceType.TOPIC, ResourceType.GROUP
 
-PAGE_SIZE = 100
 MAX_EVENTS = 100
 MAX_DEAD_LETTERS = 50
 # The map shows this many topics for each broker, and this many replicas of each. Those with problems come first.
@@ -62,34 +67,6 @@ def setup(app: web.Application) -> None:
     app.add_routes(routes)
 
 
-class _Listing(msgspec.Struct):
-    """The part of a table that a page shows. `sort` names a column, and starts with "-" for descending order."""
-
-    search: str = ""
-    sort: str = ""
-    page: Annotated[int, msgspec.Meta(ge=1)] = 1
-    internal: bool = False
-
-
-def _page(items: Sequence[T], listing: _Listing, describe: Callable[[T], Json]) -> Json:
-    """Returns one page of items. A page beyond the end is replaced by the last one."""
-    pages = max(1, -(-len(items) // PAGE_SIZE))
-    page = min(listing.page, pages)
-    rows = [describe(item) for item in items[(page - 1) * PAGE_SIZE : page * PAGE_SIZE]]
-    return {"rows": rows, "total": len(items), "page": page, "pages": pages}
-
-
-def _sorted(items: list[T], listing: _Listing, columns: Mapping[str, Callable[[T], Any]]) -> list[T]:
-    """Sorts items by the requested column. Items whose value is unknown come last."""
-    if not listing.sort:
-        return items
-    value = columns.get(listing.sort.removeprefix("-"))
-    if value is None:
-        raise ConfigError(f"Cannot sort by {listing.sort!r}. Use one of {', '.join(columns)}.")
-    known = sorted((item for item in items if value(item) is not None), key=value, reverse=listing.sort[0] == "-")
-    return known + [item for item in items if value(item) is None]
-
-
 async def _changed(request: web.Request) -> web.Response:
     """Takes a new sample, so that the next page shows a change, and returns an empty response."""
     await request.app[SAMPLER].sample(max_age_s=0)
@@ -100,6 +77,7 @@ async def _changed(request: web.Request) -> web.Response:
 
 
 @routes.get("/api/changes")
+@requires()
 async def stream_changes(request: web.Request) -> web.StreamResponse:
     """Sends an event after every sample, at which the open page reloads its data."""
 
@@ -113,10 +91,11 @@ async def stream_changes(request: web.Request) -> web.StreamResponse:
 
 
 @routes.get("/api/overview")
+@requires(on_cluster(Operation.DESCRIBE))
 async def describe_overview(request: web.Request) -> web.Response:
     """Returns the health, the history, the map and the timeline."""
     sampler = request.app[SAMPLER]
-    sample = await sampler.sample()
+    sample = await visible_sample(request)
     topics = [topic for topic in sample.topics.values() if not topic.internal]
     replicas = _replicas_by_broker(topics)
     nodes = defaultdict(list)
@@ -153,7 +132,7 @@ async def describe_overview(request: web.Request) -> web.Response:
                 for node_id in dict.fromkeys([*nodes, *(one.node_id for one in coordinators)])
             ],
             "history": sampler.history.cluster(),
-            "events": sampler.timeline.events()[: -MAX_EVENTS - 1 : -1],
+            "events": Visibility(VISITOR.get()).events(sampler.timeline.events())[: -MAX_EVENTS - 1 : -1],
         }
     )
 
@@ -224,32 +203,38 @@ def _summarize_topic(topic: TopicSample) -> Json:
 
 
 @routes.get("/api/topics")
+@requires()
 async def list_topics(request: web.Request) -> web.Response:
     """Returns one page of topics."""
-    listing, sample = read_query(request, _Listing), await request.app[SAMPLER].sample()
+    listing, sample = read_query(request, Listing), await visible_sample(request)
     search = listing.search.lower()
     topics = [
         topic
         for name, topic in sample.topics.items()
         if search in name.lower() and (listing.internal or not topic.internal)
     ]
-    return json_response(_page(_sorted(topics, listing, _TOPIC_COLUMNS), listing, _summarize_topic))
+    return json_response(page_of(sort_rows(topics, listing, _TOPIC_COLUMNS), listing, _summarize_topic))
 
 
 @routes.get("/api/topic-names")
+@requires()
 async def list_topic_names(request: web.Request) -> web.Response:
     """Returns the number of partitions of each topic that is not internal."""
-    topics = (await request.app[SAMPLER].sample()).topics
+    topics = (await visible_sample(request)).topics
     return json_response({name: len(topic.status.partitions) for name, topic in topics.items() if not topic.internal})
 
 
 @routes.get("/api/topics/{topic}")
+@requires(on_topic(Operation.DESCRIBE))
 async def describe_topic(request: web.Request) -> web.Response:
     """Returns a topic with its schema, settings, groups and history, and one page of its partitions."""
     name, sampler = request.match_info["topic"], request.app[SAMPLER]
-    sample = await sampler.sample()
+    sample = await visible_sample(request)
     if (topic := sample.topics.get(name)) is None:
         raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
+
+    history = sampler.history.topic(name)
+    sees_settings = VISITOR.get().may(Operation.DESCRIBE_CONFIGS, TOPIC, name)
 
     def describe(index: int) -> Json:
         partition = describe_partition(topic.info.partitions[index], sample.logs[name, index], sample.skipped)
@@ -268,11 +253,11 @@ async def describe_topic(request: web.Request) -> web.Response:
             "schema_version": topic.info.schema.version,
             "lenient": topic.info.typed and topic.info.configs.get("schema.validation") == "lenient",
             "columns": describe_columns(field_tree(topic.info.schema).columns()) if topic.info.typed else [],
-            "settings": list(describe_topic_config(topic.info).values()),
+            "settings": list(describe_topic_config(topic.info).values()) if sees_settings else None,
             "groups": [{"group": group_id, "lag": lag} for group_id, lag in topic.groups.items()],
-            "history": sampler.history.topic(name),
+            "history": without_figure(history, "lag") if topic.is_partial else history,
             "rejections": [rejection for rejection in sample.status.rejections if rejection.topic == name],
-            "partition_page": _page(range(len(topic.info.partitions)), read_query(request, _Listing), describe),
+            "partition_page": page_of(range(len(topic.info.partitions)), read_query(request, Listing), describe),
         }
     )
 
@@ -286,12 +271,17 @@ class _NewTopic(msgspec.Struct):
     settings: dict[str, str] = {}
 
 
+async def _creation_needs(request: web.Request) -> list[Action]:
+    return [Action(Operation.CREATE, TOPIC, (await read_body(request, _NewTopic)).name)]
+
+
 @routes.post("/api/topics")
+@requires(_creation_needs)
 async def create_topic(request: web.Request) -> web.Response:
     """Creates a topic. The schema has the syntax of `rayqueue topic create --schema`."""
     new = await read_body(request, _NewTopic)
     schema = parse_schema(new.schema) if new.schema.strip() else None
-    await request.app[CONTEXT].admin.create_topic(
+    await VISITOR.get().admin.create_topic(
         new.name, new.partitions, new.replication_factor, new.settings, schema, new.key_column or None
     )
     return await _changed(request)
@@ -303,16 +293,25 @@ class _TopicChange(msgspec.Struct):
     confirmed: bool = False
 
 
+async def _change_needs(request: web.Request) -> list[Action]:
+    name, change = request.match_info["topic"], await read_body(request, _TopicChange)
+    is_needed = {Operation.ALTER_CONFIGS: bool(change.settings), Operation.ALTER: change.partitions is not None}
+    return [Action(operation, TOPIC, name) for operation in is_needed if is_needed[operation]]
+
+
 @routes.patch("/api/topics/{topic}")
+@requires(on_topic(Operation.DESCRIBE), _change_needs)
 async def change_topic(request: web.Request) -> web.Response:
     """Changes settings, of which null restores the default, or adds partitions.
 
     A change that deletes records needs `confirmed`. Without it, the response has status 409 and describes the effect.
     """
-    name, admin = request.match_info["topic"], request.app[CONTEXT].admin
+    name, admin = request.match_info["topic"], VISITOR.get().admin
     change = await read_body(request, _TopicChange)
     if change.settings:
-        if not change.confirmed and (affected := await admin.preview_config_change(change.settings, name)):
+        if not change.confirmed and (
+            affected := await request.app[CONTEXT].preview_config_change(change.settings, name)
+        ):
             raise web.HTTPConflict(text=f"This change deletes records of {affected[0]}")
         await admin.alter_topic_config(name, change.settings)
     if change.partitions is not None:
@@ -321,9 +320,10 @@ async def change_topic(request: web.Request) -> web.Response:
 
 
 @routes.delete("/api/topics/{topic}")
+@requires(on_topic(Operation.DELETE))
 async def delete_topic(request: web.Request) -> web.Response:
     """Deletes a topic."""
-    await request.app[CONTEXT].admin.delete_topic(request.match_info["topic"])
+    await VISITOR.get().admin.delete_topic(request.match_info["topic"])
     return await _changed(request)
 
 
@@ -347,51 +347,50 @@ def _summarize_group(group: GroupSample) -> Json:
     return {**figures, "produce_rate": group.produce_rate, "topics": topics}
 
 
-class _GroupId(msgspec.Struct):
-    id: str
-
-
 @routes.get("/api/groups")
+@requires()
 async def list_groups(request: web.Request) -> web.Response:
     """Returns one page of groups. `complete` is false while a group coordinator does not respond."""
-    listing, sample = read_query(request, _Listing), await request.app[SAMPLER].sample()
+    listing, sample = read_query(request, Listing), await visible_sample(request)
     groups = [group for group_id, group in sample.groups.items() if listing.search.lower() in group_id.lower()]
-    page = _page(_sorted(groups, listing, _GROUP_COLUMNS), listing, _summarize_group)
+    page = page_of(sort_rows(groups, listing, _GROUP_COLUMNS), listing, _summarize_group)
     return json_response({**page, "complete": sample.groups_complete})
 
 
 @routes.get("/api/group")
+@requires(on_id(Operation.DESCRIBE, GROUP))
 async def describe_group(request: web.Request) -> web.Response:
     """Returns a group with its members and history, and one page of its offsets."""
-    group_id, sampler = read_query(request, _GroupId).id, request.app[SAMPLER]
-    sample = await sampler.sample()
+    group_id, sampler = read_id(request), request.app[SAMPLER]
+    sample = await visible_sample(request)
     if (group := sample.groups.get(group_id)) is None:
         if not sample.groups_complete:
             raise GroupCoordinatorNotAvailable(f"The coordinator of group {group_id!r} may be down. Retry later.")
         raise GroupNotFound(f"Group {group_id!r} does not exist.")
     description = group.description
-    dead_letter_topic = request.app[CONTEXT].state.group_config(group_id).errors_deadletterqueue_topic_name
+    history = sampler.history.group(group_id)
     return json_response(
         {
             **_summarize_group(group),
             "waiting": description.waiting,
             "in_flight": description.in_flight,
             "dead": description.dead,
-            "has_dead_letters": description.type == SHARE_GROUP and bool(dead_letter_topic),
+            "has_dead_letters": description.type == SHARE_GROUP and _shows_dead_letters(request, group_id),
             "epoch": description.epoch,
             "assignor": description.assignor,
             "member_list": replace(description, offsets=[]).to_dict()["members"],
-            "offset_page": _page(description.offsets, read_query(request, _Listing), GroupOffset.to_dict),
-            "history": sampler.history.group(group_id),
+            "offset_page": page_of(description.offsets, read_query(request, Listing), GroupOffset.to_dict),
+            "history": {figure: [] for figure in history} if group.is_partial else history,
             "ray_dashboard_url": request.app[CONTEXT].ray_dashboard_url,
         }
     )
 
 
 @routes.delete("/api/group")
+@requires(on_id(Operation.DELETE, GROUP))
 async def delete_group(request: web.Request) -> web.Response:
     """Deletes a group that has no members."""
-    await request.app[CONTEXT].admin.delete_group(read_query(request, _GroupId).id)
+    await VISITOR.get().admin.delete_group(read_id(request))
     return await _changed(request)
 
 
@@ -402,21 +401,33 @@ class _ResetTarget(msgspec.Struct):
     topic: str = ""
 
 
+async def _preview_needs(request: web.Request) -> list[Action]:
+    topic = (await read_body(request, _ResetTarget)).topic
+    return [Action(Operation.DESCRIBE, TOPIC, topic)] if topic else []
+
+
+async def _reset_needs(request: web.Request) -> list[Action]:
+    topics = dict.fromkeys(change.topic for change in await read_body(request, list[OffsetReset]))
+    return [Action(Operation.READ, TOPIC, topic) for topic in topics]
+
+
 @routes.post("/api/group/reset-preview")
+@requires(on_id(Operation.DESCRIBE, GROUP), _preview_needs)
 @not_a_write
 async def preview_reset(request: web.Request) -> web.Response:
     """Returns the offsets that a reset would commit."""
-    group_id, target = read_query(request, _GroupId).id, await read_body(request, _ResetTarget)
+    group_id, target = read_id(request), await read_body(request, _ResetTarget)
     topics = [target.topic] if target.topic else None
-    return json_response(await request.app[CONTEXT].admin.reset_group_offsets(group_id, target.to, True, topics))
+    return json_response(await VISITOR.get().admin.reset_group_offsets(group_id, target.to, True, topics))
 
 
 @routes.post("/api/group/reset")
+@requires(on_id(Operation.READ, GROUP), _reset_needs)
 async def reset_offsets(request: web.Request) -> web.Response:
     """Commits exactly the offsets of a preview, even if the partitions have grown since."""
-    group_id, changes = read_query(request, _GroupId).id, await read_body(request, list[OffsetReset])
+    group_id, changes = read_id(request), await read_body(request, list[OffsetReset])
     offsets = {TopicPartition(change.topic, change.partition): change.after for change in changes}
-    await request.app[CONTEXT].admin.reset_group_offsets(group_id, offsets)
+    await VISITOR.get().admin.reset_group_offsets(group_id, offsets)
     return await _changed(request)
 
 
@@ -427,37 +438,86 @@ _QUEUE_COLUMNS = {
 }
 
 
+async def _queue_needs(request: web.Request) -> list[Action]:
+    return [Action(Operation.DESCRIBE, GROUP, request.match_info["queue"])]
+
+
+async def _queue_deletion_needs(request: web.Request) -> list[Action]:
+    return [Action(Operation.DELETE, TOPIC, dead_letter_queue_name(request.match_info["queue"]))]
+
+
+def _dead_letter_actions(state: ClusterState, group_id: str, on_reader: Operation) -> list[Action]:
+    """Returns what reading a group's dead letters needs. `on_reader` applies to the group that takes them."""
+    actions = [Action(Operation.DESCRIBE_CONFIGS, GROUP, group_id)]
+    if topic := state.group_config(group_id).errors_deadletterqueue_topic_name:
+        reader = topic if state.is_queue(topic) else resend_group_name(group_id)
+        actions += [Action(Operation.READ, TOPIC, topic), Action(on_reader, GROUP, reader)]
+    return actions
+
+
+def _shows_dead_letters(request: web.Request, group_id: str) -> bool:
+    """Returns whether a group has a topic for dead letters, and the visitor may list them."""
+    state = request.app[CONTEXT].state
+    return bool(state.group_config(group_id).errors_deadletterqueue_topic_name) and all(
+        VISITOR.get().may(*action) for action in _dead_letter_actions(state, group_id, Operation.DESCRIBE)
+    )
+
+
+async def _dead_letter_needs(request: web.Request) -> list[Action]:
+    return _dead_letter_actions(request.app[CONTEXT].state, read_id(request), Operation.DESCRIBE)
+
+
+async def _resend_needs(request: web.Request) -> list[Action]:
+    """The sources of a share group's dead letters are not known before they are read. The brokers check those."""
+    state, group_id = request.app[CONTEXT].state, read_id(request)
+    actions = _dead_letter_actions(state, group_id, Operation.READ)
+    if state.is_queue(group_id):
+        actions += [Action(Operation.WRITE, TOPIC, group_id), Action(Operation.DESCRIBE, GROUP, group_id)]
+    return actions
+
+
 @routes.get("/api/queues")
+@requires()
 async def list_queues(request: web.Request) -> web.Response:
     """Returns one page of queues."""
-    listing, sample = read_query(request, _Listing), await request.app[SAMPLER].sample()
+    listing, sample = read_query(request, Listing), await visible_sample(request)
     queues = [queue for name, queue in sample.queues.items() if listing.search.lower() in name.lower()]
-    return json_response(_page(_sorted(queues, listing, _QUEUE_COLUMNS), listing, QueueDescription.to_dict))
+    return json_response(page_of(sort_rows(queues, listing, _QUEUE_COLUMNS), listing, QueueDescription.to_dict))
 
 
 @routes.get("/api/queues/{queue}")
+@requires(on_topic(Operation.DESCRIBE, "queue"), _queue_needs)
 async def describe_queue(request: web.Request) -> web.Response:
     """Returns a queue with its history and the settings of its group."""
     name, sampler = request.match_info["queue"], request.app[SAMPLER]
-    if (queue := (await sampler.sample()).queues.get(name)) is None:
+    if (queue := (await visible_sample(request)).queues.get(name)) is None:
         raise UnknownTopicOrPartition(f"Queue {name!r} does not exist.")
     settings = describe_group_config(request.app[CONTEXT].state.group_overrides.get(name, {}))
+    visitor, history = VISITOR.get(), sampler.history.queue(name)
+    sees_dead_letters = visitor.may(Operation.DESCRIBE, TOPIC, dead_letter_queue_name(name))
     return json_response(
-        {**queue.to_dict(), "settings": list(settings.values()), "history": sampler.history.queue(name)}
+        {
+            **queue.to_dict(),
+            "has_dead_letters": _shows_dead_letters(request, name),
+            "settings": list(settings.values()) if visitor.may(Operation.DESCRIBE_CONFIGS, GROUP, name) else None,
+            "history": history if sees_dead_letters else without_figure(history, "dead_letters"),
+        }
     )
 
 
 @routes.delete("/api/queues/{queue}")
+@requires(on_topic(Operation.DELETE, "queue"), _queue_deletion_needs)
 async def delete_queue(request: web.Request) -> web.Response:
     """Deletes a queue with its dead letters."""
-    await request.app[CONTEXT].admin.delete_queue(request.match_info["queue"])
+    await VISITOR.get().admin.delete_queue(request.match_info["queue"])
     return await _changed(request)
 
 
 @routes.get("/api/dead-letters")
+@requires(_dead_letter_needs)
 async def list_dead_letters(request: web.Request) -> web.Response:
     """Returns the first dead letters of a queue or a share group that have not been resent, with truncated values."""
-    group_id = read_query(request, _GroupId).id
+    group_id = read_id(request)
 
     def read(reader: TopicReader) -> Generator[web.Response]:
         backlog = reader.locate_dead_letters(group_id)
@@ -465,7 +525,7 @@ async def list_dead_letters(request: web.Request) -> web.Response:
         more = len(rows) > MAX_DEAD_LETTERS
         yield json_response({"topic": backlog.topic.name, "rows": rows[:MAX_DEAD_LETTERS], "more": more})
 
-    async with aclosing(request.app[READERS].run(read)) as responses:
+    async with aclosing(request.app[READERS].run(VISITOR.get(), read)) as responses:
         return await anext(responses)
 
 
@@ -484,16 +544,17 @@ class _Resend(msgspec.Struct, forbid_unknown_fields=True):
 
 
 @routes.post("/api/dead-letters/resend")
+@requires(_resend_needs)
 async def resend_dead_letters(request: web.Request) -> web.Response:
     """Resends dead letters. A queue receives only as many as it has room for, so that the request does not wait."""
-    group_id, limit = read_query(request, _GroupId).id, (await read_body(request, _Resend)).limit
+    group_id, limit = read_id(request), (await read_body(request, _Resend)).limit
     context = request.app[CONTEXT]
-    queue = await context.admin.describe_queue(group_id) if context.state.is_queue(group_id) else None
+    queue = await VISITOR.get().admin.describe_queue(group_id) if context.state.is_queue(group_id) else None
     if queue is not None and queue.max_size:
         if (room := queue.max_size - (queue.waiting or 0)) <= 0:
             raise web.HTTPConflict(text=f"The queue {group_id!r} is full. Retry when its consumers have taken items.")
         limit = min(room, limit or room)
-    result = await context.admin.resend_dead_letters(group_id, limit)
+    result = await VISITOR.get().admin.resend_dead_letters(group_id, limit)
     await request.app[SAMPLER].sample(max_age_s=0)
     return json_response(result)
 
@@ -505,12 +566,13 @@ _TRANSACTION_COLUMNS = {name: attrgetter(name) for name in ("transactional_id", 
 
 
 @routes.get("/api/stages")
+@requires()
 async def list_stages(request: web.Request) -> web.Response:
     """Returns one page of stages. `complete` is false while a group coordinator does not respond."""
-    listing, sample = read_query(request, _Listing), await request.app[SAMPLER].sample()
+    listing, sample = read_query(request, Listing), await visible_sample(request)
     search = listing.search.lower()
     stages = [stage for stage in sample.stages if search in stage.group_id.lower() or search in stage.name.lower()]
-    page = _page(_sorted(stages, listing, _STAGE_COLUMNS), listing, StageDescription.to_dict)
+    page = page_of(sort_rows(stages, listing, _STAGE_COLUMNS), listing, StageDescription.to_dict)
     return json_response({**page, "complete": sample.groups_complete})
 
 
@@ -528,20 +590,18 @@ def _summarize_transaction(transaction: TransactionDescription) -> Json:
 
 
 @routes.get("/api/transactions")
+@requires()
 async def list_transactions(request: web.Request) -> web.Response:
     """Returns one page of open transactions. `complete` is false while a transaction coordinator does not respond."""
-    listing, sample = read_query(request, _Listing), await request.app[SAMPLER].sample()
+    listing, sample = read_query(request, Listing), await visible_sample(request)
     found = [one for one in sample.transactions if listing.search.lower() in one.transactional_id.lower()]
-    page = _page(_sorted(found, listing, _TRANSACTION_COLUMNS), listing, _summarize_transaction)
+    page = page_of(sort_rows(found, listing, _TRANSACTION_COLUMNS), listing, _summarize_transaction)
     return json_response({**page, "complete": sample.transactions_complete})
 
 
-class _TransactionalId(msgspec.Struct):
-    id: str
-
-
 @routes.post("/api/transactions/abort")
+@requires(on_id(Operation.WRITE, ResourceType.TRANSACTIONAL_ID))
 async def abort_transaction(request: web.Request) -> web.Response:
     """Aborts the open transaction of a transactional id."""
-    await request.app[CONTEXT].admin.abort_transaction(read_query(request, _TransactionalId).id)
+    await VISITOR.get().admin.abort_transaction(read_id(request))
     return await _changed(request)

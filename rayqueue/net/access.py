@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, Protocol
@@ -23,6 +25,7 @@ from rayqueue.net.scheduler import Principal
 from rayqueue.security.acls import canonical_host
 from rayqueue.security.authorizer import Authorizer
 from rayqueue.security.caller import Action, Caller, SecurityMetadata
+from rayqueue.security.delegation import find_delegation
 from rayqueue.security.sasl import MECHANISMS, Claim, SaslServer, wrong_credentials
 from rayqueue.security.scram import ScramCredential
 
@@ -61,10 +64,16 @@ class Peer(Protocol):
 
 
 class Login(NamedTuple):
-    """The identity that a peer has proved. `user` is None for the superuser and for a member of the cluster."""
+    """The identity that a peer has proved.
+
+    Attributes:
+        user: The name of the user, or None for the superuser and for a member of the cluster.
+        origin: The IP address of the browser for which the console acts, or None for any other peer.
+    """
 
     principal: Principal
     user: str | None = None
+    origin: str | None = None
 
 
 @dataclass(frozen=True)
@@ -168,46 +177,50 @@ class AccessControl:
 
     def _find_token_login(self, user: str, password: str) -> Login | None:
         """Returns the identity of a PLAIN login that does not depend on a user's password, or None."""
-        if _is_same(password, self._member_token):  # The console acts as the user who has logged in to it.
-            return Login(Principal.CLIENT, user)
+        if (delegation := find_delegation(user, password, self._member_token, time.time())) is not None:
+            return Login(Principal.CLIENT, delegation.user, delegation.host)
         if _is_same(password, self._client_token) if self._client_token else user not in self.metadata().users:
             return Login(Principal.CLIENT)
         return None
 
     async def _verify(self, host: str, claim: Claim) -> bytes:
-        """Verifies the logins with one name from one host in turn, so that more connections do not guess faster."""
-        loop = asyncio.get_running_loop()
-        turn = self._attempts.setdefault((host, claim.user), asyncio.Lock())
+        async with self.login_turn(host, claim.user):
+            if claim.password is None:
+                return claim.verify()
+            return await asyncio.get_running_loop().run_in_executor(self._hashing, claim.verify)
+
+    @asynccontextmanager
+    async def login_turn(self, host: str, user: str) -> AsyncIterator[None]:
+        """Runs the logins with one name from one host in turn, so that more connections do not guess faster.
+
+        An exception in the block delays the next turn.
+        """
+        turn = self._attempts.setdefault((host, user), asyncio.Lock())
         await turn.acquire()
         try:
-            if claim.password is None:
-                response = claim.verify()
-            else:
-                response = await loop.run_in_executor(self._hashing, claim.verify)
+            yield
         except BaseException:  # A peer must not get its next turn earlier by disconnecting.
-            loop.call_later(FAILED_LOGIN_DELAY_S, turn.release)
+            asyncio.get_running_loop().call_later(FAILED_LOGIN_DELAY_S, turn.release)
             raise
         turn.release()
-        return response
 
     def record_failed_login(self, peer: Peer, user: str | None, reason: str) -> None:
         """Adds an entry to the audit log. `user` is the name that the peer gave, or None if it gave a token."""
         self.audit.record(AuditEvent.FAILED_LOGIN, user, peer.address, reason)
 
-    def create_caller(self, peer: Peer, user: str) -> Caller:
-        """Returns the caller for a user who has logged in.
+    def create_caller(self, user: str, host: str, address: str) -> Caller:
+        """Returns the caller for a user who has logged in. `host` is for the ACLs, and `address` for the audit log.
 
         Raises:
             AuthenticationError: The user has been deleted in the meantime.
         """
         if user not in self.metadata().users:
             raise wrong_credentials()
-        address = peer.address
 
         def record_denial(error: AuthorizationError) -> None:
             self.audit.record(AuditEvent.DENIED, user, address, str(error).partition(" An administrator")[0])
 
-        return Caller(user, canonical_host(peer.host), self.metadata, record_denial)
+        return Caller(user, canonical_host(host), self.metadata, record_denial)
 
 
 def _is_same(given: str, secret: str) -> bool:

@@ -449,6 +449,7 @@ class ServerConnection(FramedConnection):
         self._kafka_session: FrameHandler | None = None
         self._versions: dict[int, int] = {}  # The version that the peer uses, by API key.
         self._checked: Mapping[int, Permission] = {}  # The APIs that are authorized or audited for this peer.
+        self._origin: str | None = None  # See `Login`.
         self._in_flight = 0
         self.max_in_flight = server.max_in_flight
         self._unauthenticated_requests = 0
@@ -761,7 +762,8 @@ class ServerConnection(FramedConnection):
 
     def audit_change(self, api_name: str, description: str) -> None:
         """Adds an administrative request that the peer is allowed to make to the audit log."""
-        self._server.access.audit.record(AuditEvent.CHANGE, self.user, self.address, f"{api_name}: {description}")
+        address = self._origin or self.address
+        self._server.access.audit.record(AuditEvent.CHANGE, self.user, address, f"{api_name}: {description}")
 
     def _inspect_unauthenticated(self, frame: memoryview) -> None:
         """Counts a request against the peer's budget, and opens a session if its first request is one of Kafka's."""
@@ -816,9 +818,10 @@ class ServerConnection(FramedConnection):
         Raises:
             AuthenticationError: The user no longer exists.
         """
-        principal = login.principal
-        self.caller = None if login.user is None else self._server.access.create_caller(self, login.user)
-        if self.caller is not None:
+        principal, origin = login.principal, login.origin
+        self._origin = origin
+        if login.user is not None:
+            self.caller = self._server.access.create_caller(login.user, origin or self.host, origin or self.address)
             self._checked = self._server.permissions
         elif principal is Principal.CLIENT:
             self._checked = self._server.audited

@@ -7,7 +7,7 @@ import json
 import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
@@ -38,6 +38,14 @@ class Api:
     url: str
     token: str | None = None
     tls: ssl.SSLContext | None = None
+    cookie: str = ""
+    source: str = ""  # The local IP address.
+
+    def log_in(self, user: str, password: str) -> Api:
+        """Returns a client with the session of a user."""
+        response = self.post("/api/session", {"user": user, "password": password})
+        assert response.status == 200, response.body
+        return replace(self, cookie=response.headers["Set-Cookie"].partition(";")[0])
 
     def request(
         self, method: str, path: str, body: Any = None, headers: Mapping[str, str] | None = None, **query: Any
@@ -64,11 +72,14 @@ class Api:
         self, method: str, path: str, body: Any = None, headers: Mapping[str, str] | None = None, **query: Any
     ) -> Iterator[http.client.HTTPResponse]:
         address = urlsplit(self.url).netloc
+        options = {"timeout": TIMEOUT_S, "source_address": (self.source, 0) if self.source else None}
         if self.tls is None:
-            connection = http.client.HTTPConnection(address, timeout=TIMEOUT_S)
+            connection = http.client.HTTPConnection(address, **options)
         else:
-            connection = http.client.HTTPSConnection(address, timeout=TIMEOUT_S, context=self.tls)
+            connection = http.client.HTTPSConnection(address, context=self.tls, **options)
         defaults = {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        if self.cookie:
+            defaults["Cookie"] = self.cookie
         if method != "GET":
             defaults["Content-Type"] = "application/json"
         if query:

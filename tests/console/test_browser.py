@@ -337,10 +337,10 @@ def test_read_only_console_with_a_token_needs_a_login_and_offers_no_changes(open
         page = open_page(cluster)
         page.goto("/topics/orders")
         page.get_by_label("Access token").fill("wrong")
-        click(page, "Log in")
+        click(page, "Log in with the token")
         expect(page.get_by_role("alert")).to_be_visible()
         page.get_by_label("Access token").fill("secret")
-        click(page, "Log in")
+        click(page, "Log in with the token")
 
         expect(stat(page, "Partitions")).to_have_text("1")
         expect(page.get_by_role("button", name="Delete")).to_have_count(0)

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import Queue, ShareConsumer, admin
-from rayqueue.console import query_worker, views
+from rayqueue.console import listing, query_worker, views
 from rayqueue.console.reader import Selection
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
@@ -69,7 +69,7 @@ def test_figures_agree_with_the_command_line(env, api):
 
 
 def test_topics_are_searched_sorted_and_paged(env, api, monkeypatch):
-    monkeypatch.setattr(views, "PAGE_SIZE", 2)
+    monkeypatch.setattr(listing, "PAGE_SIZE", 2)
     names = [env.topic(partitions=count, prefix="paged") for count in (2, 3, 1)]
     take_sample(api, names[0])
 

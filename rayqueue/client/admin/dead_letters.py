@@ -32,6 +32,7 @@ from rayqueue.config.topic import MAX_RECORD_BYTES, TopicConfig
 from rayqueue.consumer import Consumer
 from rayqueue.errors import (
     ConfigError,
+    GroupAuthorizationFailed,
     GroupNotEmpty,
     GroupNotFound,
     InvalidRecordState,
@@ -100,7 +101,7 @@ class DeadLetterClient:
             result = self._move(backlog, consumer, target, limit, on_progress)
         if is_queue(backlog.topic):
             # This removes only the empty membership. A queue keeps its progress and its settings.
-            with suppress(GroupNotEmpty, GroupNotFound):
+            with suppress(GroupNotEmpty, GroupNotFound, GroupAuthorizationFailed):
                 run(admin.delete_group(backlog.reader_group))
         return result
 

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable
 from rayqueue.net import access, audit
 from rayqueue.net.access import AccessControl
+from rayqueue.security.delegation import Delegation, find_delegation
 from rayqueue.security.sasl import MECHANISMS, Claim, SaslClient, SaslCredentials, SaslServer
 from rayqueue.security.scram import ScramCredential, ScramMechanism
 from rayqueue.server.coordination.metadata import ClusterState, UserRecord
@@ -104,6 +105,17 @@ def test_wrong_password_delays_only_that_user_on_that_host(monkeypatch: pytest.M
 
     asyncio.run(main())
     assert threading.get_ident() not in threads
+
+
+def test_delegation_is_valid_only_as_it_was_signed():
+    delegation = Delegation("ana", "10.0.0.1", expiry_s=100)
+    password = delegation.password("member")
+    assert find_delegation("ana", password, "member", 99) == delegation
+    assert find_delegation("ana", password, "member", 100) is None
+    assert find_delegation("bob", password, "member", 99) is None
+    assert find_delegation("ana", password, "another cluster", 99) is None
+    for signed, forged in ((" user ", " superuser "), ("10.0.0.1", "10.0.0.2"), (" 100 ", " 999 "), (" 100 ", " ² ")):
+        assert find_delegation("ana", password.replace(signed, forged), "member", 99) is None
 
 
 def test_flood_of_denials_does_not_hide_a_change(caplog: pytest.LogCaptureFixture):

@@ -3,6 +3,9 @@
 /** The result of GET /api/session. */
 export const session = {};
 
+/** Returns whether the visitor may perform an operation on the cluster, such as "describe". */
+export const mayOnCluster = (operation) => session.cluster_operations.includes(operation);
+
 export class ApiError extends Error {
   constructor({ type, message, retriable }, status) {
     super(message);

@@ -1,6 +1,6 @@
 // Starts the console: the login, the frame around the pages, and the stream that keeps them up to date.
 
-import { get, request, session } from "./api.js";
+import { get, mayOnCluster, request, session } from "./api.js";
 import { badge, button, empty, errorBox, field, form, input, link, pageHeader } from "./components.js";
 import { fill, h, patch } from "./dom.js";
 import { groupPage, groupsPage } from "./pages/groups.js";
@@ -25,6 +25,11 @@ const SECTIONS = {
   transactions: "Transactions",
 };
 
+// The operation on the cluster without which a section is hidden.
+const NEEDS = { "": "describe" };
+
+const isAllowed = (section) => !NEEDS[section] || mayOnCluster(NEEDS[section]);
+
 const brand = () => h("span.brand", h("img", { src: "/static/logo.svg", alt: "" }), "rayqueue");
 
 /** Returns the content for the current URL. The signal ends the page's requests when the user leaves it. */
@@ -45,6 +50,7 @@ function showConsole() {
   const navigation = h("nav", { "aria-label": "Sections" });
   const connection = h("div.connection", { role: "status" });
   const main = h("main", { id: "content", tabindex: -1 });
+  const hasLogin = session.token_required || session.user !== null;
   const skip = (event) => {
     event.preventDefault(); // A change of the fragment would show the page again.
     main.focus();
@@ -60,7 +66,8 @@ function showConsole() {
         "footer",
         connection,
         h("div.cluster", `Cluster ${session.cluster}`, session.read_only && badge("Read-only")),
-        h("div.actions", button("Switch theme", switchTheme), session.token_required && button("Log out", logOut)),
+        hasLogin && h("div.user", "Logged in as ", session.user ? h("strong", session.user) : "the superuser"),
+        h("div.actions", button("Switch theme", switchTheme), hasLogin && button("Log out", logOut)),
       ),
     ),
     main,
@@ -68,13 +75,15 @@ function showConsole() {
 
   let controller;
   async function route() {
+    if (location.pathname === "/" && !isAllowed("")) history.replaceState(null, "", "/topics");
     const section = location.pathname.split("/")[1];
     const isFirst = !controller;
     controller?.abort();
     const { signal } = (controller = new AbortController());
     document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
     const entry = ([path, title]) => h("a", { href: `/${path}`, "aria-current": path === section && "page" }, title);
-    patch(navigation, Object.entries(SECTIONS).map(entry));
+    const sections = Object.entries(SECTIONS).filter(([path]) => isAllowed(path));
+    patch(navigation, sections.map(entry));
     let content;
     try {
       content = await page(signal);
@@ -126,20 +135,24 @@ async function logOut() {
 }
 
 function showLogin() {
-  const errors = h("div");
-  async function logIn({ token }) {
+  const errors = h("div.optional");
+  async function logIn(credentials) {
     try {
-      await request("POST", "/api/session", { token });
+      await request("POST", "/api/session", credentials);
       location.reload();
     } catch (error) {
       fill(errors, errorBox(error));
     }
   }
-  const token = input("token", { type: "password", required: true, autocomplete: "current-password" });
+  const user = input("user", { required: true, autocomplete: "username" });
+  const password = input("password", { type: "password", required: true, autocomplete: "current-password" });
+  const token = input("token", { type: "password", required: true });
   const hint = "The command `rayqueue start` prints the token, and `rayqueue console` logs you in automatically.";
-  const fields = [field("Access token", token, hint), errors, h("button.primary", "Log in")];
-  fill(document.body, h("main.login", form("form.card.stack", logIn, h("h1", brand()), fields)));
-  token.focus();
+  const asUser = [field("User name", user), field("Password", password), h("button.primary", "Log in")];
+  const withToken = [field("Access token", token, hint), h("button.secondary", "Log in with the token")];
+  const forms = [form("form.stack", logIn, asUser), form("form.stack", logIn, withToken)];
+  fill(document.body, h("main.login", h("div.card.stack", h("h1", brand()), errors, forms)));
+  user.focus();
 }
 
 try {

@@ -79,8 +79,10 @@ export function queuePage(name, signal) {
       stat("Dead letters", format.number(queue.dead_letters), `${format.number(queue.dead)} given up in total`),
       stat("Oldest item", format.duration(queue.oldest_age_s), "waiting or in flight"),
     );
-    patch(settings, table(SETTING_COLUMNS, queue.settings));
-    letters.update([queue.dead, queue.dead_letters].join());
+    const hint = "You need the permission DESCRIBE_CONFIGS on the group of this queue.";
+    patch(settings, queue.settings ? table(SETTING_COLUMNS, queue.settings) : empty("The settings are hidden", hint));
+    letters.element.hidden = !queue.has_dead_letters;
+    if (queue.has_dead_letters) letters.update([queue.dead, queue.dead_letters].join());
     charts.draw(queue.history);
   }
 

@@ -237,6 +237,7 @@ function groups(topic) {
 }
 
 function settings(topic) {
+  if (!topic.settings) return empty("The settings are hidden", "You need the permission DESCRIBE_CONFIGS on this topic.");
   const edit = (setting) =>
     h(
       "button.secondary",

@@ -1,0 +1,140 @@
+"""Removes what a user may not see from the figures that all visitors share.
+
+A user sees a topic, a group or a transactional id only with DESCRIBE on it. Its name appears nowhere else either, such
+as in the offsets of a group or in the timeline. A lag counts only the visible objects, and a rate or a history that
+includes hidden ones is unknown. The totals of the cluster and its brokers remain, because their routes need DESCRIBE on
+the cluster.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cache, partial
+
+import msgspec
+from aiohttp import web
+
+from rayqueue.client.admin.descriptions import GroupMember
+from rayqueue.client.admin.queues import QueueDescription
+from rayqueue.client.admin.transactions import TransactionDescription
+from rayqueue.config.names import dead_letter_queue_name
+from rayqueue.console.history import Columns
+from rayqueue.console.sample import GroupSample, Sample, TopicSample
+from rayqueue.console.sampler import SAMPLER
+from rayqueue.console.timeline import Event
+from rayqueue.console.visitor import VISITOR, Visitor
+from rayqueue.health.status import ClusterStatus, Finding
+from rayqueue.protocol.metrics import ProcessMetrics
+from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.types import TopicPartition
+
+_HIDDEN_FINDINGS = Finding(
+    "cluster", "The descriptions of the problems can name any topic or group, so they need DESCRIBE on all of them."
+)
+
+
+async def visible_sample(request: web.Request) -> Sample:
+    """Returns the part of the latest sample that the visitor may see."""
+    sample, visitor = await request.app[SAMPLER].sample(), VISITOR.get()
+    return sample if visitor.user is None else Visibility(visitor).sample(sample)
+
+
+def without_figure(history: Columns, name: str) -> Columns:
+    """Returns a history in which one figure is unknown."""
+    return history | {name: [None] * len(history[name])}
+
+
+class Visibility:
+    """The filters for one response. The object remembers its decisions, so it must not outlive the response.
+
+    Attributes:
+        sees_topic: Returns whether the visitor may describe a topic.
+        sees_group: Returns whether the visitor may describe a group.
+    """
+
+    def __init__(self, visitor: Visitor) -> None:
+        self.sees_topic = cache(partial(visitor.may, Operation.DESCRIBE, ResourceType.TOPIC))
+        self.sees_group = cache(partial(visitor.may, Operation.DESCRIBE, ResourceType.GROUP))
+        self._sees_transaction = partial(visitor.may, Operation.DESCRIBE, ResourceType.TRANSACTIONAL_ID)
+
+    def events(self, events: list[Event]) -> list[Event]:
+        """Returns the events that name only visible topics and groups."""
+        return [
+            event
+            for event in events
+            if all(map(self.sees_topic, event.named_topics)) and all(map(self.sees_group, event.named_groups))
+        ]
+
+    def sample(self, sample: Sample) -> Sample:
+        """Returns the visible part of a sample."""
+        sees_topic, sees_group = self.sees_topic, self.sees_group
+        topics = {name: self._topic(topic) for name, topic in sample.topics.items() if sees_topic(name)}
+        groups = {name: self._group(group) for name, group in sample.groups.items() if sees_group(name)}
+        sees_all = len(groups) == len(sample.groups) and all(
+            name in topics or topic.internal for name, topic in sample.topics.items()
+        )
+        return replace(
+            sample,
+            status=self._status(sample.status, sees_all),
+            processes={process: metrics and self._metrics(metrics) for process, metrics in sample.processes.items()},
+            topics=topics,
+            groups=groups,
+            queues={
+                name: self._queue(one) for name, one in sample.queues.items() if name in topics and sees_group(name)
+            },
+            stages=[
+                one
+                for one in sample.stages
+                if one.group_id in groups and one.source in topics and sees_topic(one.target)
+            ],
+            transactions=[
+                self._transaction(one) for one in sample.transactions if self._sees_transaction(one.transactional_id)
+            ],
+            logs={key: log for key, log in sample.logs.items() if key[0] in topics},
+        )
+
+    def _status(self, status: ClusterStatus, sees_all: bool) -> ClusterStatus:
+        """Findings and the messages of rejections without a topic are free text, which can contain any name."""
+        return replace(
+            status,
+            topics=[topic for topic in status.topics if self.sees_topic(topic.name)],
+            findings=status.findings if sees_all or status.healthy else [_HIDDEN_FINDINGS],
+            rejections=[one for one in status.rejections if (self.sees_topic(one.topic) if one.topic else sees_all)],
+        )
+
+    def _metrics(self, metrics: ProcessMetrics) -> ProcessMetrics:
+        """Filters the only part of a process's response from which `/metrics` takes names."""
+        change, report = msgspec.structs.replace, metrics.health.report
+        rejections = [one for one in report.rejections if not one.topic or self.sees_topic(one.topic)]
+        return change(metrics, health=change(metrics.health, report=change(report, rejections=rejections)))
+
+    def _topic(self, topic: TopicSample) -> TopicSample:
+        groups = {group_id: lag for group_id, lag in topic.groups.items() if self.sees_group(group_id)}
+        return topic if len(groups) == len(topic.groups) else replace(topic, groups=groups, is_partial=True)
+
+    def _group(self, group: GroupSample) -> GroupSample:
+        offsets = [offset for offset in group.description.offsets if self.sees_topic(offset.topic)]
+        members = list(map(self._member, group.description.members))
+        description = replace(group.description, members=members, offsets=offsets)
+        if len(offsets) == len(group.description.offsets):
+            return replace(group, description=description)
+        return GroupSample(description, description.lag, description.lag_s, None, None, is_partial=True)
+
+    def _member(self, member: GroupMember) -> GroupMember:
+        return replace(
+            member,
+            topics=list(filter(self.sees_topic, member.topics)),
+            assignment=self._partitions(member.assignment),
+            revoking=self._partitions(member.revoking),
+            target=self._partitions(member.target),
+        )
+
+    def _queue(self, queue: QueueDescription) -> QueueDescription:
+        return queue if self.sees_topic(dead_letter_queue_name(queue.name)) else replace(queue, dead_letters=None)
+
+    def _transaction(self, transaction: TransactionDescription) -> TransactionDescription:
+        groups = list(filter(self.sees_group, transaction.groups))
+        return replace(transaction, partitions=self._partitions(transaction.partitions), groups=groups)
+
+    def _partitions(self, partitions: list[TopicPartition]) -> list[TopicPartition]:
+        return [partition for partition in partitions if self.sees_topic(partition.topic)]
