@@ -7,7 +7,18 @@ from pathlib import Path
 
 from aiohttp import web
 
-from rayqueue.console import export, messages, prometheus, query, rescued, sampler, schemas, security, views
+from rayqueue.console import (
+    administration,
+    export,
+    messages,
+    prometheus,
+    query,
+    rescued,
+    sampler,
+    schemas,
+    security,
+    views,
+)
 from rayqueue.console.connection import overload_middleware
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import error_middleware
@@ -32,6 +43,7 @@ def create_app(context: ConsoleContext) -> web.Application:
     schemas.setup(app)
     rescued.setup(app)
     views.setup(app)
+    administration.setup(app)
 
     app.router.add_static("/static", STATIC_DIRECTORY)
     app.router.add_get("/vendor/chart.js", _serve_chart_library)

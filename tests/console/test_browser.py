@@ -17,6 +17,7 @@ from rayqueue.testing import InProcessCluster
 from tests.acceptance.queue_support import reject
 from tests.acceptance.support import TIMEOUT, Env, take, unique_name
 from tests.acceptance.transaction_support import commit_stage_progress, open_transaction
+from tests.security.support import PASSWORD, TOKEN
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Install Chromium to run these tests.")]
@@ -346,6 +347,65 @@ def test_read_only_console_with_a_token_needs_a_login_and_offers_no_changes(open
         expect(page.get_by_role("button", name="Delete")).to_have_count(0)
         click(page, "Log out")
         expect(page.get_by_label("Access token")).to_be_visible()
+
+
+def log_in(page, user: str, password: str) -> None:
+    page.get_by_label("User name").fill(user)
+    page.get_by_label("Password").fill(password)
+    click(page, "Log in")
+
+
+def test_administrator_creates_a_user_who_sees_only_one_topic(open_page, secure):
+    visible, hidden, name = secure.topic(), secure.topic(), unique_name("ana")
+    page = open_page(secure.cluster)
+    page.goto("/users")
+    log_in(page, secure.user("all cluster"), PASSWORD)
+    click(page, "Create user")
+    page.get_by_label("Name").fill(name)
+    page.get_by_label("Password").fill("first")
+    click(page, "Create")
+    row = page.get_by_role("row").filter(has_text=name)
+    row.get_by_role("button", name="Change password").click()
+    page.get_by_label("New password").fill("second")
+    click(page, "Save")
+    row.get_by_role("link", name="View ACLs").click()
+    click(page, "Create ACL")
+    page.get_by_role("textbox", name="User").fill(name)
+    page.get_by_placeholder("A name, a prefix or *").fill(visible)
+    click(page, "Create")
+    expect(row).to_contain_text(visible)
+
+    own = open_page(secure.cluster)
+    own.goto("/")
+    log_in(own, name, "second")
+    expect(own.get_by_role("link", name=visible)).to_be_visible()
+    expect(own.locator("aside")).to_contain_text(f"Logged in as {name}")
+    for absent in (hidden, "Overview", "Users", "Settings"):
+        expect(own.get_by_role("link", name=absent)).to_have_count(0)
+
+    row.get_by_role("button", name="Delete").click()
+    click(page, "Delete ACL")
+    expect(own.get_by_role("link", name=visible)).to_have_count(0)
+    page.get_by_role("link", name="Users").click()
+    expect(page.get_by_role("button", name="Create user")).to_be_visible()
+    row.get_by_role("button", name="Delete").click()
+    page.get_by_label("Type the name").fill(name)
+    click(page, "Delete user")
+    expect(own.get_by_label("User name")).to_be_visible()
+
+
+def test_cluster_setting_that_deletes_records_asks_first(open_page, secure):
+    topic = secure.topic(records=1)
+    page = open_page(secure.cluster)
+    page.goto("/settings?search=retention")
+    log_in(page, "any name", TOKEN)
+    click(page, "Edit retention.ms")
+    page.get_by_label("Value").fill("1h")
+    click(page, "Save")
+    expect(page.get_by_role("dialog", name="Confirm the change")).to_contain_text(topic)
+    assert secure.admin.describe_cluster_config()["retention.ms"].is_default
+    click(page, "Change and delete records")
+    expect(page.get_by_role("cell", name="3600000", exact=True)).to_be_visible()
 
 
 def test_filter_has_room_for_text_on_a_phone(open_page, env, rides):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from unittest.mock import MagicMock
 
@@ -66,6 +66,10 @@ def queue(env: SecureEnv, name: str) -> None:
     items.shutdown()
 
 
+def user(env: SecureEnv, name: str) -> None:
+    env.admin.create_user(name)
+
+
 def transaction(env: SecureEnv, name: str) -> None:
     env.admin.create_topic(name)
     producer = env.open(rayqueue.Producer(transactional_id=name, **env.superuser))
@@ -81,10 +85,12 @@ class Case(NamedTuple):
     create: Callable[[SecureEnv, str], None] = nothing
     body: Any = None
     status: int = 200
+    query: Mapping[str, str] = {}
 
 
 READ = Case(["read topic NAME"], topic)
 NEW_FIELD = {"add": [["added", "string"]]}
+ACL = {"user": "another", "operation": "read", "resource_type": "topic", "name": "another"}
 CASES = {
     **dict.fromkeys(["GET /api/changes", "GET /api/query", "GET /api/topics", "GET /api/topic-names"], Case([])),
     **dict.fromkeys(["GET /api/groups", "GET /api/queues", "GET /api/stages", "GET /api/transactions"], Case([])),
@@ -129,6 +135,15 @@ CASES = {
         {},
     ),
     "POST /api/transactions/abort": Case(["write transactional_id NAME"], transaction),
+    "GET /api/users": Case(["describe cluster"]),
+    "POST /api/users": Case(["alter cluster"], body={"name": "NAME", "password": PASSWORD}),
+    "PATCH /api/users": Case(["alter cluster"], user, {"password": PASSWORD}),
+    "DELETE /api/users": Case(["alter cluster"], user),
+    "GET /api/acls": Case(["describe cluster"]),
+    "POST /api/acls": Case(["alter cluster"], body=ACL),
+    "DELETE /api/acls": Case(["alter cluster"], query=ACL),
+    "GET /api/settings": Case(["describe_configs cluster"]),
+    "PATCH /api/settings": Case(["alter_configs cluster"], body={"settings": {"console.allowed.hosts": "NAME"}}),
 }
 
 
@@ -137,7 +152,7 @@ def call(api: Api, route: str, name: str) -> tuple[int, bytes]:
     method, path = route.split()
     path = path.format(topic=name, queue=name, partition=0, offset=0)
     body = json.loads(json.dumps(CASES[route].body).replace("NAME", name))
-    with api.open(method, path, body, id=name) as response:
+    with api.open(method, path, body, id=name, **CASES[route].query) as response:
         is_stream = response.headers["Content-Type"] == "text/event-stream"
         return response.status, response.readline() if is_stream else response.read()
 

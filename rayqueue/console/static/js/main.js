@@ -3,6 +3,7 @@
 import { get, mayOnCluster, request, session } from "./api.js";
 import { badge, button, empty, errorBox, field, form, input, link, pageHeader } from "./components.js";
 import { fill, h, patch } from "./dom.js";
+import { aclsPage, settingsPage, usersPage } from "./pages/administration.js";
 import { groupPage, groupsPage } from "./pages/groups.js";
 import { messagesPage } from "./pages/messages.js";
 import { overviewPage } from "./pages/overview.js";
@@ -23,10 +24,13 @@ const SECTIONS = {
   queues: "Queues",
   stages: "Stages",
   transactions: "Transactions",
+  users: "Users",
+  acls: "ACLs",
+  settings: "Settings",
 };
 
 // The operation on the cluster without which a section is hidden.
-const NEEDS = { "": "describe" };
+const NEEDS = { "": "describe", users: "describe", acls: "describe", settings: "describe_configs" };
 
 const isAllowed = (section) => !NEEDS[section] || mayOnCluster(NEEDS[section]);
 
@@ -43,6 +47,9 @@ function page(signal) {
   if (section === "queues") return name ? queuePage(name, signal) : queuesPage(signal);
   if (section === "stages") return stagesPage(signal);
   if (section === "transactions") return transactionsPage(signal);
+  if (section === "users") return usersPage(signal);
+  if (section === "acls") return aclsPage(signal);
+  if (section === "settings") return settingsPage(signal);
   return [pageHeader("Page not found"), empty("This page does not exist.", link("/", "Go to the overview"))];
 }
 

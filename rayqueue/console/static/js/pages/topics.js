@@ -28,6 +28,7 @@ import { fill, h, patch } from "../dom.js";
 import * as format from "../format.js";
 import { rejectionsCard } from "../rejections.js";
 import { groupUrl, navigate, parameters, queueUrl, topicUrl, update } from "../router.js";
+import { settingsTable } from "../settings.js";
 import { rescuedTab, schemaTab } from "./schema.js";
 
 const badges = (topic) => [
@@ -238,51 +239,7 @@ function groups(topic) {
 
 function settings(topic) {
   if (!topic.settings) return empty("The settings are hidden", "You need the permission DESCRIBE_CONFIGS on this topic.");
-  const edit = (setting) =>
-    h(
-      "button.secondary",
-      { type: "button", "aria-label": `Edit ${setting.name}`, onclick: () => editSetting(topic, setting) },
-      "Edit",
-    );
-  return table(
-    [
-      { title: "Setting", cell: ({ name, doc }) => [h("code", name), h("small.doc", doc.replaceAll("`", ""))] },
-      { title: "Value", cell: ({ value }) => h("code", value) },
-      { title: "Source", cell: ({ source }) => badge(source, source === "topic" ? "good" : "neutral") },
-      ...(session.read_only ? [] : [{ title: "Change", numeric: true, cell: edit }]),
-    ],
-    topic.settings,
-  );
-}
-
-function editSetting(topic, { name, value, doc }) {
-  openForm({
-    title: `Edit ${name}`,
-    action: "Save",
-    fields: [
-      h("p", doc.replaceAll("`", "")),
-      field("Value", input("value", { value }), "Leave it empty to restore the default."),
-    ],
-    async submit(values) {
-      const settings = { [name]: values.value || null };
-      try {
-        await request("PATCH", topicPath(topic.name), { settings });
-      } catch (error) {
-        if (error.status !== 409) throw error;
-        confirmDeletion(topic, settings, error.message);
-      }
-    },
-  });
-}
-
-function confirmDeletion(topic, settings, effect) {
-  openForm({
-    title: "Confirm the change",
-    action: "Change and delete records",
-    danger: true,
-    fields: [h("p", effect), h("p", "You cannot restore deleted records.")],
-    submit: () => request("PATCH", topicPath(topic.name), { settings, confirmed: true }),
-  });
+  return settingsTable(topic.settings, "topic", !session.read_only && topicPath(topic.name));
 }
 
 function addPartitions({ name, partitions }) {
