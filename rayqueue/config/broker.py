@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
@@ -64,6 +65,19 @@ def _namespace(value: Any) -> str:
     if not re.fullmatch("[a-z0-9_]{1,255}", text(value)):
         raise ValueError("a name of lowercase letters, digits and underscores")
     return str(value)
+
+
+def ip_networks(value: str) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+    """Parses comma-separated IP addresses and networks. Raises `ValueError` if one is invalid."""
+    return [ipaddress.ip_network(entry.strip()) for entry in value.split(",") if entry.strip()]
+
+
+def _ip_networks(value: Any) -> str:
+    try:
+        ip_networks(checked := text(value))
+    except ValueError:
+        raise ValueError("comma-separated IP addresses or networks, such as 10.0.0.0/24") from None
+    return checked
 
 
 @dataclass(frozen=True)
@@ -179,6 +193,12 @@ class BrokerConfig(Config, kind="broker"):
         optional(text),
         "Comma-separated host names under which browsers reach the web console, such as that of a proxy. A name can "
         "contain `*`. IP addresses, `localhost`, the node's host name and the advertised host are always allowed.",
+    )
+    console_trusted_proxies: str | None = setting(
+        None,
+        optional(_ip_networks),
+        "Comma-separated IP addresses or networks, such as `10.0.0.0/24`, of the reverse proxies in front of the web "
+        "console. For their requests, the ACLs and the audit log use the browser's address from `X-Forwarded-For`.",
     )
     broker_heartbeat_interval_ms: int = setting(
         500,

@@ -29,6 +29,8 @@ STATIC_DIRECTORY = Path(__file__).parent / "static"
 CHART_LIBRARY = "chartkick/django/static/chartkick/Chart.bundle.js"
 MAX_REQUEST_BYTES = 4 << 20
 
+_PAGE = (STATIC_DIRECTORY / "index.html").read_text(encoding="utf-8")
+
 
 def create_app(context: ConsoleContext) -> web.Application:
     """Returns the application. It is called on the console's event loop, before the metadata has been loaded."""
@@ -58,7 +60,11 @@ async def _serve_chart_library(request: web.Request) -> web.StreamResponse:
 
 @public
 async def _serve_page(request: web.Request) -> web.StreamResponse:
-    """Serves the same page for every view. Its script selects the view from the URL."""
+    """Serves the same page for every view. Its script selects the view from the URL.
+
+    The page refers to its files by relative paths, so the console need not know the prefix that a proxy has removed.
+    """
     if security.is_api_path(request.path):
         raise web.HTTPNotFound()
-    return web.FileResponse(STATIC_DIRECTORY / "index.html")
+    root = "../" * (request.rel_url.raw_path.count("/") - 1) or "./"
+    return web.Response(text=_PAGE.replace('="./', f'="{root}'), content_type="text/html")

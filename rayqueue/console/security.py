@@ -30,6 +30,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 import rayqueue
+from rayqueue.config.broker import ip_networks
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import json_response, read_body
 from rayqueue.console.sessions import Session, UserSessions
@@ -259,10 +260,22 @@ def _visitor(request: web.Request, session: Session | None) -> Visitor:
 
 
 def _browser_host(request: web.Request) -> str:
-    """Returns the IP address of the browser."""
+    """Returns the IP address of the browser.
+
+    Each proxy appends its peer to `X-Forwarded-For`. A browser can send any entries, so they count only from the end,
+    and only for as long as a trusted proxy has added them.
+    """
     if not request.remote:
         raise ConnectionError("The client has disconnected.")
-    return canonical_host(request.remote)
+    proxies = ip_networks(request.app[CONTEXT].options.config.console_trusted_proxies or "")
+    forwarded = [entry for header in request.headers.getall("X-Forwarded-For", ()) for entry in header.split(",")]
+    host = canonical_host(request.remote)
+    while forwarded and any(ipaddress.ip_address(host) in network for network in proxies):
+        try:
+            host = canonical_host(forwarded.pop().strip())
+        except ValueError:
+            raise web.HTTPBadRequest(text="The header X-Forwarded-For must contain only IP addresses.") from None
+    return host
 
 
 def _record_failed_login(request: web.Request, user: str | None, reason: str) -> None:
@@ -404,7 +417,7 @@ async def create_ticket(request: web.Request) -> web.Response:
 @public
 async def redeem_ticket(request: web.Request) -> web.Response:
     """Exchanges a ticket for a session cookie. After an invalid ticket, the start page asks for the token."""
-    response = web.Response(status=303, headers={"Location": "/"})
+    response = web.Response(status=303, headers={"Location": "../"})
     authenticator = request.app[AUTHENTICATOR]
     if authenticator.redeem(request.query.get("ticket", "")):
         authenticator.set_cookie(request, response)

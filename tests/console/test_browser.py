@@ -17,6 +17,7 @@ from rayqueue.testing import InProcessCluster
 from tests.acceptance.queue_support import reject
 from tests.acceptance.support import TIMEOUT, Env, take, unique_name
 from tests.acceptance.transaction_support import commit_stage_progress, open_transaction
+from tests.console.proxy import PREFIX, reverse_proxy
 from tests.security.support import PASSWORD, TOKEN
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
@@ -406,6 +407,30 @@ def test_cluster_setting_that_deletes_records_asks_first(open_page, secure):
     assert secure.admin.describe_cluster_config()["retention.ms"].is_default
     click(page, "Change and delete records")
     expect(page.get_by_role("cell", name="3600000", exact=True)).to_be_visible()
+
+
+def test_console_works_under_a_sub_path(open_page, secure):
+    topic = secure.topic(records=1)
+    with reverse_proxy(secure.cluster.console_url) as origin:
+        page, root, requested = open_page(secure.cluster), origin + PREFIX, []
+        page.on("request", lambda request: requested.append(request.url))
+        page.goto(f"{root}/")
+        log_in(page, secure.user(f"read topic {topic}"), PASSWORD)
+        page.get_by_role("link", name=topic).click()
+        click(page, "Schema")
+        expect(page).to_have_url(f"{root}/topics/{topic}?tab=schema")
+        page.reload()
+        expect(stat(page, "Records")).to_have_text("1")
+        secure.fill(topic, 1)
+        expect(stat(page, "Records")).to_have_text("2")
+
+        page.get_by_role("main").get_by_role("link", name="Messages").click()
+        expect(page).to_have_url(f"{root}/messages?topic={topic}")
+        expect(page.locator("tbody tr")).to_have_count(2)
+        expect(page.locator("a[download]").first).to_have_attribute("href", re.compile(f"^{PREFIX}/api/"))
+        click(page, "Log out")
+        expect(page.get_by_label("User name")).to_be_visible()
+    assert [url for url in requested if not url.startswith(f"{root}/")] == []
 
 
 def test_filter_has_room_for_text_on_a_phone(open_page, env, rides):

@@ -49,7 +49,7 @@ def test_only_static_files_are_public(api: Api, cluster: InProcessCluster) -> No
         for path in (READ, "/metrics", "/api/topics/t/export", "/api/unknown", "/%61pi/query"):
             assert Api(api.url, token).get(path).error == (401, "Unauthorized")
     assert api.get("/api/session").json() == {"token_required": True, "authenticated": False}
-    assert api.get("/topics/t/messages").body == api.get("/").body == api.get("/static/index.html").body
+    assert api.get("/topics").body == api.get("/").body == api.get("/static/index.html").body
     assert api.get("/static/../security.py").status == api.get("/static/%2e%2e/security.py").status == 404
     assert Api(api.url, TOKEN).get(READ).status == 200
     assert Api(api.url, TOKEN).get("/api/unknown").error == (404, "NotFound")

@@ -1,5 +1,7 @@
 // The client for the console's HTTP API.
 
+import { withPrefix } from "./root.js";
+
 /** The result of GET /api/session. */
 export const session = {};
 
@@ -34,9 +36,10 @@ export const topicPath = (topic, rest = "") => `/api/topics/${encodeURIComponent
 /** Sends a request and returns its JSON response, or throws an ApiError. */
 export async function request(method, path, body, signal) {
   const headers = method === "GET" ? {} : { "Content-Type": "application/json" };
+  const options = { method, headers, signal, body: body === undefined ? null : JSON.stringify(body) };
   let response, result;
   try {
-    response = await fetch(path, { method, headers, signal, body: body === undefined ? null : JSON.stringify(body) });
+    response = await fetch(withPrefix(path), options);
     result = await response.json();
   } catch (error) {
     throw error.name === "AbortError" ? error : unreachable();
@@ -54,7 +57,7 @@ export const get = (path, parameters, signal) => request("GET", url(path, parame
  * @param {Object<string, Function>} listeners The function for each event name. "failure" receives an ApiError.
  */
 export function stream(path, listeners, signal) {
-  const source = new EventSource(path);
+  const source = new EventSource(withPrefix(path));
   const fail = (error) => {
     source.close();
     listeners.failure(error);

@@ -1,5 +1,7 @@
 // Builds and updates elements. Strings always become text nodes, so data from the cluster is never parsed as HTML.
 
+import { withPrefix } from "./root.js";
+
 const handlers = new WeakMap();
 
 /**
@@ -7,7 +9,8 @@ const handlers = new WeakMap();
  *
  * @param {string} selector The tag name, followed by any classes, such as "div.card.wide".
  * @param {...*} content An optional object of attributes, and then the children. An attribute such as "onclick" is an
- *   event handler. Arrays are flattened, and null, undefined and false are skipped.
+ *   event handler. Arrays are flattened, and null, undefined and false are skipped. A path in "href" or "src" gets
+ *   the prefix of the console.
  */
 export function h(selector, ...content) {
   const [tag, ...classes] = selector.split(".");
@@ -17,6 +20,7 @@ export function h(selector, ...content) {
   const events = {};
   for (const [name, value] of Object.entries(attributes)) {
     if (name.startsWith("on")) events[name] = value;
+    else if (typeof value === "string" && ["href", "src"].includes(name)) element.setAttribute(name, withPrefix(value));
     else if (value !== false && value != null) element.setAttribute(name, value === true ? "" : value);
   }
   setHandlers(element, events);

@@ -12,7 +12,8 @@ import { queuePage, queuesPage } from "./pages/queues.js";
 import { stagesPage } from "./pages/stages.js";
 import { topicPage, topicsPage } from "./pages/topics.js";
 import { transactionsPage } from "./pages/transactions.js";
-import { parameters, refresh } from "./router.js";
+import { withPrefix } from "./root.js";
+import { currentPath, parameters, refresh } from "./router.js";
 
 const RECONNECT_MS = 1000;
 const SECTIONS = {
@@ -38,7 +39,7 @@ const brand = () => h("span.brand", h("img", { src: "/static/logo.svg", alt: "" 
 
 /** Returns the content for the current URL. The signal ends the page's requests when the user leaves it. */
 function page(signal) {
-  const [, section, name] = location.pathname.split("/");
+  const [, section, name] = currentPath().split("/");
   if (section === "") return overviewPage(signal);
   if (section === "topics") return name ? topicPage(name, signal) : topicsPage(signal);
   if (section === "messages") return messagesPage(signal);
@@ -82,8 +83,8 @@ function showConsole() {
 
   let controller;
   async function route() {
-    if (location.pathname === "/" && !isAllowed("")) history.replaceState(null, "", "/topics");
-    const section = location.pathname.split("/")[1];
+    if (currentPath() === "/" && !isAllowed("")) history.replaceState(null, "", withPrefix("/topics"));
+    const section = currentPath().split("/")[1];
     const isFirst = !controller;
     controller?.abort();
     const { signal } = (controller = new AbortController());
@@ -113,7 +114,7 @@ function followChanges(indicator) {
     clearTimeout(timer);
     source?.close();
     if (document.hidden) return;
-    source = new EventSource("/api/changes");
+    source = new EventSource(withPrefix("/api/changes"));
     source.addEventListener("change", () => {
       patch(indicator, h("span.dot.good"), "Live");
       refresh();

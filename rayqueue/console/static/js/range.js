@@ -3,7 +3,7 @@
 import { get, url } from "./api.js";
 import { empty, field, input, link, select } from "./components.js";
 import * as format from "./format.js";
-import { navigate, parameters } from "./router.js";
+import { currentPath, navigate, parameters } from "./router.js";
 
 /** Returns the topic of the current URL or else the first one, with the fields for it. Returns null without topics. */
 export async function loadRangeFields(signal) {
@@ -13,7 +13,7 @@ export async function loadRangeFields(signal) {
   if (topic === undefined) return null;
 
   const names = [...new Set([...partitionCounts.keys(), topic])].map((name) => [name, name]);
-  const onchange = (event) => navigate(url(location.pathname, { topic: event.target.value }));
+  const onchange = (event) => navigate(url(currentPath(), { topic: event.target.value }));
   const partitions = Array.from({ length: partitionCounts.get(topic) ?? 0 }, (_, index) => [index, index]);
   const offset = (name) => input(name, { type: "number", min: 0, value: current[name] });
   const time = (name) => {

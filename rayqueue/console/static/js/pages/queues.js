@@ -31,7 +31,9 @@ const QUEUE_COLUMNS = [
   { title: "Queue", sort: "name", cell: (queue) => [link(queueUrl(queue.name), queue.name), badges(queue)] },
   figure("Waiting", "waiting", format.number),
   figure("In flight", "in_flight", format.number),
-  figure("Dead letters", "dead_letters", (count) => (count ? badge(format.number(count), "bad") : format.number(count))),
+  figure("Dead letters", "dead_letters", (count) =>
+    count ? badge(format.number(count), "bad") : format.number(count),
+  ),
   figure("Oldest item", "oldest_age_s", format.duration),
   figure("Limit", "max_size", (limit) => (limit ? format.number(limit) : "None")),
 ];
@@ -74,7 +76,11 @@ export function queuePage(name, signal) {
     patch(warning, queue.error && h("div.notice.warning", queue.error));
     patch(
       summary,
-      stat("Waiting", format.number(queue.waiting), queue.max_size > 0 && `of at most ${format.number(queue.max_size)}`),
+      stat(
+        "Waiting",
+        format.number(queue.waiting),
+        queue.max_size > 0 && `of at most ${format.number(queue.max_size)}`,
+      ),
       stat("In flight", format.number(queue.in_flight)),
       stat("Dead letters", format.number(queue.dead_letters), `${format.number(queue.dead)} given up in total`),
       stat("Oldest item", format.duration(queue.oldest_age_s), "waiting or in flight"),

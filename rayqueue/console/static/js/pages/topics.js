@@ -238,7 +238,8 @@ function groups(topic) {
 }
 
 function settings(topic) {
-  if (!topic.settings) return empty("The settings are hidden", "You need the permission DESCRIBE_CONFIGS on this topic.");
+  if (!topic.settings)
+    return empty("The settings are hidden", "You need the permission DESCRIBE_CONFIGS on this topic.");
   return settingsTable(topic.settings, "topic", !session.read_only && topicPath(topic.name));
 }
 
