@@ -45,6 +45,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format import codec
 from rayqueue.health.disk_probe import CheckRoom, DiskProbe
+from rayqueue.net.audit import AuditEvent
 from rayqueue.net.connection import Allocator, Connector
 from rayqueue.net.server import Server, allocate_lazily
 from rayqueue.protocol.api import Api, Empty, Identity
@@ -175,8 +176,8 @@ class Actor(ABC, Generic[Options]):
         self._started_ms = wall_ms()
         self._stored_level = FIRST_LEVEL  # No release is too old for this level, so it needs no file.
         self._status: tuple[str, BaseException | None] = ("starting", None)
-        self._checked_state: ClusterState | None = None
-        self._checked_revocations = 0
+        self._applied_state: ClusterState | None = None
+        self._applied_revocations = self._applied_quota_changes = 0
         self._locks: list[ProcessLock] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -319,11 +320,14 @@ class Actor(ABC, Generic[Options]):
         config.update(stored, scopes)
         self.server.set_limits(config.socket_request_max_bytes, config.max_in_flight_requests, config.queued_max_bytes)
 
-    def apply_revocations(self, state: ClusterState) -> None:
-        """Ends the connections that have lost a permission. Call it after each change of `current_state`."""
-        if state is not self._checked_state or state.revocations != self._checked_revocations:
-            self._checked_state, self._checked_revocations = state, state.revocations
+    def apply_security(self, state: ClusterState) -> None:
+        """Applies revocations and quotas to the open connections. Call it after each change of `current_state`."""
+        is_new, self._applied_state = state is not self._applied_state, state
+        if is_new or state.revocations != self._applied_revocations:
             self.server.apply_revocations()
+        if is_new or state.quota_changes != self._applied_quota_changes:
+            self.server.apply_quotas(state.quotas)
+        self._applied_revocations, self._applied_quota_changes = state.revocations, state.quota_changes
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs a background task until it returns or the actor stops. An exception in the task is fatal."""
@@ -485,6 +489,8 @@ class Actor(ABC, Generic[Options]):
             connections=server.count_connections(),
             client_bytes={"requests": server.memory.request_bytes, "responses": server.memory.response_bytes},
             evictions=server.memory.evictions,
+            audit_events={str(event): server.access.audit.counts[event] for event in AuditEvent},
+            throttled_s={str(kind): seconds for kind, seconds in server.quotas.throttled_s.items()},
             requests={"native": dict(server.request_durations), "kafka": dict(server.kafka_request_durations)},
         )
         await self.add_metrics(metrics)
@@ -691,7 +697,7 @@ class BrokerActor(Actor[BrokerOptions]):
             self.apply_settings(state.config, [Scope.DYNAMIC])
             self.pending_settings = self.config.differing(state.config, [Scope.RESTART])
         is_first, self.registered = not self.registered, True
-        self.apply_revocations(state)
+        self.apply_security(state)
         self.on_metadata(state, records, index, is_snapshot or is_first)
         if not self._applies_in_background:
             self.coordinator.report_applied(index)

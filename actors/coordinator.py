@@ -118,6 +118,8 @@ COMMAND_APIS: tuple[Api[Any, Any], ...] = (
     security.CREATE_ACLS,
     security.DELETE_ACLS,
     security.DESCRIBE_ACLS,
+    security.ALTER_QUOTA,
+    security.DESCRIBE_QUOTAS,
     rpc.CREATE_INTERNAL_TOPIC,
     rpc.ALTER_PARTITIONS,
     rpc.RESIGN,
@@ -542,7 +544,7 @@ class Coordinator(Actor[CoordinatorOptions]):
                 self._publisher.set_epoch(effect.epoch)
                 self._set_quorum_role("active")
                 if self.active:  # It may have served clients in an earlier epoch.
-                    self.apply_revocations(node.image.state)
+                    self.apply_security(node.image.state)
             case raft.StepDown():
                 log.warning("Stepped down as the active coordinator of epoch %d: %s", effect.epoch, effect.reason)
                 self._publisher.set_epoch(rpc.NOT_ACTIVE)
@@ -563,7 +565,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         self._set_cluster_id(state.cluster_id)
         self.store_feature_level(state.feature_level)
         if self.active:
-            self.apply_revocations(state)
+            self.apply_security(state)
         # The replay after a restart repeats settings that are older than those of the start.
         if state.settings.version >= self.options.settings.version and state.settings != self._settings:
             self._on_settings_changed(state)

@@ -22,6 +22,7 @@ from rayqueue.client.admin.descriptions import (
     OffsetReset,
     PartitionDescription,
     PartitionReassignment,
+    QuotaDescription,
     TopicDescription,
     UserDescription,
     format_partitions,
@@ -53,6 +54,7 @@ __all__ = [
     "PartitionDescription",
     "PartitionReassignment",
     "QueueDescription",
+    "QuotaDescription",
     "ResendResult",
     "RestoredPartition",
     "SchemaVersion",
@@ -435,6 +437,30 @@ class AdminClient:
         A connection that has used a permission which its user loses is closed before the method returns.
         """
         self._run(AdminCore.delete_acls, acls)
+
+    def set_quota(
+        self, limits: Mapping[str, float | None], *, user: str | None = None, client_id: str | None = None
+    ) -> None:
+        """Limits a user, a client id, or one client id of a user (KIP-546). Each process applies the limits separately.
+
+        Args:
+            limits: Any of `producer_byte_rate` and `consumer_byte_rate` in bytes per second, and `request_percentage`
+                in percent of a process's time. A value of `None` removes a limit. Other limits are unchanged.
+            user: The name of a user, or `*` for a default that applies to each user.
+            client_id: A client id, or `*` for a default that applies to each client id.
+
+        Raises:
+            ConfigError: A limit is unknown or invalid, or both `user` and `client_id` are missing.
+        """
+        self._run(AdminCore.set_quota, limits, user, client_id)
+
+    def list_quotas(self) -> list[QuotaDescription]:
+        """Returns the quotas in the order of their users and client ids."""
+        return self._run(AdminCore.list_quotas)
+
+    def delete_quota(self, *, user: str | None = None, client_id: str | None = None) -> None:
+        """Removes all limits that `set_quota` has set with the same names. It is no error if there are none."""
+        self._run(AdminCore.delete_quota, user, client_id)
 
     def preview_config_change(self, config: Mapping[str, Any], topic: str | None = None) -> list[AffectedTopic]:
         """Validates a change of settings without applying it, and returns the topics that would lose records.

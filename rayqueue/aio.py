@@ -34,6 +34,7 @@ from rayqueue.client.admin.descriptions import (
     NewTopic,
     OffsetReset,
     PartitionReassignment,
+    QuotaDescription,
     TopicDescription,
     UserDescription,
 )
@@ -283,6 +284,20 @@ class AdminClient:
     async def delete_acls(self, acls: Iterable[Acl]) -> None:
         """Removes ACLs. See `rayqueue.AdminClient.delete_acls`."""
         await self._run(AdminCore.delete_acls, acls)
+
+    async def set_quota(
+        self, limits: Mapping[str, float | None], *, user: str | None = None, client_id: str | None = None
+    ) -> None:
+        """Limits a user or a client id. See `rayqueue.AdminClient.set_quota`."""
+        await self._run(AdminCore.set_quota, limits, user, client_id)
+
+    async def list_quotas(self) -> list[QuotaDescription]:
+        """Returns the quotas. See `rayqueue.AdminClient.list_quotas`."""
+        return await self._run(AdminCore.list_quotas)
+
+    async def delete_quota(self, *, user: str | None = None, client_id: str | None = None) -> None:
+        """Removes the limits of a user or a client id. See `rayqueue.AdminClient.delete_quota`."""
+        await self._run(AdminCore.delete_quota, user, client_id)
 
     async def preview_config_change(self, config: Mapping[str, Any], topic: str | None = None) -> list[AffectedTopic]:
         """Returns the topics that would lose records. See `rayqueue.AdminClient.preview_config_change`."""

@@ -26,6 +26,7 @@ from rayqueue.cli.group import group_commands
 from rayqueue.cli.log import log_commands
 from rayqueue.cli.perf.command import perf
 from rayqueue.cli.queue import queue_commands
+from rayqueue.cli.quota import quota_commands
 from rayqueue.cli.stage import stage_commands
 from rayqueue.cli.topic import topic_commands
 from rayqueue.cli.transaction import transaction_commands
@@ -44,6 +45,7 @@ _COMMAND_EQUIVALENTS = {
     "stages": "stage list",
     "users": "user list",
     "acls": "acl list",
+    "quotas": "quota list",
 }
 _OPTION_HINTS = {
     "--from-beginning": "Use '-o start'.",
@@ -187,6 +189,7 @@ for _command in (
     stage_commands,
     user_commands,
     acl_commands,
+    quota_commands,
     log_commands,
     quorum_commands,
 ):

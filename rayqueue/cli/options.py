@@ -129,7 +129,8 @@ name_option = click.option(
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
-def _parse_rate(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
+def parse_rate(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
+    """Parse the value of an option in bytes per second."""
     if text is None:
         return None
     try:
@@ -144,7 +145,7 @@ def _parse_rate(context: click.Context, parameter: click.Parameter, text: str | 
 throttle_option = click.option(
     "--throttle",
     metavar="BYTES",
-    callback=_parse_rate,
+    callback=parse_rate,
     help="Maximum rate at which each leader process copies data to new replicas, in bytes per second. Sizes such as "
     "50MiB are accepted. Default: no limit.",
 )

@@ -567,6 +567,20 @@ RAYQUEUE_FAMILIES = (
         "Number of clients that were disconnected because they did not send or read while memory was short.",
         lambda metrics: [((), metrics.evictions)],
     ),
+    _process(
+        "rayqueue_audit_events_total",
+        "counter",
+        ("event",),
+        "Number of administrative changes, failed logins and denied requests, including those that were not logged.",
+        lambda metrics: (((event,), count) for event, count in metrics.audit_events.items()),
+    ),
+    _process(
+        "rayqueue_throttled_seconds_total",
+        "counter",
+        ("quota",),
+        "Time for which quotas have made clients wait.",
+        lambda metrics: (((kind,), seconds) for kind, seconds in metrics.throttled_s.items()),
+    ),
     Family(
         "rayqueue_topic_size_bytes",
         "gauge",

@@ -67,9 +67,10 @@ class Share:
         steps: The steps that wait for a turn, in the order in which they run.
         turn_s: The moving average of the CPU time of its turns.
         calls: The number of calls that `map_in_steps` is running for the connection.
+        used_s: The time that its requests have taken, as far as it has not been charged to a quota.
     """
 
-    __slots__ = ("calls", "has_disconnected", "principal", "steps", "turn_s")
+    __slots__ = ("calls", "has_disconnected", "principal", "steps", "turn_s", "used_s")
 
     def __init__(
         self, principal: Principal = Principal.NONE, has_disconnected: Callable[[], bool] = lambda: False
@@ -79,6 +80,7 @@ class Share:
         self.steps: deque[Step] = deque()
         self.turn_s = 0.0
         self.calls = 0
+        self.used_s = 0.0
 
 
 class _Lane:
@@ -176,6 +178,7 @@ class FairScheduler:
                 error, elapsed_s = None, self.clock() - started_s
                 self.remaining_s -= elapsed_s
                 computed_s += elapsed_s
+                share.used_s += elapsed_s
             has_yielded = awaited is None
             if not has_yielded:
                 try:

@@ -40,6 +40,7 @@ from rayqueue.net.audit import AuditEvent
 from rayqueue.net.connection import WRITE_BUFFER_BYTES, Allocator, FramedConnection, receive_buffer
 from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, SMALL_FRAME_BYTES, Buffer
 from rayqueue.net.memory import Charges, MemoryAccount
+from rayqueue.net.quotas import ClientQuotaManager, ClientQuotas
 from rayqueue.net.rejections import RejectionCounter
 from rayqueue.net.scheduler import FairScheduler, Principal, Share
 from rayqueue.net.stream import UNAUTHENTICATED_READ_BYTES, TlsStream
@@ -58,6 +59,7 @@ from rayqueue.protocol.api import (
 )
 from rayqueue.protocol.metrics import Histogram
 from rayqueue.security.caller import Caller, SecurityMetadata
+from rayqueue.security.quotas import Quotas, QuotaType
 from rayqueue.security.sasl import SaslServer
 
 log = logging.getLogger(__name__)
@@ -69,6 +71,8 @@ MAX_UNAUTHENTICATED_REQUESTS = 16
 MAX_UNAUTHENTICATED = 10_000
 MAX_UNAUTHENTICATED_WITH_TLS = 2_000  # An incomplete TLS handshake takes about 50 KB.
 
+# A throttled request notices within this time that its quota has changed, or that its client has disconnected.
+QUOTA_CHECK_INTERVAL_S = 0.5
 # A rejected peer has this long to read the error.
 LINGER_S = 2.0
 # The member that forwards a client's request charges its memory, but only until its own timeout. A request that has
@@ -122,6 +126,8 @@ class Server:
     Attributes:
         port: The port that the server listens on, or 0 before `listen`.
         access: Authenticates the peers, and has the audit log.
+        quotas: Throttles the clients.
+        metered: The quota for which each API waits in addition to that for request time, by API key.
         permissions: The permission of each registered API for clients, by API key.
         audited: The part of `permissions` for administrative changes.
         scheduler: Runs the work for the clients of this process.
@@ -162,6 +168,8 @@ class Server:
         self.unauthenticated = UnauthenticatedConnections(MAX_UNAUTHENTICATED_WITH_TLS if tls else MAX_UNAUTHENTICATED)
         self.allocate = allocate
         self.access = AccessControl(client_token, member_token, metadata)
+        self.quotas = ClientQuotaManager()
+        self.metered: dict[int, QuotaType] = {}
         self.permissions: dict[int, Permission] = {}
         self.audited: dict[int, Permission] = {}
         self._declared_permissions = None if metadata is None else permissions
@@ -252,6 +260,12 @@ class Server:
             if connection.caller is not None and connection.caller.has_lost_access():
                 log.info("Closed the connection of %r, because its user has lost a permission", connection)
                 connection.close()
+
+    def apply_quotas(self, quotas: Quotas) -> None:
+        """Replaces the quotas, also for the open connections."""
+        self.quotas.configure(quotas)
+        for connection in self._connections:
+            connection.update_quotas()
 
     def track(self, handler: Coroutine[Any, Any, Response]) -> asyncio.Task[Response]:
         """Runs the asynchronous part of a handler until it finishes or the server closes."""
@@ -418,6 +432,7 @@ class ServerConnection(FramedConnection):
         host: The peer's IP address.
         principal: What the peer has authenticated as.
         caller: The user, or None if the peer is the superuser or a member, or has not authenticated.
+        quotas: The quotas that apply to the peer, or None if there are none.
         sasl: The SASL exchange of a native client, once it has started.
         login: The result of that exchange, which takes effect with the handshake.
         client_id: The name that the peer gave, for logs.
@@ -437,6 +452,7 @@ class ServerConnection(FramedConnection):
         self.host = ""
         self.principal = Principal.NONE
         self.caller: Caller | None = None
+        self.quotas: ClientQuotas | None = None
         self.sasl: SaslServer | None = None
         self.login: Login | None = None
         self.client_id = ""
@@ -446,6 +462,7 @@ class ServerConnection(FramedConnection):
         self.charges = Charges(server.memory, self)
         self.request_bytes = 0
         self._server = server
+        self._client_name = ""
         self._kafka_session: FrameHandler | None = None
         self._versions: dict[int, int] = {}  # The version that the peer uses, by API key.
         self._checked: Mapping[int, Permission] = {}  # The APIs that are authorized or audited for this peer.
@@ -676,6 +693,7 @@ class ServerConnection(FramedConnection):
         self.scheduler.submit(self.share, take_turn)
 
     def _postpone_frame(self, frame: memoryview, copy: bool) -> None:
+        """Handles a frame when the connection's quotas allow it, its memory is available, and it has its turn."""
         kept = memoryview(frame.tobytes()) if copy else frame
 
         def handle() -> None:
@@ -687,7 +705,47 @@ class ServerConnection(FramedConnection):
 
         self._postponed_bytes = len(frame)
         self.charges.set_arriving(self._buffered_bytes + len(frame) if copy else len(frame))
-        self.postpone(len(frame) * DECODED_SIZE_FACTOR, handle)
+
+        def wait_for_quotas() -> None:
+            if self.closed:
+                return
+            if not (delay_s := self._frame_delay_s(kept)):
+                self.postpone(len(kept) * DECODED_SIZE_FACTOR, handle)
+                self.resume_reading()
+            elif self._has_disconnected():
+                self.close()
+            else:
+                asyncio.get_running_loop().call_later(min(delay_s, QUOTA_CHECK_INTERVAL_S), wait_for_quotas)
+
+        self.pause_reading()
+        wait_for_quotas()
+
+    # Quotas
+
+    def set_client_id(self, client_id: str) -> None:
+        """Sets the name that the peer gave. It selects the connection's quotas."""
+        if client_id != self._client_name:
+            self._client_name, self.client_id = client_id, repr(client_id)
+            self.update_quotas()
+
+    def update_quotas(self) -> None:
+        """Looks up the quotas for the peer's identity."""
+        self.share.used_s = 0.0
+        is_client = self.principal is Principal.CLIENT
+        self.quotas = self._server.quotas.quotas_of(self.user, self._client_name) if is_client else None
+
+    def throttle_s(self, key: int) -> float:
+        """Returns the time for which the next request of the API with this key must wait, in seconds."""
+        if (quotas := self.quotas) is None:
+            return 0.0
+        quotas.record(QuotaType.REQUEST, self.share.used_s)
+        self.share.used_s = 0.0
+        return max(quotas.delay_s(QuotaType.REQUEST), quotas.delay_s(self._server.metered.get(key, QuotaType.REQUEST)))
+
+    def _frame_delay_s(self, frame: memoryview) -> float:
+        if self.quotas is None or len(frame) < REQUEST_HEADER_END:
+            return 0.0
+        return self.throttle_s(REQUEST_HEADER.unpack_from(frame, SIZE.size)[0])
 
     # Receiving
 
@@ -696,6 +754,7 @@ class ServerConnection(FramedConnection):
         scheduler, memory, is_member = self.scheduler, self._server.memory, self.principal is Principal.MEMBER
         if not (is_member or self._is_admitted) and (
             scheduler.remaining_s <= 0
+            or (self.quotas is not None and self._frame_delay_s(frame))
             or (memory.requests_are_full and not self.charges.may_use(len(frame) * DECODED_SIZE_FACTOR))
         ):
             self._postpone_frame(frame, copy)
@@ -724,7 +783,7 @@ class ServerConnection(FramedConnection):
                 raise AuthenticationError(f"Only members of the cluster may send the {api.name} request.")
             body = REQUEST_HEADER_END
             if name_length > 0:
-                self.client_id = repr(
+                self.set_client_id(
                     str(frame[body : body + min(name_length, framing.MAX_CLIENT_ID_BYTES)], "utf-8", "replace")
                 )
                 body += name_length
@@ -741,7 +800,9 @@ class ServerConnection(FramedConnection):
             self._correlation_id = 0
         finally:
             if not is_member:
-                scheduler.remaining_s -= scheduler.clock() - started_s
+                elapsed_s = scheduler.clock() - started_s
+                scheduler.remaining_s -= elapsed_s
+                self.share.used_s += elapsed_s
                 if memory.finishing is not None:
                     self.charges.request_dispatched()
 
@@ -824,6 +885,7 @@ class ServerConnection(FramedConnection):
             self._checked = self._server.audited
         self._server.unauthenticated.remove(self.close)
         self.principal = self.share.principal = principal
+        self.update_quotas()
         self._shared_buffer = receive_buffer()
         self.max_frame_bytes = self._server.max_client_frame_bytes
         if principal is Principal.MEMBER:

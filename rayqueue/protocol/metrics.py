@@ -98,6 +98,8 @@ class ProcessMetrics(ApiMessage):
         requests: The durations of the requests by protocol ("native" or "kafka") and by the name of the API.
         client_bytes: The memory that clients are charged for, by direction: "requests" or "responses".
         evictions: The number of clients that were disconnected because they had stalled while that memory was short.
+        audit_events: The number of events for the audit log, by their kind.
+        throttled_s: The time by which clients have exceeded their quotas, by the type of the quota.
         replica: Only for a replica actor.
         disk: Only for a broker whose disk has responded.
         shards: For a group coordinator, the groups of each shard that it has loaded.
@@ -116,6 +118,8 @@ class ProcessMetrics(ApiMessage):
     evictions: int = 0
     share_shards: dict[int, list[ShareGroupState]] = {}
     transaction_shards: dict[int, list[TransactionDescription]] = {}
+    audit_events: dict[str, int] = {}
+    throttled_s: dict[str, float] = {}
 
 
 METRICS = Api(10_500, "Metrics", Empty, ProcessMetrics, members_only=True)

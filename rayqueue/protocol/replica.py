@@ -109,9 +109,14 @@ class ProduceResult(ApiMessage, gc=False):
 
 
 class ProduceResponse(ApiMessage, gc=False):
-    """Has one result for each batch of the request."""
+    """Has one result for each batch of the request.
+
+    Attributes:
+        throttle_ms: The time for which a quota makes the server wait before it reads the next request (KIP-219).
+    """
 
     results: list[ProduceResult]
+    throttle_ms: int = 0
 
 
 class SharedMemory(ApiMessage):

@@ -1,4 +1,4 @@
-"""The RPCs that manage users and ACLs. The active coordinator serves them. No request contains a password."""
+"""The RPCs that manage users, ACLs and quotas. The active coordinator serves them. No request contains a password."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from rayqueue.protocol.api import Api, Name, ShortList
 from rayqueue.protocol.controller import ChangeResponse
 from rayqueue.protocol.versions import ApiMessage
 from rayqueue.security.acls import Acl, AclFilter
+from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.security.scram import ScramCredential, ScramMechanism
 
 _ONE_FOR_EACH_MECHANISM = msgspec.Meta(max_length=len(ScramMechanism))
@@ -77,9 +78,29 @@ class AclsResponse(ChangeResponse):
     acls: list[Acl]
 
 
+class AlterQuotaRequest(ApiMessage):
+    """Changes limits of an entity. A value of `None` removes the limit."""
+
+    entity: QuotaEntity
+    limits: Annotated[dict[QuotaType, float | None], msgspec.Meta(max_length=len(QuotaType))]
+    validate_only: bool = False
+
+
+class DescribeQuotasRequest(ApiMessage):
+    """Requests all quotas."""
+
+
+class QuotasResponse(ChangeResponse):
+    """The limits of each entity that has any. The response to a change has none."""
+
+    quotas: list[tuple[QuotaEntity, dict[QuotaType, float]]] = []
+
+
 ALTER_USER = Api(10_700, "AlterUser", AlterUserRequest, UsersResponse)
 DELETE_USER = Api(10_701, "DeleteUser", DeleteUserRequest, UsersResponse)
 DESCRIBE_USERS = Api(10_702, "DescribeUsers", DescribeUsersRequest, UsersResponse)
 CREATE_ACLS = Api(10_710, "CreateAcls", CreateAclsRequest, AclsResponse)
 DELETE_ACLS = Api(10_711, "DeleteAcls", DeleteAclsRequest, AclsResponse)
 DESCRIBE_ACLS = Api(10_712, "DescribeAcls", DescribeAclsRequest, AclsResponse)
+ALTER_QUOTA = Api(10_720, "AlterQuota", AlterQuotaRequest, QuotasResponse)
+DESCRIBE_QUOTAS = Api(10_721, "DescribeQuotas", DescribeQuotasRequest, QuotasResponse)

@@ -261,13 +261,15 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     controller.ALTER_CLUSTER_CONFIG: Permission(_cluster(ALTER_CONFIGS), audit=_setting_names()),
     controller.ELECT_LEADERS: Permission(_cluster(ALTER), audit=_fields("unclean")),
     controller.REASSIGN_PARTITIONS: Permission(_cluster(ALTER), audit=lambda one: f"partitions={len(one.changes)}"),
-    # Users and ACLs
+    # Users, ACLs and quotas
     security.DESCRIBE_USERS: Permission(_cluster(DESCRIBE)),
     security.ALTER_USER: Permission(_cluster(ALTER), audit=_fields("name")),
     security.DELETE_USER: Permission(_cluster(ALTER), audit=_fields("name")),
     security.DESCRIBE_ACLS: Permission(_cluster(DESCRIBE)),
     security.CREATE_ACLS: Permission(_cluster(ALTER), audit=lambda request: "; ".join(map(str, request.acls))),
     security.DELETE_ACLS: Permission(_cluster(ALTER), audit=lambda request: str(request.filter)),
+    security.DESCRIBE_QUOTAS: Permission(_cluster(DESCRIBE_CONFIGS)),
+    security.ALTER_QUOTA: Permission(_cluster(ALTER_CONFIGS), audit=_fields("entity", "limits", "validate_only")),
     # Topics
     controller.CREATE_TOPICS: Permission(
         lambda request, _: _topics(CREATE, [topic.name for topic in request.topics]),

@@ -172,6 +172,8 @@ class Builder:
                 return self.text(path, number)
             case inspect.IntType():
                 return min(self.integer(path, number), kind.le or 1 << 62)
+            case inspect.FloatType():
+                return 1e9
             case inspect.EnumType():
                 return next(iter(kind.cls))
             case inspect.BoolType():

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
 
 import confluent_kafka
 import confluent_kafka.admin as kafka_admin
@@ -23,6 +25,15 @@ def kafka_error(consumer: confluent_kafka.Consumer) -> str:
     message = wait_until(lambda: [one] if (one := consumer.poll(0.1)) is not None else None, TIMEOUT)[0]
     assert message.error() is not None, message.value()
     return message.error().name()
+
+
+@contextmanager
+def open_queue(**options: Any) -> Iterator[rayqueue.Queue]:
+    queue = rayqueue.Queue(**options)
+    try:
+        yield queue
+    finally:
+        queue.shutdown()
 
 
 # Producers and consumers
@@ -127,13 +138,13 @@ def test_worker_of_a_queue_needs_only_read(env: SecureEnv):
     name = unique_name("queue")
     names = [f"{kind} {one}" for kind in ("topic", "group") for one in (name, f"dlq.{name}")]
     owner, worker = env.user(*(f"all {one}" for one in names)), env.user(f"read topic {name}", f"read group {name}")
-    with rayqueue.Queue(name=name, max_deliveries=1, **env.login(owner)) as queue:
+    with open_queue(name=name, max_deliveries=1, **env.login(owner)) as queue:
         queue.put_nowait_batch(["good", "bad"])
     env.admin.delete_user(owner)
     with pytest.raises(errors.GroupAuthorizationFailed):
         rayqueue.Queue(name=name, max_deliveries=2, **env.login(worker))
 
-    with rayqueue.Queue(name=name, max_deliveries=1, **env.login(worker)) as queue:
+    with open_queue(name=name, max_deliveries=1, **env.login(worker)) as queue:
         assert queue.get(timeout=TIMEOUT) == "good"
         with pytest.raises(errors.AuthorizationError):
             queue.put("more")
@@ -173,7 +184,7 @@ def test_lists_have_only_what_the_user_may_describe(env: SecureEnv):
 
     admin = env.open(rayqueue.AdminClient(**env.login(user)))
     assert admin.list_topics() == [visible]
-    assert [group.group_id for group in admin.list_groups()] == [own_group]
+    assert [one.group for one in admin.list_groups()] == [own_group]
     assert hidden not in str(admin.describe_group(own_group).to_dict())
     assert admin.list_transactions() == []
 
@@ -204,12 +215,12 @@ def test_topic_is_created_automatically_only_with_the_permission(env: SecureEnv)
             producer.produce(f"{prefix}-a", b"").result(TIMEOUT)
         kafka = confluent_kafka.Producer(env.kafka_login(user))
         assert kafka.list_topics(f"{prefix}-b", TIMEOUT).topics[f"{prefix}-b"].error is not None
+        assert not any(name.startswith(prefix) for name in env.admin.list_topics())
         env.allow(user, f"create topic {prefix} prefixed")
         with rayqueue.Producer(**env.login(user)) as producer:
             producer.produce(f"{prefix}-c", b"").result(TIMEOUT)
     finally:
         env.admin.alter_cluster_config({"auto.create.topics.enable": None})
-    assert [name for name in env.admin.list_topics() if name.startswith(prefix)] == [f"{prefix}-c"]
 
 
 def test_acl_applies_only_to_its_host(env: SecureEnv):

@@ -75,7 +75,8 @@ NEEDS = {
     "DescribeConfigs": ["describe_configs topic"],
     **dict.fromkeys(["AlterConfig", "AlterConfigs", "IncrementalAlterConfigs"], ("alter_configs topic",)),
     **dict.fromkeys(["DescribeClusterConfig", "ListConfigResources"], ("describe_configs cluster",)),
-    "AlterClusterConfig": ["alter_configs cluster"],
+    **dict.fromkeys(["DescribeQuotas", "DescribeClientQuotas"], ("describe_configs cluster",)),
+    **dict.fromkeys(["AlterClusterConfig", "AlterQuota", "AlterClientQuotas"], ("alter_configs cluster",)),
     "RestoreTopic": ["alter cluster", "create topic"],
     **dict.fromkeys(["ElectLeaders", "ReassignPartitions", "AlterPartitionReassignments"], ("alter cluster",)),
     **dict.fromkeys(["WriteTxnMarkers", "CreateAcls", "DeleteAcls"], ("alter cluster",)),
@@ -199,7 +200,7 @@ def test_kafka_api(world: World, api: KafkaApi):
         entity = importlib.import_module("kio.index").load_request_schema(api.key, version)
         body = QuickBuilder(api.name, world.target).kafka(entity) | {"acks": 1, "session_epoch": -1}
         if api in (apis.SHARE_FETCH, apis.SHARE_ACKNOWLEDGE):
-            body |= {"group_id": world.target.share_group, "member_id": user}
+            body |= {"group_id": world.target.share_group, "member_id": user, "forgotten_topics_data": []}
             body["topics"][0]["partitions"][0]["acknowledgement_batches"] = []
         if api is apis.METADATA or (api is apis.DELETE_TOPICS and "topics" in body):
             body["topics"] = [{"name": "doomed" if api is apis.DELETE_TOPICS else world.target.topic}]

@@ -182,6 +182,7 @@ from rayqueue.protocol.share import (
 )
 from rayqueue.protocol.tiering import RESTORE_TOPIC, RestoreTopicRequest
 from rayqueue.security.acls import Acl, AclFilter, check_user_name
+from rayqueue.security.quotas import QuotaEntity, QuotaType, check_limit
 from rayqueue.security.scram import SALT_BYTES, ScramCredential, ScramMechanism
 from rayqueue.types import OFFSET_END, TopicPartition
 
@@ -862,7 +863,7 @@ class AdminCore:
                 raise
         return [outcomes.get(number, reason) for number in range(len(queries))]
 
-    # Users and ACLs
+    # Users, ACLs and quotas
 
     async def set_user(self, name: str, password: str | None, must_exist: bool) -> None:
         """Creates a user or changes its password. Only salted hashes leave this process."""
@@ -884,7 +885,7 @@ class AdminCore:
         return [descriptions.UserDescription(user.name, sorted(map(str, user.iterations))) for user in response.users]
 
     async def create_acls(self, acls: Iterable[Acl]) -> None:
-        listed = [acls] if isinstance(acls, Acl) else list(acls)
+        listed: list[Acl] = [acls] if isinstance(acls, Acl) else list(acls)
         if not all(isinstance(acl, Acl) for acl in listed):
             raise ConfigError("Pass a list of rayqueue.Acl objects.")
         for start in range(0, len(listed), MAX_SHORT_LIST):
@@ -899,6 +900,23 @@ class AdminCore:
             if not isinstance(acl, Acl):
                 raise ConfigError("Pass a list of rayqueue.Acl objects, such as the result of list_acls().")
             await self._change(security.DELETE_ACLS, security.DeleteAclsRequest(_acl_filter(acl.to_dict())))
+
+    async def set_quota(self, limits: Mapping[str, float | None], user: str | None, client_id: str | None) -> None:
+        if not isinstance(limits, Mapping) or not limits.keys() <= set(QuotaType):
+            raise ConfigError(f"The limits of a quota must be a dict with the keys {', '.join(QuotaType)}.")
+        changes = {QuotaType(name): limit for name, limit in limits.items()}
+        for kind, limit in changes.items():
+            if limit is not None:
+                check_limit(kind, limit)
+        await self._change(security.ALTER_QUOTA, security.AlterQuotaRequest(QuotaEntity(user, client_id), changes))
+
+    async def delete_quota(self, user: str | None, client_id: str | None) -> None:
+        await self.set_quota(dict.fromkeys(QuotaType), user, client_id)
+
+    async def list_quotas(self) -> list[descriptions.QuotaDescription]:
+        response = await self._ask_coordinator(security.DESCRIBE_QUOTAS, security.DescribeQuotasRequest())
+        quotas = (descriptions.describe_quota(*quota) for quota in response.quotas)
+        return sorted(quotas, key=lambda quota: (quota.user or "", quota.client_id or ""))
 
     # Requests to coordinators
 

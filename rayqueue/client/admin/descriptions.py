@@ -24,6 +24,7 @@ from rayqueue.protocol.groups import (
 )
 from rayqueue.protocol.replica import LogDescription, OffsetResult
 from rayqueue.protocol.share import SharePartitionSummary
+from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.types import TopicPartition
 
 INTERNAL_PREFIX = "__"
@@ -890,3 +891,32 @@ class UserDescription:
     def to_dict(self) -> dict[str, Any]:
         """Returns the fields as JSON values."""
         return {"name": self.name, "mechanisms": self.mechanisms}
+
+
+@dataclass(frozen=True)
+class QuotaDescription:
+    """The limits of a user, a client id, or one client id of a user. A limit that is not set is `None`.
+
+    Attributes:
+        user: The name of the user, `*` for the default of each user, or `None` if all users share the quota.
+        client_id: The same for the client id.
+        producer_byte_rate: The bytes per second that one process accepts.
+        consumer_byte_rate: The bytes per second that one process sends.
+        request_percentage: The share of one process's time that requests may take, in percent.
+    """
+
+    user: str | None
+    client_id: str | None
+    producer_byte_rate: int | None
+    consumer_byte_rate: int | None
+    request_percentage: float | None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns the fields as JSON values."""
+        return dict(vars(self))
+
+
+def describe_quota(entity: QuotaEntity, limits: Mapping[QuotaType, float]) -> QuotaDescription:
+    """Converts an entry of a `QuotasResponse`."""
+    produce, fetch = (int(limits[kind]) if kind in limits else None for kind in (QuotaType.PRODUCE, QuotaType.FETCH))
+    return QuotaDescription(entity.user, entity.client_id, produce, fetch, limits.get(QuotaType.REQUEST))

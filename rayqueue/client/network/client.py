@@ -157,6 +157,7 @@ class NodeConnection:
         self._close_callbacks: list[Callable[[], None]] = []
         self._correlation_id = SETUP_CORRELATION_ID
         self._timer: Timer | None = None
+        self._throttled_until = 0.0
 
         self._max_frame_bytes = MAX_HANDSHAKE_BYTES
         self._buffer = memoryview(bytearray(SMALL_FRAME_BYTES))
@@ -219,7 +220,7 @@ class NodeConnection:
         else:
             self._queued.append(_QueuedRequest(api, correlation_id, encode(request), list(buffers)))
         if on_response is not None:
-            deadline = self._scheduler.now() + timeout
+            deadline = max(self._scheduler.now(), self._throttled_until) + timeout
             self.pending[correlation_id] = api, on_response, deadline
             if self._timer is None or deadline < self._timer.deadline:
                 self._check_deadlines_at(deadline)
@@ -240,6 +241,13 @@ class NodeConnection:
         if isinstance(response, RayQueueError):
             raise copy_error(response)
         return response
+
+    def throttle(self, seconds: float) -> None:
+        """Gives the pending requests more time, because a quota makes the server wait before it reads them."""
+        self._throttled_until = self._scheduler.now() + seconds
+        self.pending = {
+            key: (api, handler, deadline + seconds) for key, (api, handler, deadline) in self.pending.items()
+        }
 
     def open_stream(self, api: Api[Any, Any], on_response: ResponseHandler) -> int:
         """Returns the correlation id for the requests of a streaming RPC.

@@ -547,6 +547,8 @@ class Sender:
             counters.latency_sum_s += latency_s
             if latency_s > counters.latency_max_s:
                 counters.latency_max_s = latency_s
+            if response.throttle_ms:
+                connection.throttle(response.throttle_ms / 1000)
         batches, request.batches = request.batches, []
         for number, (queue, batch) in enumerate(batches):
             if batch.request is not request:

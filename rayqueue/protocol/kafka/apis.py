@@ -126,12 +126,14 @@ ELECT_LEADERS = _supported(43, "ElectLeaders", 0, 2)
 ALTER_PARTITION_REASSIGNMENTS = _supported(45, "AlterPartitionReassignments", 0, 1)
 LIST_PARTITION_REASSIGNMENTS = _supported(46, "ListPartitionReassignments", 0, 0)
 
-# Users and ACLs
+# Users, ACLs and quotas
 DESCRIBE_ACLS = _supported(29, "DescribeAcls", 1, 3)
 CREATE_ACLS = _supported(30, "CreateAcls", 1, 3)
 DELETE_ACLS = _supported(31, "DeleteAcls", 1, 3)
 DESCRIBE_USER_SCRAM_CREDENTIALS = _supported(50, "DescribeUserScramCredentials", 0, 0)
 ALTER_USER_SCRAM_CREDENTIALS = _supported(51, "AlterUserScramCredentials", 0, 0)
+DESCRIBE_CLIENT_QUOTAS = _supported(48, "DescribeClientQuotas", 0, 1)
+ALTER_CLIENT_QUOTAS = _supported(49, "AlterClientQuotas", 0, 1)
 
 # The levels of Kafka's features that ApiVersions reports (KIP-584). A client that knows version 2 of the transaction
 # protocol uses it only if it finds it here (KIP-890).

@@ -215,6 +215,8 @@ COMMANDS: dict[type, _Handler] = {
     security_messages.CreateAclsRequest: _with_state(security.create_acls),
     security_messages.DeleteAclsRequest: _with_state(security.delete_acls),
     security_messages.DescribeAclsRequest: _with_state(security.describe_acls),
+    security_messages.AlterQuotaRequest: _with_state(security.alter_quota),
+    security_messages.DescribeQuotasRequest: _with_state(security.describe_quotas),
     messages.DescribeClusterConfigRequest: _with_state(settings.describe_cluster_config),
     messages.AlterClusterConfigRequest: _with_state(settings.alter_cluster_config),
     settings.StartSettings: _with_state(settings.start_running_cluster),

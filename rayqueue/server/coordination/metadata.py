@@ -39,6 +39,7 @@ from rayqueue.protocol.controller import (
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
 from rayqueue.security.acls import Acl, PermissionType
 from rayqueue.security.authorizer import Authorizer
+from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.security.scram import ScramCredential
 from rayqueue.server.raft.messages import Voter
 
@@ -276,6 +277,13 @@ class AclRecord(_Record, frozen=True, tag=42):
     is_removed: bool = False
 
 
+class QuotaRecord(_Record, frozen=True, tag=43):
+    """Replaces the limits of a user or a client id."""
+
+    entity: QuotaEntity
+    limits: dict[QuotaType, float]
+
+
 class RemoteLogRecord(_Record, frozen=True, tag=32):
     """Gives a topic a directory in the object store, or ends its tiering if `uri` is "".
 
@@ -479,6 +487,7 @@ Record = (
     | UserRecord
     | RemoveUserRecord
     | AclRecord
+    | QuotaRecord
     | RemoteLogRecord
     | RemotePointerRecord
     | RemoteDeletionRecord
@@ -647,7 +656,9 @@ class ClusterState:
         dead_letter_users: The `dead_letter_user` of each of those groups, unless it is the superuser.
         users: The credentials of each user.
         authorizer: The ACLs.
+        quotas: The limits of each entity that has any.
         revocations: The number of replayed records that can take a permission away. It is not a part of a snapshot.
+        quota_changes: The same for the records that change a quota.
         remote_logs: The directory of each tiered topic, by topic id.
         remote_deletions: The directories whose files have not been deleted yet, by their location.
         lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
@@ -682,7 +693,9 @@ class ClusterState:
         self.dead_letter_users: dict[str, str] = {}
         self.users: dict[str, tuple[ScramCredential, ...]] = {}
         self.authorizer = Authorizer()
+        self.quotas: dict[QuotaEntity, dict[QuotaType, float]] = {}
         self.revocations = 0
+        self.quota_changes = 0
         self.remote_logs: dict[bytes, RemoteLogRecord] = {}
         self.remote_deletions: dict[str, RemoteDeletionRecord] = {}
         self.lowered_min_isr: dict[bytes, LoweredMinIsrRecord] = {}
@@ -770,6 +783,11 @@ class ClusterState:
                 self.revocations += 1
             case AclRecord():
                 self._replay_acl(record)
+            case QuotaRecord():
+                self.quotas.pop(record.entity, None)
+                if record.limits:
+                    self.quotas[record.entity] = record.limits
+                self.quota_changes += 1
             case RemoteLogRecord():
                 self._created_topic(record.topic_id).remote_pointers.clear()
                 self.remote_logs.pop(record.topic_id, None)
@@ -902,6 +920,7 @@ class ClusterState:
             records.append(GroupConfigRecord(group_id, overrides, self.dead_letter_users.get(group_id, "")))
         records += [UserRecord(*user) for user in self.users.items()]
         records += [AclRecord(acl) for acl in self.authorizer.acls]
+        records += [QuotaRecord(*quota) for quota in self.quotas.items()]
         records += self.lowered_min_isr.values()
         if self.size:
             records.append(ClusterSizeRecord(self.size))

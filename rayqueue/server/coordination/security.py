@@ -1,4 +1,4 @@
-"""The controller's handlers for users and ACLs.
+"""The controller's handlers for users, ACLs and quotas.
 
 The response to a change waits for every connected process. A new user can then log in anywhere, and a revoked
 permission works nowhere.
@@ -11,20 +11,25 @@ from typing import Any
 from rayqueue.errors import ConfigError, UserAlreadyExists, UserNotFound
 from rayqueue.protocol.security import (
     AclsResponse,
+    AlterQuotaRequest,
     AlterUserRequest,
     CreateAclsRequest,
     DeleteAclsRequest,
     DeleteUserRequest,
     DescribeAclsRequest,
+    DescribeQuotasRequest,
     DescribeUsersRequest,
+    QuotasResponse,
     UserInfo,
     UsersResponse,
 )
 from rayqueue.security.acls import check_user_name
+from rayqueue.security.quotas import check_limit
 from rayqueue.server.coordination.metadata import (
     AclRecord,
     ClusterState,
     ControllerResult,
+    QuotaRecord,
     Record,
     RemoveUserRecord,
     UserRecord,
@@ -33,6 +38,7 @@ from rayqueue.server.coordination.metadata import (
 # Every process keeps all users and ACLs in memory, and a request that lists them is handled in one step.
 MAX_USERS = 10_000
 MAX_ACLS = 50_000
+MAX_QUOTAS = 10_000
 
 
 def alter_user(state: ClusterState, request: AlterUserRequest) -> ControllerResult:
@@ -89,6 +95,23 @@ def delete_acls(state: ClusterState, request: DeleteAclsRequest) -> ControllerRe
 def describe_acls(state: ClusterState, request: DescribeAclsRequest) -> ControllerResult:
     """Lists the selected ACLs in the order of their creation."""
     return ControllerResult([], AclsResponse(-1, list(filter(request.filter.matches, state.authorizer.acls))))
+
+
+def alter_quota(state: ClusterState, request: AlterQuotaRequest) -> ControllerResult:
+    """Sets and removes limits of an entity."""
+    existing = state.quotas.get(request.entity, {})
+    limits = {kind: limit for kind, limit in {**existing, **request.limits}.items() if limit is not None}
+    for kind, limit in limits.items():
+        check_limit(kind, limit)
+    if limits and not existing and len(state.quotas) >= MAX_QUOTAS:
+        raise ConfigError(f"A cluster can have at most {MAX_QUOTAS} quotas. Use * for a default.")
+    is_changed = limits != existing and not request.validate_only
+    return _await_all(state, [QuotaRecord(request.entity, limits)] if is_changed else [], QuotasResponse(-1))
+
+
+def describe_quotas(state: ClusterState, _: DescribeQuotasRequest) -> ControllerResult:
+    """Lists the quotas."""
+    return ControllerResult([], QuotasResponse(-1, list(state.quotas.items())))
 
 
 def _await_all(state: ClusterState, records: list[Record], response: Any) -> ControllerResult:

@@ -22,6 +22,7 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.security.acls import Operation
+from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka.fetch_sessions import CachedPartition, FetchSessionCache, KafkaFetchSession
 from rayqueue.server.kafka.partitions import LocalPartitions, isolation_of
 from rayqueue.server.kafka.record_reader import RecordReader
@@ -87,6 +88,7 @@ class FetchApi:
         self._sessions = FetchSessionCache(self._context)
         self._reader = RecordReader(self._context)
         server.register(apis.FETCH, self._fetch)
+        server.actor.server.metered[apis.FETCH.key] = QuotaType.FETCH
 
     async def _fetch(self, request: KafkaRequest) -> Message:
         try:
@@ -94,11 +96,15 @@ class FetchApi:
         except RayQueueError as error:
             return {"error_code": error.code}
         max_bytes = min(request.body["max_bytes"], self._context.config.fetch_max_bytes)
+        if (quotas := request.connection.quotas) is not None:
+            max_bytes = quotas.fetch_limit(max_bytes)
         fetch = _Fetch(request, session, isolation_of(request.body), max_bytes)
         try:
             await self._read_until_complete(fetch)
             return {"responses": await _finish(fetch), "session_id": session.id}
         finally:
+            if quotas is not None:
+                quotas.record(QuotaType.FETCH, fetch.used_bytes)
             request.connection.charges.add_response(-fetch.used_bytes)
             self._sessions.release(session)
 

@@ -50,6 +50,7 @@ _IDENTITY_FIELDS = (
     "producer_id",
     "resource_type",
     "resource_name",
+    "entity",
 )
 _PARTITION_LISTS = ("partitions", "partition_indexes")
 
@@ -313,6 +314,10 @@ def _setting_names(resource: Message) -> object:
     return resource["resource_name"], [entry["name"] for entry in resource["configs"][:_AUDITED_ITEMS]]
 
 
+def _quota_fields(entry: Message) -> object:
+    return entry["entity"][:2], entry["ops"][:_AUDITED_ITEMS]
+
+
 def _acl_fields(entry: Message) -> str:
     operation = next((name for name, code in apis.ACL_OPERATIONS.items() if code == entry["operation"]), "any")
     return " ".join(f"{field}={value}" for field, value in (entry | {"operation": operation}).items())
@@ -412,7 +417,11 @@ PERMISSIONS: dict[KafkaApi, KafkaPermission] = {
         _cluster(ALTER), _each("topics", "responses"), audit=_listed("topics")
     ),
     apis.LIST_PARTITION_REASSIGNMENTS: KafkaPermission(_cluster(DESCRIBE)),
-    # Users and ACLs
+    # Users, ACLs and quotas
+    apis.DESCRIBE_CLIENT_QUOTAS: KafkaPermission(_cluster(DESCRIBE_CONFIGS)),
+    apis.ALTER_CLIENT_QUOTAS: KafkaPermission(
+        _cluster(ALTER_CONFIGS), _each("entries", "entries"), audit=_listed("entries", describe=_quota_fields)
+    ),
     apis.DESCRIBE_ACLS: KafkaPermission(_cluster(DESCRIBE)),
     apis.CREATE_ACLS: KafkaPermission(
         _cluster(ALTER), _each("creations", "results"), audit=_listed("creations", describe=_acl_fields)

@@ -38,6 +38,7 @@ from rayqueue.protocol.kafka.json_records import InvalidJsonRecord
 from rayqueue.protocol.kafka.records import KafkaBatch
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
 from rayqueue.security.acls import Operation
+from rayqueue.security.quotas import QuotaType
 from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
@@ -89,9 +90,12 @@ class ProduceApi:
         self._partitions = partitions
         self._context = partitions.manager.context
         server.register(apis.PRODUCE, self._produce, pipelined=True)
+        server.actor.server.metered[apis.PRODUCE.key] = QuotaType.PRODUCE
 
     def _produce(self, request: KafkaRequest) -> Awaitable[Message | None]:
         """Starts appending the batches of a request, and returns its response."""
+        if (quotas := request.connection.quotas) is not None:
+            quotas.record(QuotaType.PRODUCE, request.size)
         entries = []
         for topic in request.body["topic_data"]:
             key, topic["partition_responses"] = topic_key(topic), []

@@ -1,4 +1,4 @@
-"""The Kafka APIs that manage ACLs (KIP-140) and SCRAM credentials (KIP-554). They are forwarded to the coordinator."""
+"""The Kafka APIs that manage ACLs (KIP-140), SCRAM credentials (KIP-554) and quotas (KIP-546)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ACL_OPERATIONS, ErrorCode, error_code
 from rayqueue.protocol.kafka.codec import Message
-from rayqueue.security.acls import Acl, AclFilter, PatternType, PermissionType, ResourceType
+from rayqueue.security.acls import WILDCARD, Acl, AclFilter, PatternType, PermissionType, ResourceType
+from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.security.scram import MAX_ITERATIONS, MAX_SALT_BYTES, MIN_ITERATIONS, ScramCredential, ScramMechanism
 from rayqueue.server.kafka.admin_apis import ControllerCalls
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
@@ -24,6 +25,8 @@ USER_PREFIX = "User:"
 # In a filter, the code 1 matches every value. The pattern type 2 selects the ACLs that apply to the filter's name.
 ANY = 1
 MATCH = 2
+# A filter for quotas selects one name, the default, or both the default and all names.
+EXACT_NAME, DEFAULT_NAME, ANY_NAME = range(3)
 
 _RESOURCE_TYPES = {
     ResourceType.TOPIC: 2,
@@ -33,6 +36,7 @@ _RESOURCE_TYPES = {
 }
 _PATTERN_TYPES = {PatternType.LITERAL: 3, PatternType.PREFIXED: 4}
 _PERMISSION_TYPES = {PermissionType.DENY: 2, PermissionType.ALLOW: 3}
+_ENTITY_FIELDS = {"user": "user", "client-id": "client_id"}
 _MECHANISMS = {ScramMechanism.SHA_256: 1, ScramMechanism.SHA_512: 2}
 
 
@@ -58,6 +62,8 @@ class SecurityApis:
         server.register(apis.DELETE_ACLS, self._delete_acls, large_response=True)
         server.register(apis.DESCRIBE_USER_SCRAM_CREDENTIALS, self._describe_users, large_response=True)
         server.register(apis.ALTER_USER_SCRAM_CREDENTIALS, self._alter_users)
+        server.register(apis.DESCRIBE_CLIENT_QUOTAS, self._describe_quotas, large_response=True)
+        server.register(apis.ALTER_CLIENT_QUOTAS, self._alter_quotas)
 
     # ACLs
 
@@ -74,7 +80,7 @@ class SecurityApis:
         return {"resources": [{**entries[0], "acls": entries} for entries in resources.values()]}
 
     async def _create_acls(self, request: KafkaRequest) -> Message:
-        calls, acls, results = ControllerCalls(self._server, request), [], []
+        calls, acls, results = ControllerCalls(self._server, request), list[Acl](), list[Message]()
         async for entry in in_steps(request.body["creations"]):
             try:
                 acls.append(_to_acl(entry))
@@ -134,6 +140,42 @@ class SecurityApis:
                 is_invalid = isinstance(error, ConfigError)
                 results.append({"user": name, **_failure(UnacceptableCredential(str(error)) if is_invalid else error)})
         return {"results": results}
+
+    # Quotas
+
+    async def _describe_quotas(self, request: KafkaRequest) -> Message:
+        try:
+            components = _by_entity_type(request.body["components"])
+            state = await ControllerCalls(self._server, request).current_state()
+        except RayQueueError as error:
+            return _failure(error)
+        entries = []
+        async for entity, limits in in_steps(list(state.quotas.items())):
+            names = {
+                kind: name for kind, field in _ENTITY_FIELDS.items() if (name := getattr(entity, field)) is not None
+            }
+            has_others = request.body["strict"] and names.keys() != components.keys()
+            if not has_others and all(_selects(component, names.get(kind)) for kind, component in components.items()):
+                parts = [
+                    {"entity_type": kind, "entity_name": None if name == WILDCARD else name}
+                    for kind, name in names.items()
+                ]
+                values = [{"key": str(kind), "value": limit} for kind, limit in limits.items()]
+                entries.append({"entity": parts, "values": values})
+        return {"entries": entries}
+
+    async def _alter_quotas(self, request: KafkaRequest) -> Message:
+        calls, results = ControllerCalls(self._server, request), []
+        async for entry in in_steps(request.body["entries"]):
+            try:
+                _check_count(len(request.body["entries"]))
+                change = rpc.AlterQuotaRequest(_to_entity(entry["entity"]), _to_limits(entry["ops"]))
+                change.validate_only = request.body["validate_only"]
+                await calls.call(rpc.ALTER_QUOTA, change)
+                results.append({"entity": entry["entity"]})
+            except RayQueueError as error:
+                results.append({"entity": entry["entity"], **_failure(error)})
+        return {"entries": results}
 
 
 def _failure(error: RayQueueError) -> Message:
@@ -230,3 +272,30 @@ def _to_alteration(name: str, entries: list[Message]) -> rpc.AlterUserRequest:
         salted_password = bytes(entry["salted_password"])
         request.credentials.append(ScramCredential.from_salted_password(mechanism, salt, iterations, salted_password))
     return request
+
+
+def _by_entity_type(parts: list[Message]) -> dict[str, Message]:
+    by_type = {part["entity_type"]: part for part in parts[: len(_ENTITY_FIELDS)]}
+    if len(by_type) < len(parts) or not by_type.keys() <= _ENTITY_FIELDS.keys():
+        raise ProtocolError("The entity types of a quota are user and client-id, and each can occur once.")
+    return by_type
+
+
+def _selects(component: Message, name: str | None) -> bool:
+    """Returns whether a part of a filter selects an entity that has this name for the part's type."""
+    wanted = {EXACT_NAME: component["match"], DEFAULT_NAME: WILDCARD, ANY_NAME: name}
+    return name is not None and name == wanted.get(component["match_type"])
+
+
+def _to_entity(parts: list[Message]) -> QuotaEntity:
+    names = {_ENTITY_FIELDS[kind]: part["entity_name"] for kind, part in _by_entity_type(parts).items()}
+    if WILDCARD in names.values():
+        raise ProtocolError("A quota cannot have the name *. Use the default entity.")
+    return QuotaEntity(**{field: WILDCARD if name is None else name for field, name in names.items()})
+
+
+def _to_limits(operations: list[Message]) -> dict[QuotaType, float | None]:
+    limits = {one["key"]: None if one["remove"] else one["value"] for one in operations[: len(QuotaType)]}
+    if len(limits) < len(operations) or not limits.keys() <= set(QuotaType):
+        raise ProtocolError(f"The keys of a quota are {', '.join(QuotaType)}, and each can occur once.")
+    return {QuotaType(key): limit for key, limit in limits.items()}

@@ -27,6 +27,7 @@ from typing import NamedTuple, TypeVar
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
 from rayqueue.net.access import Login
 from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE
+from rayqueue.net.quotas import to_throttle_ms
 from rayqueue.net.scheduler import Principal
 from rayqueue.net.server import HANDLER_BYTES, ServerConnection
 from rayqueue.protocol.kafka import apis
@@ -242,7 +243,7 @@ class KafkaSession:
         body_at = REQUEST_HEADER_END + max(0, name_length)
         client_id = str(frame[REQUEST_HEADER_END:body_at][:MAX_CLIENT_ID_BYTES], "utf-8", "replace")
         if client_id and not connection.client_id:
-            connection.client_id = repr(client_id)
+            connection.set_client_id(client_id)
         reader = Reader(frame, body_at)
         body = yield from request_schema.decode_in_steps(reader, request_schema.flexible)
 
@@ -326,6 +327,8 @@ class KafkaSession:
         else:
             if pending.authorization is not None:
                 response = pending.authorization.finish(response)
+            if self._connection.quotas is not None:
+                response = response | {"throttle_time": to_throttle_ms(self._connection.throttle_s(pending.api.key))}
             # The header of an ApiVersions response never has tagged fields, so that any client can read it.
             has_tagged_fields = pending.schema.flexible and pending.api is not apis.API_VERSIONS
             header = bytearray(_RESPONSE_HEADER.size + has_tagged_fields)

@@ -28,6 +28,7 @@ from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message
 from rayqueue.protocol.share import Acknowledgement, AcknowledgeType
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action
+from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka.record_reader import convert_batches
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.replication.partition import Partition
@@ -66,6 +67,7 @@ class ShareFetchApis:
         self._manager = manager
         self._large_sessions: WeakSet[ShareSession] = WeakSet()
         server.register(apis.SHARE_FETCH, self._share_fetch)
+        server.actor.server.metered[apis.SHARE_FETCH.key] = QuotaType.FETCH
         server.register(apis.SHARE_ACKNOWLEDGE, self._share_acknowledge)
 
     async def _share_fetch(self, request: KafkaRequest) -> Message:

@@ -28,6 +28,7 @@ from rayqueue.format.batches import Entries, decode, first_layout, unpack_entrie
 from rayqueue.format.projection import projection
 from rayqueue.format.transactions import AbortedTransactions
 from rayqueue.net.framing import Buffer
+from rayqueue.net.quotas import to_throttle_ms
 from rayqueue.net.scheduler import CONCURRENT_CALLS, Principal, in_steps, map_in_steps
 from rayqueue.net.server import Server, ServerConnection
 from rayqueue.net.shared_memory import ServerMemory
@@ -36,6 +37,7 @@ from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.protocol.transactions import WRITE_MARKERS, WriteMarkersRequest
 from rayqueue.remote.reader import MAX_BATCH_BYTES, Interval, RemoteLogReader
+from rayqueue.security.quotas import QuotaType
 from rayqueue.server.replication.fetch_session import ConsumerSession, ReplicationSession
 from rayqueue.server.replication.log_queries import offset_for_timestamp, search_both
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition
@@ -93,6 +95,8 @@ class ProduceSession:
                 "A produce request needs at least one batch, a buffer for each, and acks of -1, 0 or 1."
             )
         on_written, size = None, sum(map(len, buffers))
+        if connection.quotas is not None:
+            connection.quotas.record(QuotaType.PRODUCE, size)
         if size > MIN_CHARGED_BYTES and self._origin is AppendOrigin.CLIENT:
             connection.charges.hold(size)
             on_written = partial(connection.charges.release, size)
@@ -126,6 +130,8 @@ class ProduceSession:
                 self._count_rejections(request, delayed.results)
             if delayed.acks != 0:
                 response = rpc.ProduceResponse(delayed.results)
+                if self._connection.quotas is not None:
+                    response.throttle_ms = to_throttle_ms(self._connection.throttle_s(rpc.PRODUCE.key))
                 frames += self._connection.response_frame(rpc.PRODUCE, correlation_id, response)
         if frames:
             self._connection.write([b"".join(frames)])
@@ -150,6 +156,7 @@ class ReplicaApis:
         self._manager = manager
         self._server = server
         server.register_callback(rpc.PRODUCE, self._start_producing)
+        server.metered[rpc.PRODUCE.key] = QuotaType.PRODUCE
         server.register_callback(rpc.SHARE_MEMORY, self._share_memory)
         server.register_callback(rpc.FETCH, self._start_fetching)
         server.register_callback(rpc.REPLICATE, self._start_replicating)

@@ -21,7 +21,7 @@ from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.format.segment import LogSlice
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.net.scheduler import ITEMS_PER_STEP, Principal, in_steps
-from rayqueue.net.server import ServerConnection
+from rayqueue.net.server import QUOTA_CHECK_INTERVAL_S, ServerConnection
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.replica import (
     FETCH,
@@ -37,6 +37,7 @@ from rayqueue.protocol.replica import (
     ReplicateRequest,
 )
 from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.quotas import QuotaType
 from rayqueue.server.replication.context import TICK_INTERVAL_S
 from rayqueue.server.replication.isr import FollowerState
 from rayqueue.server.replication.leader import MAX_INLINE_BYTES, Leader
@@ -147,6 +148,7 @@ class FetchSession(Generic[S]):
         self._final_parts: list[Any] = []
         # These subscriptions wait for credit or for their turn to read from disk.
         self._behind: dict[PartitionSubscription, None] = {}
+        self._over_quota: dict[PartitionSubscription, None] = {}
         self._reading: PartitionSubscription | None = None
         self._is_client = connection.principal is not Principal.MEMBER
         self._waits_for_turn = False
@@ -215,6 +217,8 @@ class FetchSession(Generic[S]):
                 subscription.offset = batches.next_offset
                 self.credit -= batches.decompressed_size
                 size += batches.decompressed_size
+                if connection.quotas is not None:
+                    connection.quotas.record(QuotaType.FETCH, len(batches.data))
                 data_parts.append(subscription.part(batches))
                 buffers.append(batches.data)
                 if size >= max_bytes:
@@ -251,6 +255,8 @@ class FetchSession(Generic[S]):
 
     def _take_batches(self, subscription: PartitionSubscription, limit: int) -> LogSlice | None:
         """Returns the subscription's next batches if they are in memory. Otherwise queues it for a read from disk."""
+        if self._connection.quotas is not None and self._waits_for_quota(subscription):
+            return None
         batches, subscription.from_disk = subscription.from_disk, None
         if batches is not None:
             return batches
@@ -269,6 +275,24 @@ class FetchSession(Generic[S]):
             self._behind[subscription] = None
         return None
 
+    def _waits_for_quota(self, subscription: PartitionSubscription) -> bool:
+        """Returns whether the consumer has exceeded its quota. The subscription is then woken later.
+
+        The session holds back only the batches, because a consumer gives up a connection that does not respond.
+        """
+        assert self._connection.quotas is not None
+        if not (delay_s := self._connection.quotas.delay_s(QuotaType.FETCH)):
+            return False
+        if not self._over_quota:
+            self.context.loop.call_later(min(delay_s, QUOTA_CHECK_INTERVAL_S), self._wake_over_quota)
+        self._over_quota[subscription] = None
+        return True
+
+    def _wake_over_quota(self) -> None:
+        waiting, self._over_quota = self._over_quota, {}
+        for subscription in waiting:
+            subscription.wake()
+
     def is_throttled(self, subscription: Any) -> bool:
         """Returns whether the reassignment throttle applies to a subscription."""
         return False
@@ -282,6 +306,8 @@ class FetchSession(Generic[S]):
             charges.add_response(self._charged_bytes)
         throttle = self.context.throttle if self.is_throttled(subscription) else None
         max_bytes = min(self.credit, max_bytes)
+        if (quotas := self._connection.quotas) is not None:
+            max_bytes = quotas.fetch_limit(max_bytes)
         if throttle is not None:
             max_bytes = min(max_bytes, throttle.available())
         try:

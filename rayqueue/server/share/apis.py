@@ -9,6 +9,7 @@ from rayqueue.format.segment import LogSlice
 from rayqueue.net.framing import Buffer
 from rayqueue.net.server import Server, ServerConnection
 from rayqueue.protocol import share as rpc
+from rayqueue.security.quotas import QuotaType
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.share.manager import MAX_WAIT_S, Encoded, FetchParams, SharePartitionManager, ShareSession
 
@@ -20,6 +21,7 @@ class ShareApis:
         self._manager = manager
         self._fetch_durations = server.request_durations[rpc.SHARE_FETCH.name]
         server.register_callback(rpc.SHARE_FETCH, self._start_fetch)
+        server.metered[rpc.SHARE_FETCH.key] = QuotaType.FETCH
         server.register_callback(rpc.CANCEL_SHARE_FETCH, self._cancel_fetch)
         server.register_with_caller(rpc.SHARE_ACKNOWLEDGE, self._acknowledge)
         server.register(rpc.QUEUE_SIZE, self._queue_size)

@@ -8,6 +8,7 @@ failover. A member keeps its locks across a failover, so a long task does not ru
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -36,6 +37,7 @@ from rayqueue.protocol.share import (
     Acknowledgement,
     AcknowledgeType,
 )
+from rayqueue.security.quotas import QuotaType
 from rayqueue.server.coordination.metadata import ClusterState, GroupConfigRecord, Record
 from rayqueue.server.groups.group import check_id
 from rayqueue.server.replication.partition import Partition
@@ -445,6 +447,8 @@ class SharePartitionManager:
         loop, charges = self._context.loop, session.connection.charges
         deadline_s = loop.time() + min(params.max_wait_s, MAX_WAIT_S)
         shares = await self._prepare(session, keys, params, result)
+        if (quotas := session.connection.quotas) is not None:
+            params = dataclasses.replace(params, max_bytes=quotas.fetch_limit(params.max_bytes))
         if charges.account.fetches_must_wait:
             await charges.wait_to_respond()
         while shares and not session.closed:
@@ -459,6 +463,8 @@ class SharePartitionManager:
                 break
             result.size = 0  # The acquired offsets had no records, or the fetch has given back what it had read.
             await asyncio.sleep(0)
+        if quotas is not None:
+            quotas.record(QuotaType.FETCH, result.size)
         return result
 
     async def _prepare(

@@ -1,0 +1,124 @@
+"""Quotas with real clients. The tests assert only lower bounds on durations, which load cannot break."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+import confluent_kafka
+import pytest
+
+import rayqueue
+from rayqueue import errors
+from rayqueue.net.quotas import BURST_S
+from rayqueue.protocol.kafka import apis
+from tests.acceptance.cli_support import Cli
+from tests.acceptance.support import TIMEOUT, take, unique_name
+from tests.kafka.support import PRODUCE_VERSION, RawKafkaConnection, build_batch, produce_request
+from tests.security.support import PASSWORD, TOKEN, SecureEnv
+
+RATE = 100_000
+# The burst and the last request are not paid for when a client finishes, and a request has at most a second's worth.
+SECONDS = BURST_S + 1.7
+RECORDS, VALUE = int(SECONDS * 20), bytes(RATE // 20)
+
+
+@contextmanager
+def throttled() -> Iterator[None]:
+    started = time.monotonic()
+    yield
+    assert time.monotonic() - started > 0.5
+
+
+def limited_user(env: SecureEnv, **limits: float) -> str:
+    user = env.user("all topic *", "all group *")
+    env.admin.set_quota(limits, user=user)
+    return user
+
+
+def connect(env: SecureEnv, user: str) -> RawKafkaConnection:
+    (replica,) = (one.endpoint for one in env.admin.describe_health().processes if one.role == "replica")
+    host, port = replica.split(":")
+    connection = env.open(closing(RawKafkaConnection(host, int(port))))
+    connection.call(apis.SASL_HANDSHAKE, {"mechanism": "PLAIN"})
+    connection.call(apis.SASL_AUTHENTICATE, {"auth_bytes": f"\0{user}\0{PASSWORD}".encode()})
+    return connection
+
+
+def test_native_producer_is_throttled(env: SecureEnv):
+    topic, user = env.topic(), limited_user(env, producer_byte_rate=RATE)
+    settings = env.login(user, batch_size=len(VALUE), max_request_size=2 * len(VALUE))
+    with throttled(), rayqueue.Producer(**settings) as producer:
+        for _ in range(RECORDS):
+            producer.produce(topic, VALUE)
+    assert env.admin.describe_topic(topic).records == RECORDS
+
+
+@pytest.mark.parametrize("kind", ["native", "share", "kafka"])
+def test_consumer_is_throttled(env: SecureEnv, kind: str):
+    topic, user, group = env.topic(), limited_user(env, consumer_byte_rate=RATE), unique_name("g")
+    with rayqueue.Producer(**env.superuser) as producer:
+        for _ in range(RECORDS):
+            producer.produce(topic, VALUE).result(TIMEOUT)
+    env.admin.alter_group_config(f"{group}-share", {"share.auto.offset.reset": "earliest"})
+    with throttled():
+        if kind == "native":
+            take(env.open(rayqueue.Consumer(topic, **env.login(user, auto_offset_reset="earliest"))), RECORDS)
+        elif kind == "share":
+            take(env.open(rayqueue.ShareConsumer(topic, **env.login(user, group_id=f"{group}-share"))), RECORDS)
+        else:
+            consumer = env.open(closing(confluent_kafka.Consumer(env.kafka_login(user, group_id=group))))
+            consumer.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
+            assert len(consumer.consume(RECORDS, TIMEOUT)) == RECORDS
+
+
+def test_debt_outlasts_the_connection_and_ends_with_the_quota(env: SecureEnv):
+    topic, user = env.topic(), limited_user(env, producer_byte_rate=1)
+    request = produce_request(topic, build_batch([bytes(10_000)], timestamp=-1))
+    assert connect(env, user).call(apis.PRODUCE, request, PRODUCE_VERSION)["throttle_time"] > 9_000_000
+
+    second = connect(env, user)
+    assert second.call(apis.METADATA, {"topics": []})["throttle_time"] == 0
+    waiting = second.send(apis.PRODUCE, request, PRODUCE_VERSION)
+    assert connect(env, env.user("all topic *")).produce(topic, build_batch([b"v"], timestamp=-1))["base_offset"] == 1
+    env.admin.delete_quota(user=user)
+    assert second.receive(apis.PRODUCE, PRODUCE_VERSION, waiting)["throttle_time"] == 0
+
+
+def test_request_time_is_limited(env: SecureEnv):
+    connection = connect(env, limited_user(env, request_percentage=0.01))
+    names = [{"name": f"missing-{number}"} for number in range(2000)]
+    assert connection.call(apis.METADATA, {"topics": names})["throttle_time"] > 0
+
+
+def test_quotas_are_managed_with_kafkas_apis_and_the_command_line(env: SecureEnv):
+    connection, client_id = connect(env, env.user("alter_configs cluster")), unique_name("client")
+    entity = [{"entity_type": "user", "entity_name": None}, {"entity_type": "client-id", "entity_name": client_id}]
+
+    def alter(key: str, value: float) -> int:
+        entries = [{"entity": entity, "ops": [{"key": key, "value": value, "remove": False}]}]
+        return connection.call(apis.ALTER_CLIENT_QUOTAS, {"entries": entries})["entries"][0]["error_code"]
+
+    def describe(strict: bool) -> list:
+        components = [{"entity_type": "client-id", "match_type": 0, "match": client_id}]
+        return connection.call(apis.DESCRIBE_CLIENT_QUOTAS, {"components": components, "strict": strict})["entries"]
+
+    assert [alter("producer_byte_rate", 0.5), alter("unknown", 1), alter("producer_byte_rate", 1024)] == [42, 42, 0]
+    assert describe(strict=False) == [{"entity": entity, "values": [{"key": "producer_byte_rate", "value": 1024}]}]
+    assert not describe(strict=True)
+
+    cli, names = Cli(env.cluster.bootstrap_servers), ("--user", "*", "--client-id", client_id)
+    cli.environment["RAYQUEUE_TOKEN"] = TOKEN
+    cli("quota", "set", *names, "--fetch", "1MiB")
+    (quota,) = (one for one in cli.json("quota", "list") if one["client_id"] == client_id)
+    assert (quota["user"], quota["producer_byte_rate"], quota["consumer_byte_rate"]) == ("*", 1024, 1 << 20)
+    assert client_id in cli("quota", "list").stdout
+    cli("quota", "delete", *names)
+    cli("quota", "delete", *names, status=1)
+
+
+@pytest.mark.parametrize("limits", [{"producer_byte_rate": 0}, {"request_percentage": "all"}, {"speed": 1}])
+def test_invalid_quota_is_rejected(env: SecureEnv, limits: dict):
+    with pytest.raises(errors.ConfigError):
+        env.admin.set_quota(limits, user="ana")
