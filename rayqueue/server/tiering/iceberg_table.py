@@ -237,7 +237,7 @@ class IcebergTable:
         self._avro_manifests = {path: found for path, found in self._avro_manifests.items() if path in used}
         store, directory = self._topic.store, f"{self._topic.table_key(_table_id(table))}/metadata"
         for name, sequence in own_objects(store, directory, TABLE_MANIFEST_NAME):
-            if sequence <= table.metadata.last_sequence_number and self._location(f"{directory}/{name}") not in used:
+            if sequence < table.metadata.next_sequence_number() and self._location(f"{directory}/{name}") not in used:
                 store.delete(f"{directory}/{name}")
         current = TABLE_VERSION_NAME.fullmatch(table.metadata_location.rpartition("/")[2])
         if current is None:
