@@ -90,6 +90,7 @@ nav:
   - Production:
       - guarantees.md
       - deployment.md
+      - security.md
       - operations.md
       - upgrades.md
       - monitoring.md

@@ -17,6 +17,7 @@ from benchmarks.workloads import (
     queues,
     ray_data,
     records,
+    security,
     share_groups,
     tiering,
     transactions,
@@ -52,6 +53,8 @@ WORKLOADS: list[Workload] = [
     asyncio_client.WORKLOAD,
     connections.WORKLOAD,
     overload.WORKLOAD,
+    security.ACLS,
+    security.QUOTAS,
     tiering.READ,
     tiering.PRODUCE,
     # Three brokers
