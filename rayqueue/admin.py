@@ -439,7 +439,7 @@ class AdminClient:
         self._run(AdminCore.delete_acls, acls)
 
     def set_quota(
-        self, limits: Mapping[str, float | None], *, user: str | None = None, client_id: str | None = None
+        self, limits: Mapping[str, float | None], user: str | None = None, client_id: str | None = None
     ) -> None:
         """Limits a user, a client id, or one client id of a user (KIP-546). Each process applies the limits separately.
 
@@ -458,7 +458,7 @@ class AdminClient:
         """Returns the quotas in the order of their users and client ids."""
         return self._run(AdminCore.list_quotas)
 
-    def delete_quota(self, *, user: str | None = None, client_id: str | None = None) -> None:
+    def delete_quota(self, user: str | None = None, client_id: str | None = None) -> None:
         """Removes all limits that `set_quota` has set with the same names. It is no error if there are none."""
         self._run(AdminCore.delete_quota, user, client_id)
 

@@ -286,7 +286,7 @@ class AdminClient:
         await self._run(AdminCore.delete_acls, acls)
 
     async def set_quota(
-        self, limits: Mapping[str, float | None], *, user: str | None = None, client_id: str | None = None
+        self, limits: Mapping[str, float | None], user: str | None = None, client_id: str | None = None
     ) -> None:
         """Limits a user or a client id. See `rayqueue.AdminClient.set_quota`."""
         await self._run(AdminCore.set_quota, limits, user, client_id)
@@ -295,7 +295,7 @@ class AdminClient:
         """Returns the quotas. See `rayqueue.AdminClient.list_quotas`."""
         return await self._run(AdminCore.list_quotas)
 
-    async def delete_quota(self, *, user: str | None = None, client_id: str | None = None) -> None:
+    async def delete_quota(self, user: str | None = None, client_id: str | None = None) -> None:
         """Removes the limits of a user or a client id. See `rayqueue.AdminClient.delete_quota`."""
         await self._run(AdminCore.delete_quota, user, client_id)
 

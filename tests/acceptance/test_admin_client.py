@@ -60,6 +60,16 @@ CALLS = {
     "describe_queues": [],
     "list_dead_letters": ["q"],
     "resend_dead_letters": ["q"],
+    "create_user": ["ana"],
+    "alter_user": ["ana", "password"],
+    "delete_user": ["ana"],
+    "list_users": [],
+    "create_acls": [[rayqueue.Acl("ana", "read", "topic", "t")]],
+    "delete_acls": [[rayqueue.Acl("ana", "read", "topic", "t")]],
+    "list_acls": [],
+    "set_quota": [{"producer_byte_rate": 1}, "ana"],
+    "delete_quota": ["ana"],
+    "list_quotas": [],
 }
 
 

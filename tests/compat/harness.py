@@ -23,7 +23,7 @@ PROGRAMS_DIR = Path(__file__).parent / "programs"
 TIMEOUT_S = 300
 
 # The reasons for which a test of an outside suite may be excluded.
-ACLS = "ACLs are not supported."
+PASSWORD = "password-of-a-user"
 
 
 def difference(text: str) -> str:
@@ -53,6 +53,13 @@ class Cluster:
     ca_file: Path | None
     admin: rayqueue.AdminClient
     client_settings: dict[str, Any]
+
+    def create_user(self, *permissions: str) -> str:
+        """Creates a user with `PASSWORD`. Each permission has the form "read topic NAME" or "describe cluster"."""
+        name = unique_name("user")
+        self.admin.create_user(name, PASSWORD)
+        self.admin.create_acls([rayqueue.Acl(name, *permission.split()) for permission in permissions])
+        return name
 
     def create_topic(self, partitions: int = 3, config: Mapping[str, object] | None = None) -> str:
         topic = unique_name("topic")

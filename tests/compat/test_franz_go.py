@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.compat import install
-from tests.compat.harness import Cluster, difference, listed_tests, run
+from tests.compat.harness import PASSWORD, Cluster, difference, listed_tests, run
 
 pytestmark = pytest.mark.compat
 
@@ -86,3 +86,15 @@ def test_suite(name: str, cluster: Cluster, extra_cluster: Callable[..., Cluster
     output = run(command, env={**os.environ, **settings}).stdout
     assert f"--- PASS: {name} " in output
     assert re.findall(r"--- SKIP: (\S+)", output) == []
+
+
+@pytest.mark.parametrize("name", ["TestSCRAMAuth", "TestSCRAMAuthBadCredentials"])
+def test_scram(name: str, cluster: Cluster, extra_cluster: Callable[..., Cluster]) -> None:
+    secure = extra_cluster("SASL_PLAINTEXT", brokers=1)
+    settings = {
+        "KGO_SEEDS": cluster.bootstrap_servers,
+        "KGO_TEST_SCRAM_SEEDS": secure.bootstrap_servers,
+        "KGO_TEST_SCRAM": f"{secure.create_user()}:{PASSWORD}",
+    }
+    command = [install.franz_go() / "kgo.test", "-test.v", f"-test.run=^{name}$"]
+    assert f"--- PASS: {name} " in run(command, env={**os.environ, **settings}).stdout

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from rayqueue.security.sasl import MECHANISMS
 from tests.compat import install
-from tests.compat.harness import ACLS, PROGRAMS_DIR, Cluster, difference, listed_tests, run
+from tests.compat.harness import PASSWORD, PROGRAMS_DIR, Cluster, difference, listed_tests, run
 
 pytestmark = pytest.mark.compat
 
@@ -21,6 +22,7 @@ KAFKA_VERSION = "4.1"
 
 # `admin::test_x` stands for `test/integration/test_admin_integration.py::test_x`.
 ALLOWED = [
+    "admin::test_create_describe_delete_acls",
     "admin::test_describe_configs_broker_resource_returns_configs",
     "admin::test_describe_configs_topic_resource_returns_configs",
     "admin::test_describe_configs_mixed_resources_returns_configs",
@@ -73,22 +75,14 @@ ALLOWED = [
     "producer::test_idempotent_producer_high_throughput",
     "producer::test_transactional_producer_messages",
     "producer::test_transactional_producer_offsets",
-    "sasl::test_admin[PLAIN]",
-    "sasl::test_produce_and_consume[PLAIN]",
-    "sasl::test_client[PLAIN]",
+    *(f"sasl::test_{test}[{name}]" for test in ("admin", "produce_and_consume", "client") for name in MECHANISMS),
     "ssl::TestSSLConnection::test_ssl_handshake",
     "ssl::TestSSLConnection::test_legacy_kafka_client_ssl",
 ]
 EXCLUDED = {
-    "admin::test_create_describe_delete_acls": ACLS,
     "admin::test_alter_replica_log_dirs": difference("AlterReplicaLogDirs is not supported."),
     "admin::test_describe_metadata_quorum": difference("DescribeQuorum is not supported."),
     "consumer::test_kafka_consumer_offsets_for_time_old": difference("The protocol of Kafka 0.10 is not supported."),
-    **{
-        f"sasl::{test}[{mechanism}]": difference("PLAIN is the only SASL mechanism.")
-        for test in ("test_admin", "test_produce_and_consume", "test_client")
-        for mechanism in ("SCRAM-SHA-256", "SCRAM-SHA-512")
-    },
 }
 # These tests assume one node. They put a replica on every node, or expect the records of all partitions in one poll.
 SINGLE_NODE = ["admin::test_alter_partition_reassignments", "admin::test_delete_records"]
@@ -128,7 +122,8 @@ def test_suite(name: str, cluster: Cluster, extra_cluster: Callable[..., Cluster
     description = {
         "address": cluster.bootstrap_servers.split(",")[0],
         "protocol": cluster.security_protocol,
-        "token": cluster.token,
+        "user": cluster.create_user("all topic *", "all group *", "all cluster") if cluster.token else None,
+        "password": PASSWORD,
         "ssl_dir": str(tmp_path),
     }
     output = run_pytest(f"test/integration/test_{file}_integration.py::{test}", cluster=description)

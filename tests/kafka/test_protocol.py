@@ -59,8 +59,8 @@ def test_api_versions_request_that_is_too_new_gets_an_error_in_version_0(env):
 
 def test_only_supported_features_are_advertised(env):
     listed = {api["api_key"]: api for api in env.connect().call(apis.API_VERSIONS, {})["api_keys"]}
-    acls, quotas, streams_groups = {29, 30, 31}, {48, 49}, {88, 89}
-    assert not listed.keys() & (acls | quotas | streams_groups)
+    delegation_tokens, streams_groups = {38, 39, 40, 41}, {88, 89}
+    assert not listed.keys() & (delegation_tokens | streams_groups)
     assert listed[apis.PRODUCE.key]["min_version"] == 0
 
 

@@ -14,6 +14,7 @@ from rayqueue.net.server import MAX_UNAUTHENTICATED_REQUESTS
 from rayqueue.protocol.api import HANDSHAKE
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode
+from rayqueue.security.sasl import MECHANISMS
 from rayqueue.testing import InProcessCluster
 from tests.acceptance.support import TIMEOUT
 from tests.acceptance.test_tls import tls_config
@@ -79,8 +80,8 @@ def test_peer_cannot_send_many_requests_without_authenticating(connection):
 
 
 def test_other_mechanism_is_rejected(connection):
-    response = connection.call(apis.SASL_HANDSHAKE, {"mechanism": "SCRAM-SHA-256"})
-    assert response == {"error_code": ErrorCode.UNSUPPORTED_SASL_MECHANISM, "mechanisms": ["PLAIN"]}
+    response = connection.call(apis.SASL_HANDSHAKE, {"mechanism": "GSSAPI"})
+    assert response == {"error_code": ErrorCode.UNSUPPORTED_SASL_MECHANISM, "mechanisms": list(MECHANISMS)}
     assert_closed(connection)
 
 

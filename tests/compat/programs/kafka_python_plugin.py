@@ -31,14 +31,14 @@ class RunningCluster(KafkaFixture):
             return admin.list_topics()
 
 
-def connect(broker_id, partitions=4, **_):
+def connect(broker_id, partitions=4, sasl_mechanism="PLAIN", **_):
     """Replaces the function that starts a broker. The cluster determines the security settings."""
     cluster = json.loads(os.environ["COMPAT_CLUSTER"])
     host, port = cluster["address"].split(":")
-    mechanism = "PLAIN" if cluster["token"] else None
+    mechanism = sasl_mechanism if cluster["user"] else None
     options = {"transport": cluster["protocol"], "sasl_mechanism": mechanism, "partitions": partitions}
     broker = RunningCluster(host, int(port), broker_id, external=True, **options)
-    broker.broker_password = cluster["token"]
+    broker.broker_user, broker.broker_password = cluster["user"], cluster["password"]
     broker.ssl_dir = cluster["ssl_dir"]
     return broker
 

@@ -69,7 +69,9 @@ class FakeSchemas:
 
 def dump(state: ClusterState) -> dict[str, Any]:
     """Returns the part of the state that comes from the log, in a form that can be compared."""
-    replayed = {name: value for name, value in vars(state).items() if name not in ("sessions", "descriptions")}
+    derived = ("sessions", "descriptions", "revocations", "quota_changes")
+    replayed = {name: value for name, value in vars(state).items() if name not in derived}
+    replayed["authorizer"] = list(state.authorizer.acls)
     replayed["replica_counts"] = set((+state.replica_counts).items())
     return {name: repr(sorted(value) if isinstance(value, set) else value) for name, value in replayed.items()}
 

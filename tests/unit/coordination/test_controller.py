@@ -19,6 +19,7 @@ from rayqueue.errors import (
     RequestTimeout,
     UnsupportedVersion,
 )
+from rayqueue.protocol import security
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
@@ -39,6 +40,8 @@ from rayqueue.protocol.controller import (
     RegisterReplicaActor,
     TopicsResponse,
 )
+from rayqueue.security.acls import Acl, AclFilter
+from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.server.coordination.brokers import RetireCoordinators, SessionTimeouts
 from rayqueue.server.coordination.controller import METADATA_WAIT_MS, Applied, Committed, FormatCluster, SessionOpened
 from rayqueue.server.coordination.drains import DrainBroker
@@ -52,6 +55,7 @@ from rayqueue.server.coordination.metadata import (
     RemoteDeletionRecord,
     RemoteLogRecord,
     RemotePointerRecord,
+    RemoveUserRecord,
     SchemaRecord,
     UnregisterCoordinatorRecord,
     decode_record,
@@ -443,6 +447,12 @@ def random_cluster(seed: int, steps: int = 40) -> Harness:
                 harness.call(AllocateProducerIds(0))
                 changes = {"share.delivery.count.limit": str(number) if number % 3 else None}
                 harness.send(AlterGroupConfigRequest(f"workers{number % 2}", changes))
+                user, other = f"user{number % 3}", f"user{number % 5}"
+                harness.send(security.AlterUserRequest(user))
+                harness.send(security.CreateAclsRequest([Acl(user, "read", "topic", f"t{number}")]))
+                harness.send(security.AlterQuotaRequest(QuotaEntity(user), {QuotaType.FETCH: number % 4 * 1.0 or None}))
+                harness.send(security.DeleteUserRequest(other))
+                harness.send(security.DeleteAclsRequest(AclFilter(other)))
             case 4 if names:
                 change_topics(harness, DeleteTopicsRequest([rng.choice(names)]))
             case 5 if names:
@@ -501,9 +511,9 @@ def test_snapshot_is_equivalent_to_log(seed: int) -> None:
 
 
 def test_random_snapshots_cover_every_record_type() -> None:
-    # A snapshot omits an unregistered coordinator, and test_drains covers the snapshots of a recovery.
+    # A snapshot omits a removed coordinator or user, and test_drains covers the snapshots of a recovery.
     # A snapshot has the schema changes of a topic in its TopicRecord.
-    kinds: set[type] = {UnregisterCoordinatorRecord, LoweredMinIsrRecord, SchemaRecord}
+    kinds: set[type] = {UnregisterCoordinatorRecord, LoweredMinIsrRecord, RemoveUserRecord, SchemaRecord}
     kinds |= {RemoteLogRecord, RemotePointerRecord, RemoteDeletionRecord}  # test_tiering covers these.
     for seed in range(25):
         kinds |= {type(record) for record in random_cluster(seed).state.snapshot_records()}
