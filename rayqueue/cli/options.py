@@ -45,7 +45,7 @@ class ConnectionOptions:
     ssl_certificate_location: str | None = None
     ssl_key_location: str | None = None
     username: str | None = None
-    sasl_mechanism: str = "SCRAM-SHA-256"
+    sasl_mechanism: str | None = None
     password: str | None = field(default=None, repr=False)
 
     @property

@@ -204,10 +204,11 @@ class CommonConfig(Config, kind="client"):
         aliases=["sasl.plain.password"],
         secret=True,
     )
-    sasl_mechanism: str = setting(
-        "SCRAM-SHA-256",
-        _sasl_mechanism,
-        "Mechanism with which a user logs in: `SCRAM-SHA-256`, `SCRAM-SHA-512`, or `PLAIN`, which sends the password.",
+    sasl_mechanism: str | None = setting(
+        None,
+        optional(_sasl_mechanism),
+        "Mechanism with which a user logs in: `SCRAM-SHA-256`, `SCRAM-SHA-512`, or `PLAIN`, which sends the password. "
+        "If it is not set, it is `SCRAM-SHA-256`.",
         aliases=["sasl.mechanisms"],
     )
     security_protocol: str = setting(
@@ -270,6 +271,8 @@ class CommonConfig(Config, kind="client"):
     def __post_init__(self) -> None:
         if (self.sasl_username is None) != (self.sasl_password is None):
             raise ConfigError("sasl.username and sasl.password must be set together.")
+        if self.sasl_username is None and self.sasl_mechanism is not None:
+            raise ConfigError("sasl.mechanism requires sasl.username and sasl.password.")
         if self.sasl_username is not None and self.token:
             raise ConfigError("A client logs in with either token or sasl.username. Omit one of them.")
         if self.ssl_key_location and not self.ssl_certificate_location:

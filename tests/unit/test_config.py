@@ -49,7 +49,7 @@ def test_unknown_name_suggests_a_similar_one(parse: Any, key: str, near: str) ->
         (ProducerConfig.parse, {"transactional.id": "a", "acks": 1}),
         (ProducerConfig.parse, {5: 5}),
         (TopicConfig.parse, {"segment.bytes": 2**31}),
-        (AdminConfig.parse, {"security.protocol": "SASL_SSL"}),
+        (AdminConfig.parse, {"security.protocol": "KERBEROS"}),
         (AdminConfig.parse, {"bootstrap.servers": "a:1", "ssl.ca.location": "ca.pem"}),
         (AdminConfig.parse, {"security.protocol": "SSL", "ssl.key.location": "key.pem"}),
         (ConsumerConfig.parse, {"max.poll.records": 0}),

@@ -21,6 +21,7 @@ from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import ClusterNotRunning, ConfigError
 from rayqueue.protocol.groups import RayProcess
 from rayqueue.security.sasl import SaslCredentials
+from rayqueue.security.scram import ScramMechanism
 
 
 class _Location(NamedTuple):
@@ -42,7 +43,9 @@ def configured_security(config: CommonConfig) -> Security:
     """Returns the credentials from a client's settings and from `RAYQUEUE_TOKEN`. A user never sends a token."""
     token, sasl = config.token or None, None
     if config.sasl_username is not None and config.sasl_password is not None:
-        sasl = SaslCredentials(config.sasl_mechanism, config.sasl_username, config.sasl_password)
+        sasl = SaslCredentials(
+            config.sasl_mechanism or ScramMechanism.SHA_256, config.sasl_username, config.sasl_password
+        )
     elif token is None:
         token = settings.token(os.environ.get("RAYQUEUE_TOKEN", "")) or None
     return Security(
