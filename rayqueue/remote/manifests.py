@@ -105,6 +105,11 @@ class RetiredFile(_Stored, frozen=True):
     retired_ms: int
     sequence: int
 
+    def was_in(self, manifest: int) -> bool:
+        """Returns whether the manifest with this number has the file among its current files."""
+        match = _DATA_NAME.fullmatch(self.name)
+        return match is not None and int(match["sequence"]) <= manifest < self.sequence
+
 
 class Manifest(_Stored, frozen=True):
     """The state of one partition in the store. The default value describes a partition without an upload.
@@ -177,17 +182,27 @@ class TableState(_Stored, frozen=True):
     Attributes:
         identifier: The namespace and the name of the table in the catalog.
         oldest_manifests: By partition, the number of the oldest manifest that a snapshot of the table shows or can
-            still show. No snapshot needs a file that is retired in that manifest.
+            still show. Only a tagged snapshot can need a file that is retired in that manifest.
+        tagged_manifests: For each replaced snapshot that a tag or a branch keeps, the numbers of its manifests.
     """
 
     sequence: int
     identifier: tuple[str, str]
     oldest_manifests: tuple[int, ...] = ()
+    tagged_manifests: tuple[tuple[int, ...], ...] = ()
     version: int = VERSION
 
     def oldest_manifest(self, partition: int) -> int:
         """Returns an item of `oldest_manifests`, or 0 for a partition that the table does not have yet."""
         return self.oldest_manifests[partition] if partition < len(self.oldest_manifests) else 0
+
+    def is_tagged(self, partition: int, file: RetiredFile) -> bool:
+        """Returns whether a snapshot in `tagged_manifests` has a file."""
+        return any(partition < len(numbers) and file.was_in(numbers[partition]) for numbers in self.tagged_manifests)
+
+    def needs(self, partition: int, file: RetiredFile) -> bool:
+        """Returns whether a snapshot has a file, or a later snapshot can have it."""
+        return file.sequence > self.oldest_manifest(partition) or self.is_tagged(partition, file)
 
 
 Entry = TypeVar("Entry", Manifest, TopicDescriptor, TableState)

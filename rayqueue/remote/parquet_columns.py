@@ -191,7 +191,7 @@ def _field(name: str, kind: pa.DataType, field_id: int) -> pa.Field:
 def _user_field(name: str, storage: pa.DataType, field: SchemaField) -> pa.Field:
     """Returns the field in a file for a field of the topic's schema."""
     if field.children:
-        nested = zip(_nested_fields(storage), field.children, strict=True)
+        nested = zip(nested_fields(storage), field.children, strict=True)
         return _field(name, _nested_type(storage, [_user_field(*one, child) for one, child in nested]), field.id)
     inner_ids = itertools.count(_FIRST_EXTENSION_FIELD_ID + field.id * _IDS_PER_EXTENSION)
     return _numbered_field(name, storage, itertools.chain([field.id], inner_ids), is_raw=False)
@@ -202,11 +202,11 @@ def _numbered_field(name: str, storage: pa.DataType, ids: Iterator[int], is_raw:
     field_id = next(ids)
     if not pa.types.is_nested(storage):
         return _field(name, pa.int64() if is_raw and _time_limit(storage) else _leaf_type(storage), field_id)
-    children = [_numbered_field(*one, ids, is_raw) for one in _nested_fields(storage)]
+    children = [_numbered_field(*one, ids, is_raw) for one in nested_fields(storage)]
     return _field(name, _nested_type(storage, children), field_id)
 
 
-def _nested_fields(kind: pa.DataType) -> list[tuple[str, pa.DataType]]:
+def nested_fields(kind: pa.DataType) -> list[tuple[str, pa.DataType]]:
     """Returns the fields of a nested type, with the names that Parquet prescribes."""
     if pa.types.is_struct(kind):
         return [(field.name, field.type) for field in kind]
@@ -233,6 +233,8 @@ def _leaf_type(kind: pa.DataType) -> pa.DataType:
     types = pa.types
     if _is_stored_as_bytes(kind):
         return pa.binary(kind.byte_width)
+    if types.is_null(kind):  # pyiceberg rejects a file with this type, even if the column has been dropped.
+        return pa.bool_()
     if types.is_duration(kind):
         return pa.int64()
     if types.is_timestamp(kind):
@@ -282,6 +284,8 @@ def convert(array: pa.Array, kind: pa.DataType, rounds_times: bool = False) -> p
         return _convert_lists(array, kind, rounds_times)
     if source == kind:
         return array
+    if types.is_null(kind):
+        return pa.nulls(len(array))
     if rounds_times and (limit := _time_limit(source)):
         at_most = pc.min_element_wise(array.view(pa.int64()), limit, skip_nulls=False)
         return pc.max_element_wise(at_most, -limit, skip_nulls=False).view(source).cast(kind, safe=False)

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime
 import importlib.util
 import shutil
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pytest
 from pyiceberg.catalog import load_catalog
 
 from rayqueue import errors
+from rayqueue.server.tiering.committer import TableCommitter
+from rayqueue.server.tiering.group_offsets import GroupProgress
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.column_samples import SUPPORTED, nested
@@ -126,6 +131,32 @@ def test_type_that_iceberg_lacks_is_rejected(env: Env, kind: pa.DataType):
     assert scan(wait_for_table(env, topic, 1))["id"].to_pylist() == [1]
 
 
+def test_dropped_null_column_leaves_the_old_files_readable(env: Env):
+    written = pa.table({"id": [1], "nothing": pa.nulls(1)})
+    topic = env.topic(schema=written.schema, config=TIERED)
+    env.write_table(topic, written)
+    env.admin.alter_topic_schema(topic, drop=["nothing"])
+    env.admin.alter_topic_config(topic, {"iceberg.enable": True})
+    assert scan(wait_for_table(env, topic, 1))["id"].to_pylist() == [1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [
+        (pa.struct({"x": pa.int8()}), "at.x"),
+        (pa.list_(pa.struct({"x": pa.int8()})), "at.element.x"),
+        (pa.map_(pa.string(), pa.int8()), "at.key"),
+    ],
+    ids=str,
+)
+def test_column_with_the_path_of_a_nested_field_is_rejected(env: Env, kind: pa.DataType, name: str):
+    with pytest.raises(errors.ConfigError):
+        env.topic(schema=pa.schema({"at": kind, name: pa.int8()}), config=WITH_TABLE)
+    topic = env.topic(schema=pa.schema({"at": kind, "at.other": pa.int8()}), config=WITH_TABLE)
+    with pytest.raises(errors.IncompatibleSchema):
+        env.admin.alter_topic_schema(topic, add={(name,): pa.int8()})
+
+
 def test_widening_does_not_make_the_old_files_readable(env: Env):
     topic = env.topic(schema=pa.schema({"x": pa.float16()}), config=TIERED)
     env.admin.alter_topic_schema(topic, widen={"x": pa.float32()})
@@ -168,6 +199,25 @@ def test_tagged_snapshot_keeps_its_files(env: Env):
     wait_until(lambda: len(table.refresh().snapshots()) == 2, TIMEOUT)
     assert offsets_in(table) == [5]
     assert offsets_in(table, snapshot_id=tagged) == list(range(5))
+
+
+def test_tag_keeps_only_the_files_of_its_snapshot(env: Env):
+    topic = env.topic(config=WITH_TABLE | {"iceberg.snapshot.retention.ms": 0})
+    env.fill(topic, 5)
+    table = wait_for_table(env, topic, 5)
+    tagged, needed = table.current_snapshot().snapshot_id, data_files(env, topic)
+    table.manage_snapshots().create_tag(tagged, "audit").commit()
+    for start in (5, 6):
+        env.fill(topic, 1, start=start)
+        wait_until_only_remote(env, topic)
+        env.admin.delete_records({(topic, 0): start + 1})
+        wait_until(lambda: data_files(env, topic) == needed, TIMEOUT)
+    wait_until(lambda: len(table.refresh().snapshots()) == 2, TIMEOUT)
+    assert offsets_in(table, snapshot_id=tagged) == list(range(5))
+
+    table.manage_snapshots().remove_tag("audit").commit()
+    env.fill(topic, 1, start=7)
+    wait_until(lambda: not any(map(Path.exists, needed)), TIMEOUT)
 
 
 def test_commit_reuses_full_avro_manifests(env: Env, monkeypatch: pytest.MonkeyPatch):
@@ -291,6 +341,40 @@ def test_new_leaders_continue_the_table(start_tiered):
         env.cluster.kill_broker(leader)
         assert offsets_in(wait_for_table(env, topic, start + 10)) == list(range(start + 10))
         env.cluster.start_broker(leader)
+
+
+@pytest.mark.parametrize("change", ["schema", "partitions"])
+def test_restore_continues_the_table_after_a_change_that_was_not_stored(start_tiered, monkeypatch, change: str):
+    old = start_tiered()
+    topic = old.topic(schema=pa.schema({"id": pa.int64()}), config=WITH_TABLE)
+    old.write_table(topic, pa.table({"id": [0]}))
+    wait_for_table(old, topic, 1)
+    is_lost, steps = threading.Event(), []
+    of_topic, step = GroupProgress.of_topic, TableCommitter.step
+
+    async def wait_for_coordinators(self: GroupProgress, topic_id: bytes) -> Any:
+        is_lost.set()
+        await asyncio.Event().wait()
+
+    async def count_step(self: TableCommitter) -> None:
+        await step(self)
+        steps.append(None)
+
+    monkeypatch.setattr(GroupProgress, "of_topic", wait_for_coordinators)
+    assert is_lost.wait(TIMEOUT)
+    monkeypatch.setattr(TableCommitter, "step", count_step)
+    if change == "schema":
+        old.admin.alter_topic_schema(topic, add={"more": pa.string()})
+    else:
+        old.admin.create_partitions(topic, 2)
+    wait_until(lambda: steps, TIMEOUT)
+    old.cluster.kill_broker(0)
+    monkeypatch.setattr(GroupProgress, "of_topic", of_topic)
+
+    new = start_tiered()
+    new.admin.restore_topic(topic)
+    new.write_table(topic, pa.table({"id": [1]}), partition=0)
+    assert scan(wait_for_table(new, topic, 2))["id"].to_pylist() == [0, 1]
 
 
 def test_restore_continues_the_table_or_moves_it(start_tiered, tmp_path: Path):

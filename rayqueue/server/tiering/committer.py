@@ -88,7 +88,7 @@ class TableCommitter:
         return settings, (len(topic.partitions), sum(one.sequence for one in topic.remote_pointers.values()))
 
     async def step(self) -> None:
-        """Creates, updates or drops the table.
+        """Creates, updates or drops the table. An update remains due until the topic's descriptor is up to date.
 
         Raises:
             RayQueueError: The change has failed, or its outcome is unknown.
@@ -101,7 +101,7 @@ class TableCommitter:
         directory = RemoteTopic.open(self._remote.uri)
         recorded = await services.run(directory.table_states.newest)
         if recorded is not None or is_enabled:
-            await services.run(directory.check_owner, self._remote.generation)
+            descriptor = await services.run(directory.check_owner, self._remote.generation)
         if recorded is not None and recorded.identifier != identifier:
             await services.run_on_catalog(drop_table, catalog, recorded.identifier, directory)
             await services.run(directory.delete_tables)
@@ -111,18 +111,20 @@ class TableCommitter:
             if recorded is None:  # With this entry, the deletion of the topic finds the table.
                 recorded = TableState(sequence=1, identifier=identifier)
                 await services.run(directory.table_states.append, recorded)
-            outcome = await self._update(directory, catalog, recorded)
+            manifests = await self._committed_manifests(directory)
+            # A restore starts from the descriptor, and could never continue a table that is ahead of it.
+            if descriptor.partitions < len(manifests) or descriptor.schema.version < self._topic().schema.version:
+                return
+            outcome = await self._update(directory, catalog, recorded, manifests)
             if outcome.next_expiry_ms is not None:
                 next_check_ms = min(next_check_ms, outcome.next_expiry_ms)
         self._settings, self._versions = inputs
         self._started_ms, self._next_check_ms = started_ms, next_check_ms
 
-    async def _update(self, directory: RemoteTopic, catalog: CatalogLocation, recorded: TableState) -> TableOutcome:
-        services, count = self._services, len(self._topic().partitions)
-        manifests: list[Manifest] = []
-        for first in range(0, count, CONCURRENT_READS):
-            partitions = range(first, min(first + CONCURRENT_READS, count))
-            manifests += await asyncio.gather(*(self._committed_manifest(directory, one) for one in partitions))
+    async def _update(
+        self, directory: RemoteTopic, catalog: CatalogLocation, recorded: TableState, manifests: list[Manifest]
+    ) -> TableOutcome:
+        services = self._services
         if any(one.sequence < recorded.oldest_manifest(partition) for partition, one in enumerate(manifests)):
             raise ObjectExists(f"The table of {directory.uri} is newer than this broker's metadata.")
         self._schemas.update(self._topic().schema)
@@ -137,11 +139,20 @@ class TableCommitter:
             return self._table.update(catalog, recorded.identifier, content)
 
         outcome = await services.run_on_catalog(update_table)
-        if outcome.oldest_manifests != recorded.oldest_manifests:
-            following = replace(recorded, sequence=recorded.sequence + 1, oldest_manifests=outcome.oldest_manifests)
+        needed = replace(recorded, oldest_manifests=outcome.oldest_manifests, tagged_manifests=outcome.tagged_manifests)
+        if needed != recorded:
+            following = replace(needed, sequence=recorded.sequence + 1)
             await services.run(directory.table_states.append, following)
             await services.run(directory.table_states.prune, following.sequence)
         return outcome
+
+    async def _committed_manifests(self, directory: RemoteTopic) -> list[Manifest]:
+        count = len(self._topic().partitions)
+        manifests: list[Manifest] = []
+        for first in range(0, count, CONCURRENT_READS):
+            partitions = range(first, min(first + CONCURRENT_READS, count))
+            manifests += await asyncio.gather(*(self._committed_manifest(directory, one) for one in partitions))
+        return manifests
 
     async def _committed_manifest(self, directory: RemoteTopic, partition: int) -> Manifest:
         manifest = self._manifests.get(partition, Manifest())

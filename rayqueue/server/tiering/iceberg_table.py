@@ -92,10 +92,12 @@ class TableOutcome:
 
     Attributes:
         oldest_manifests: See `TableState`.
+        tagged_manifests: See `TableState`.
         next_expiry_ms: The time at which the next snapshot expires, or None if none will.
     """
 
     oldest_manifests: tuple[int, ...]
+    tagged_manifests: tuple[tuple[int, ...], ...]
     next_expiry_ms: int | None
 
 
@@ -125,9 +127,14 @@ class IcebergTable:
             self._delete_unused_metadata(table)
         for table_id in set(earlier_tables) - {_table_id(table)}:
             self._topic.delete_table(table_id)
-        shown = [numbers for snapshot in table.snapshots() if (numbers := _manifest_numbers(snapshot))]
-        oldest = tuple(map(min, zip_longest(*shown, fillvalue=0)))
-        return TableOutcome(oldest, min(_expiry_times(table, content.snapshot_retention_ms).values(), default=None))
+        shown = {one.snapshot_id: tuple(numbers) for one in table.snapshots() if (numbers := _manifest_numbers(one))}
+        tagged_ids = _referenced_snapshots(table) - {table.metadata.current_snapshot_id}
+        untagged = (numbers for snapshot_id, numbers in shown.items() if snapshot_id not in tagged_ids)
+        return TableOutcome(
+            oldest_manifests=tuple(map(min, zip_longest(*untagged, fillvalue=0))),
+            tagged_manifests=tuple(sorted(shown[snapshot_id] for snapshot_id in tagged_ids & shown.keys())),
+            next_expiry_ms=min(_expiry_times(table, content.snapshot_retention_ms).values(), default=None),
+        )
 
     def _create(self, catalog: Catalog, identifier: tuple[str, str]) -> Table:
         """Creates a table without columns. A catalog would give the first columns other ids than the files have."""
@@ -354,10 +361,15 @@ def _commit(table: Table, updates: Sequence[update.TableUpdate]) -> None:
     table.metadata, table.metadata_location = response.metadata, response.metadata_location
 
 
+def _referenced_snapshots(table: Table) -> set[int]:
+    """Returns the ids of the snapshots that have a branch or a tag."""
+    return {reference.snapshot_id for reference in table.metadata.refs.values()}
+
+
 def _expiry_times(table: Table, retention_ms: int) -> dict[int, int]:
     """Returns the time at which each snapshot expires, by its id. One with a branch or a tag never does."""
     snapshots = sorted(table.snapshots(), key=lambda snapshot: snapshot.sequence_number or 0)
-    referenced = {reference.snapshot_id for reference in table.metadata.refs.values()}
+    referenced = _referenced_snapshots(table)
     return {
         snapshot.snapshot_id: 0 if len(snapshots) - index > MAX_SNAPSHOTS else successor.timestamp_ms + retention_ms
         for index, (snapshot, successor) in enumerate(pairwise(snapshots))

@@ -12,14 +12,15 @@ from rayqueue.format.column_types import ColumnType
 from rayqueue.format.fields import FieldTree, SchemaField
 from rayqueue.format.schema_changes import SchemaDefinition, WidenField
 from rayqueue.format.schemas import deserialize_schema
-from rayqueue.remote.parquet_columns import MAX_DECIMAL128_DIGITS
+from rayqueue.remote.parquet_columns import MAX_DECIMAL128_DIGITS, nested_fields
 
 
 def check_table_types(definition: SchemaDefinition) -> None:
     """Checks that an Iceberg table can show the files of all versions of a schema. Dropped fields do not matter.
 
     Raises:
-        IncompatibleSchema: A field has a type that Iceberg lacks, or had one before it was widened.
+        IncompatibleSchema: A field has a type that Iceberg lacks, or had one before it was widened. Or two fields would
+            have the same path in the table.
     """
     if not definition.typed:
         return
@@ -40,6 +41,30 @@ def check_table_types(definition: SchemaDefinition) -> None:
                         f"field of type {alternative} in its place.",
                         field=field.path,
                     )
+    _check_paths(tree.root)
+
+
+def _check_paths(root: SchemaField) -> None:
+    """Checks that no two fields have the same path. Iceberg joins the names with dots, which a name can contain too."""
+    # A path is a number, because the texts would take quadratic memory. The key is the preceding path and one name.
+    paths: dict[tuple[int, str], int] = {}
+    used: set[int] = set()
+
+    def add(column: SchemaField, path: int, name: str, kind: pa.DataType) -> None:
+        for part in name.split("."):
+            path = paths.setdefault((path, part), len(paths) + 1)
+        if path in used:
+            raise IncompatibleSchema(
+                f"Field {name!r} would have the same path as another field, because Iceberg joins the names of nested "
+                "fields with dots. Use a name without a dot for one of them.",
+                field=column.path,
+            )
+        used.add(path)
+        for child in nested_fields(kind) if pa.types.is_nested(kind) else ():
+            add(column, path, *child)
+
+    for column in root.children:
+        add(column, 0, column.name, ColumnType(column.to_field()).storage)
 
 
 def _alternative(kind: pa.DataType) -> str | None:

@@ -29,7 +29,15 @@ from rayqueue.format.log_schema import SchemaHistory
 from rayqueue.format.segment import LogSlice
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.controller import RemotePointer
-from rayqueue.remote.manifests import DataFile, Manifest, RemoteTopic, RetiredFile, TopicDescriptor, data_file_name
+from rayqueue.remote.manifests import (
+    DataFile,
+    Manifest,
+    RemoteTopic,
+    RetiredFile,
+    TableState,
+    TopicDescriptor,
+    data_file_name,
+)
 from rayqueue.remote.parquet_files import FileReader, FileWriter, rows_between, to_file_rows
 from rayqueue.server.tiering.policies import choose_merge, count_expired
 
@@ -105,8 +113,9 @@ class PartitionUploader:
         self._has_orphans = False  # Whether a failed attempt has left files that only the next commit makes garbage.
         self._may_merge = True  # Whether the files or the settings have changed since the last search for a merge.
         self._config: TopicConfig | None = None
-        self._oldest_in_table = 0  # See `TableState.oldest_manifests`.
+        self._table: TableState | None = None
         self._table_read_ms = 0
+        self._next_to_delete: RetiredFile | None = None  # The oldest retired file that no tagged snapshot has.
         # The records of an earlier leader may have been waiting for some time, so the first upload starts immediately.
         self._waiting_since_ms: int | None = 0
 
@@ -128,7 +137,7 @@ class PartitionUploader:
             or self._may_merge
             or self._is_upload_due(manifest, state)
             or self._start_offset(manifest, state) > manifest.start_offset
-            or any(self._may_delete(file, state) for file in manifest.retired[:1])
+            or (self._next_to_delete is not None and self._may_delete(self._next_to_delete, state))
             or self._is_table_read_due(manifest, state)
         )
 
@@ -157,6 +166,7 @@ class PartitionUploader:
                 await self._collect_garbage(manifest)
             self._may_merge = True
         self._manifest = manifest
+        self._next_to_delete = next((file for file in manifest.retired if not self._is_tagged(file, state)), None)
 
     # The manifests
 
@@ -221,8 +231,14 @@ class PartitionUploader:
     def _may_delete(self, file: RetiredFile, state: UploadState) -> bool:
         # A table can show the file only if it was enabled before the file was retired. Metadata that has the retirement
         # therefore also has that setting.
-        oldest_needed = self._oldest_in_table if state.config.iceberg_enable else state.pointer.sequence
-        return file.sequence <= oldest_needed and self._has_delay_passed(file, state)
+        if state.config.iceberg_enable:
+            is_needed = self._table is None or self._table.needs(self._partition, file)
+        else:
+            is_needed = file.sequence > state.pointer.sequence
+        return not is_needed and self._has_delay_passed(file, state)
+
+    def _is_tagged(self, file: RetiredFile, state: UploadState) -> bool:
+        return state.config.iceberg_enable and self._table is not None and self._table.is_tagged(self._partition, file)
 
     def _has_delay_passed(self, file: RetiredFile, state: UploadState) -> bool:
         return self._services.wall_ms() - file.retired_ms >= state.config.file_delete_delay_ms
@@ -236,8 +252,7 @@ class PartitionUploader:
         )
 
     async def _read_table_state(self) -> None:
-        table = await self._services.run(self.topic.table_states.newest)
-        self._oldest_in_table = 0 if table is None else table.oldest_manifest(self._partition)
+        self._table = await self._services.run(self.topic.table_states.newest)
         self._table_read_ms = self._services.wall_ms()
 
     def _without_deleted(self, manifest: Manifest, state: UploadState) -> Manifest:
