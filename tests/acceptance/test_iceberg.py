@@ -332,6 +332,22 @@ def test_outage_of_the_catalog_delays_only_the_table_and_deletions(start_tiered,
     assert offsets_in(wait_for_table(env, topic, 1)) == [6]
 
 
+def test_table_keeps_its_files_until_it_has_been_dropped(start_tiered, tmp_path: Path):
+    env, directory = start_tiered(), tmp_path / "catalog"
+    env.admin.alter_cluster_config({"iceberg.catalog.uri": f"sqlite:///{directory}/tables.db"})
+    topic = env.topic(config=WITH_TABLE)
+    env.fill(topic, 5)
+    early = wait_for_table(env, topic, 5).current_snapshot().snapshot_id
+    env.admin.delete_records({(topic, 0): 5})
+    table = wait_for_table(env, topic, 0)
+    moved = directory.rename(tmp_path / "moved")
+    env.admin.alter_topic_config(topic, {"iceberg.enable": False})
+    upload_separately(env, topic, files=2, records=1)
+    assert offsets_in(table, snapshot_id=early) == list(range(5))
+    moved.rename(directory)
+    wait_until(lambda: len(data_files(env, topic)) == 2, TIMEOUT)
+
+
 def test_new_leaders_continue_the_table(start_tiered):
     env = start_tiered(brokers=3)
     topic = env.topic(replication_factor=3, config=WITH_TABLE)

@@ -330,8 +330,8 @@ class World:
             self.kill(process)
         self.run(50)  # The uploader finishes the step that a zombie may have disturbed.
         self.has_faults = False
-        self.owner.leader.pointer = self.owner.pointer
         for _ in range(5):
+            self.owner.leader.pointer = self.owner.pointer
             self.now_ms += HOUR_MS
             self.run(60)
 

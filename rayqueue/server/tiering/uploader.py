@@ -150,7 +150,9 @@ class PartitionUploader:
         self._schemas.update(state.descriptor.schema)
         manifest, self._manifest = self._manifest, None
         manifest = manifest or await self._load(state)
-        if self._is_table_read_due(manifest, state):
+        # The table outlives iceberg.enable until it has been dropped, so a deletion always checks whether there is one.
+        may_delete = any(self._may_delete(file, state) for file in manifest.retired[:1])
+        if self._is_table_read_due(manifest, state) or (may_delete and self._table is None):
             await self._read_table_state()
         changed = self._without_deleted(manifest, state)
         if self._is_upload_due(changed, state):
@@ -166,7 +168,7 @@ class PartitionUploader:
                 await self._collect_garbage(manifest)
             self._may_merge = True
         self._manifest = manifest
-        self._next_to_delete = next((file for file in manifest.retired if not self._is_tagged(file, state)), None)
+        self._next_to_delete = next((file for file in manifest.retired if not self._is_tagged(file)), None)
 
     # The manifests
 
@@ -229,16 +231,16 @@ class PartitionUploader:
         return max(start, manifest.files[expired - 1].end_offset) if expired else start
 
     def _may_delete(self, file: RetiredFile, state: UploadState) -> bool:
-        # A table can show the file only if it was enabled before the file was retired. Metadata that has the retirement
-        # therefore also has that setting.
-        if state.config.iceberg_enable:
-            is_needed = self._table is None or self._table.needs(self._partition, file)
+        if self._table is not None:
+            is_needed = self._table.needs(self._partition, file)
         else:
-            is_needed = file.sequence > state.pointer.sequence
+            # A new table can show the file only if it was enabled before the file was retired. Metadata that has the
+            # retirement therefore also has that setting.
+            is_needed = state.config.iceberg_enable or file.sequence > state.pointer.sequence
         return not is_needed and self._has_delay_passed(file, state)
 
-    def _is_tagged(self, file: RetiredFile, state: UploadState) -> bool:
-        return state.config.iceberg_enable and self._table is not None and self._table.is_tagged(self._partition, file)
+    def _is_tagged(self, file: RetiredFile) -> bool:
+        return self._table is not None and self._table.is_tagged(self._partition, file)
 
     def _has_delay_passed(self, file: RetiredFile, state: UploadState) -> bool:
         return self._services.wall_ms() - file.retired_ms >= state.config.file_delete_delay_ms
@@ -246,7 +248,7 @@ class PartitionUploader:
     def _is_table_read_due(self, manifest: Manifest, state: UploadState) -> bool:
         """Returns whether a retired file waits only for the Iceberg table, which may have released it by now."""
         return (
-            state.config.iceberg_enable
+            (state.config.iceberg_enable or self._table is not None)
             and any(self._has_delay_passed(file, state) for file in manifest.retired[:1])
             and abs(self._services.wall_ms() - self._table_read_ms) >= state.config.remote_upload_interval_ms
         )
