@@ -38,8 +38,9 @@ from tests.simulation.framework import planted
 from tests.simulation.memory_store import MemoryStore
 
 SEEDS = 5
-# These seeds found a zombie's orphan, manifests that were never pruned, and a failed merge that was not repeated.
-REGRESSION_SEEDS = (7, 8, 33)
+# These seeds found a zombie's orphan, manifests that were never pruned, a failed merge that was not repeated, and
+# deleted records that stayed in a file.
+REGRESSION_SEEDS = (7, 8, 33, 42)
 EVENTS = 600
 HOUR_MS = 3_600_000
 OFFSET = file_layout(UNTYPED_SCHEMA).names.offset

@@ -195,6 +195,7 @@ class PartitionUploader:
         await run(self._journal.prune, manifest.sequence)
         await self._collect_garbage(manifest)
         self._has_orphans |= manifest is not newest
+        self._may_merge = True  # An attempt that seemed to fail may have changed the files or the start offset.
         return manifest
 
     async def _append(self, changed: Manifest) -> Manifest:
