@@ -38,8 +38,9 @@ from tests.simulation.framework import planted
 from tests.simulation.memory_store import MemoryStore
 
 SEEDS = 5
-# These seeds found a zombie's orphan, manifests that were never pruned, and a failed merge that was not repeated.
-REGRESSION_SEEDS = (7, 8, 33)
+# These seeds found a zombie's orphan, manifests that were never pruned, a failed merge that was not repeated, and
+# deleted records that stayed in a file.
+REGRESSION_SEEDS = (7, 8, 33, 42)
 EVENTS = 600
 HOUR_MS = 3_600_000
 OFFSET = file_layout(UNTYPED_SCHEMA).names.offset
@@ -330,8 +331,8 @@ class World:
             self.kill(process)
         self.run(50)  # The uploader finishes the step that a zombie may have disturbed.
         self.has_faults = False
-        self.owner.leader.pointer = self.owner.pointer
         for _ in range(5):
+            self.owner.leader.pointer = self.owner.pointer
             self.now_ms += HOUR_MS
             self.run(60)
 
