@@ -105,9 +105,10 @@ class RetiredFile(_Stored, frozen=True):
     retired_ms: int
     sequence: int
 
-    def was_live_in(self, manifest_sequence: int) -> bool:
-        """Returns whether the manifest with this number has the file among its current ones."""
-        return int(self.name.split("-")[1]) <= manifest_sequence < self.sequence
+    def was_in(self, manifest: int) -> bool:
+        """Returns whether the manifest with this number has the file among its current files."""
+        match = _DATA_NAME.fullmatch(self.name)
+        return match is not None and int(match["sequence"]) <= manifest < self.sequence
 
 
 class Manifest(_Stored, frozen=True):
@@ -183,8 +184,8 @@ class TableState(_Stored, frozen=True):
     Attributes:
         identifier: The namespace and the name of the table in the catalog.
         oldest_manifests: By partition, the number of the oldest manifest that a snapshot of the table shows or can
-            still show, except for the snapshots in `tagged_manifests`.
-        tagged_manifests: For each older snapshot that a tag or a branch keeps, the number of each partition's manifest.
+            still show. Only a tagged snapshot can need a file that is retired in that manifest.
+        tagged_manifests: For each replaced snapshot that a tag or a branch keeps, the numbers of its manifests.
     """
 
     sequence: int
@@ -197,10 +198,13 @@ class TableState(_Stored, frozen=True):
         """Returns an item of `oldest_manifests`, or 0 for a partition that the table does not have yet."""
         return self.oldest_manifests[partition] if partition < len(self.oldest_manifests) else 0
 
+    def is_tagged(self, partition: int, file: RetiredFile) -> bool:
+        """Returns whether a snapshot in `tagged_manifests` has a file."""
+        return any(partition < len(numbers) and file.was_in(numbers[partition]) for numbers in self.tagged_manifests)
+
     def needs(self, partition: int, file: RetiredFile) -> bool:
-        """Returns whether a snapshot shows a retired file, or can still show it."""
-        tagged = (numbers[partition] for numbers in self.tagged_manifests if partition < len(numbers))
-        return file.sequence > self.oldest_manifest(partition) or any(map(file.was_live_in, tagged))
+        """Returns whether a snapshot has a file, or a later snapshot can have it."""
+        return file.sequence > self.oldest_manifest(partition) or self.is_tagged(partition, file)
 
 
 Entry = TypeVar("Entry", Manifest, TopicDescriptor, TableState)

@@ -104,6 +104,9 @@ async def _check_catalogs(
 ) -> None:
     """Checks that the brokers can create the tables of topics. Topics in several directories have several catalogs."""
     own_uris = [*state.remote_deletions, *(remote.uri for remote in state.remote_logs.values())]
+    for uri in filter(None, map(state.store_uri, topics)):
+        if set(uri) & set("#?%"):  # Iceberg's libraries parse each location as a URI, and do not agree on escaping.
+            raise ConfigError(f"An Iceberg table cannot be in {uri}. Use a store without #, ? and % in its location.")
     catalogs = {topic: catalog_location(config, state.store_uri(topic)) for topic in topics}
     for catalog in filter(None, set(catalogs.values()) or [catalog_location(config, None)]):
         subject = f"the Iceberg catalog {catalog.uri}"

@@ -115,6 +115,7 @@ class PartitionUploader:
         self._config: TopicConfig | None = None
         self._table: TableState | None = None
         self._table_read_ms = 0
+        self._next_to_delete: RetiredFile | None = None  # The oldest retired file that no tagged snapshot has.
         # The records of an earlier leader may have been waiting for some time, so the first upload starts immediately.
         self._waiting_since_ms: int | None = 0
 
@@ -136,7 +137,7 @@ class PartitionUploader:
             or self._may_merge
             or self._is_upload_due(manifest, state)
             or self._start_offset(manifest, state) > manifest.start_offset
-            or any(self._may_delete(file, state) for file in manifest.retired)
+            or (self._next_to_delete is not None and self._may_delete(self._next_to_delete, state))
             or self._is_table_read_due(manifest, state)
         )
 
@@ -149,7 +150,9 @@ class PartitionUploader:
         self._schemas.update(state.descriptor.schema)
         manifest, self._manifest = self._manifest, None
         manifest = manifest or await self._load(state)
-        if self._is_table_read_due(manifest, state):
+        # The table outlives iceberg.enable until it has been dropped, so a deletion always checks whether there is one.
+        may_delete = any(self._may_delete(file, state) for file in manifest.retired[:1])
+        if self._is_table_read_due(manifest, state) or (may_delete and self._table is None):
             await self._read_table_state()
         changed = self._without_deleted(manifest, state)
         if self._is_upload_due(changed, state):
@@ -165,6 +168,7 @@ class PartitionUploader:
                 await self._collect_garbage(manifest)
             self._may_merge = True
         self._manifest = manifest
+        self._next_to_delete = next((file for file in manifest.retired if not self._is_tagged(file)), None)
 
     # The manifests
 
@@ -191,6 +195,7 @@ class PartitionUploader:
         await run(self._journal.prune, manifest.sequence)
         await self._collect_garbage(manifest)
         self._has_orphans |= manifest is not newest
+        self._may_merge = True  # An attempt that seemed to fail may have changed the files or the start offset.
         return manifest
 
     async def _append(self, changed: Manifest) -> Manifest:
@@ -227,13 +232,16 @@ class PartitionUploader:
         return max(start, manifest.files[expired - 1].end_offset) if expired else start
 
     def _may_delete(self, file: RetiredFile, state: UploadState) -> bool:
-        # A table can show the file only if it was enabled before the file was retired. Metadata that has the retirement
-        # therefore also has that setting.
-        if file.sequence > state.pointer.sequence or not self._has_delay_passed(file, state):
-            return False
-        if not state.config.iceberg_enable:
-            return True
-        return self._table is not None and not self._table.needs(self._partition, file)
+        if self._table is not None:
+            is_needed = self._table.needs(self._partition, file)
+        else:
+            # A new table can show the file only if it was enabled before the file was retired. Metadata that has the
+            # retirement therefore also has that setting.
+            is_needed = state.config.iceberg_enable or file.sequence > state.pointer.sequence
+        return not is_needed and self._has_delay_passed(file, state)
+
+    def _is_tagged(self, file: RetiredFile) -> bool:
+        return self._table is not None and self._table.is_tagged(self._partition, file)
 
     def _has_delay_passed(self, file: RetiredFile, state: UploadState) -> bool:
         return self._services.wall_ms() - file.retired_ms >= state.config.file_delete_delay_ms
@@ -241,7 +249,7 @@ class PartitionUploader:
     def _is_table_read_due(self, manifest: Manifest, state: UploadState) -> bool:
         """Returns whether a retired file waits only for the Iceberg table, which may have released it by now."""
         return (
-            state.config.iceberg_enable
+            (state.config.iceberg_enable or self._table is not None)
             and any(self._has_delay_passed(file, state) for file in manifest.retired[:1])
             and abs(self._services.wall_ms() - self._table_read_ms) >= state.config.remote_upload_interval_ms
         )
