@@ -16,14 +16,14 @@ import dataclasses
 import errno
 import logging
 import os
-import ssl
 import threading
 import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -36,7 +36,6 @@ from rayqueue.config.broker import BrokerConfig, LiveConfig
 from rayqueue.config.settings import Scope
 from rayqueue.errors import (
     BrokerNotAvailable,
-    ConfigError,
     ProcessReplaced,
     RayQueueError,
     RequestTimeout,
@@ -46,7 +45,9 @@ from rayqueue.errors import (
 from rayqueue.format import codec
 from rayqueue.health.disk_probe import CheckRoom, DiskProbe
 from rayqueue.net.connection import Allocator, Connector
+from rayqueue.net.listener import Listener
 from rayqueue.net.server import Server, allocate_lazily
+from rayqueue.net.tls import TlsContexts, load_contexts
 from rayqueue.protocol.api import Api, Empty, Identity
 from rayqueue.protocol.controller import Registered
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE
@@ -72,7 +73,8 @@ Options = TypeVar("Options", bound=BrokerOptions | CoordinatorOptions)
 
 FailureHandler = Callable[[BaseException], None]
 # Takes the same arguments as `Connector`. Test clusters pass a factory for connectors that inject faults.
-ConnectorFactory = Callable[[str, str, str, "ssl.SSLContext | None"], Connector]
+ConnectorFactory = Callable[[str, str, str], Connector]
+Listen = Callable[[str, int], Awaitable[int]]
 
 CALL_TIMEOUT_S = 10.0
 STOP_TIMEOUT_S = 30.0
@@ -95,21 +97,11 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
-class Listener(Protocol):
-    """The server on an actor's port. The methods are those of `Server`."""
-
-    port: int
-
-    async def listen(self, host: str, port: int) -> int: ...
-
-    def close(self) -> None: ...
-
-
 class Actor(ABC, Generic[Options]):
-    """A server process with an event loop, a lock, a listener and a status.
+    """A server process with an event loop, a lock, listeners and a status.
 
     A subclass implements `run` and calls `start` at the end of its constructor. Other threads may use only `start`,
-    `stop`, `report`, `ready`, `port` and the `call_` methods.
+    `stop`, `report`, `ready`, `port`, `external_address` and the `call_` methods.
 
     Args:
         role: "coordinator", "broker", "replica", "groups" or "console".
@@ -124,7 +116,6 @@ class Actor(ABC, Generic[Options]):
         config: The settings that are in effect in this process. `options.config` is the same object.
         incarnation: A random id that is different for every start.
         ready: Set while the actor is running.
-        listener: The server that `listen` starts. It is `server` unless the actor speaks another protocol.
         disk_probe: Finds out whether the disk accepts writes. An actor that stores data runs it.
         stopping: Whether the actor has stopped serving.
     """
@@ -150,15 +141,14 @@ class Actor(ABC, Generic[Options]):
         self.loop = new_event_loop()
         self.disk_pool = concurrent.futures.ThreadPoolExecutor(disk_threads, f"{role}-disk")
         self._name = f"{role} {member_id}"
-        self._tls = TlsContexts(config)
-        self.connector = connector_factory(options.member_token, options.cluster_id, self._name, self._tls.client)
+        self.connector = connector_factory(options.member_token, options.cluster_id, self._name)
         self.server = Server(
             Identity(
                 "group coordinator" if role == "groups" else role, options.cluster_id, member_id, self.incarnation
             ),
             client_token=options.token,
             member_token=options.member_token,
-            tls=self._tls.server,
+            uses_tls=bool(config.internal_tls or config.external_tls),
             max_request_bytes=config.socket_request_max_bytes,
             max_in_flight=config.max_in_flight_requests,
             queued_max_bytes=config.queued_max_bytes,
@@ -166,7 +156,6 @@ class Actor(ABC, Generic[Options]):
         )
         self.server.register(METRICS, self._handle_metrics)
         self.server.register(REPORT_HEALTH, self._handle_report_health)
-        self.listener: Listener = self.server
         self.disk_probe = DiskProbe()
         self._loop_delay = Histogram()
         self._started_ms = wall_ms()
@@ -190,7 +179,7 @@ class Actor(ABC, Generic[Options]):
     async def close(self) -> None:
         """Releases the subclass's resources, also after an incomplete start.
 
-        The listener is closed and all tasks have ended. The lock is still held, and the disk pool is still available.
+        The listeners are closed and all tasks have ended. The lock is still held, and the disk pool is still available.
         """
 
     async def add_metrics(self, metrics: ProcessMetrics) -> None:
@@ -204,8 +193,14 @@ class Actor(ABC, Generic[Options]):
 
     @property
     def port(self) -> int:
-        """The port that the actor listens on, or 0 before it does."""
-        return self.listener.port
+        """The port of the internal listener, or 0 before it is open."""
+        return self.server.port
+
+    @property
+    def external_address(self) -> Address | None:
+        """The advertised address of the external listener, or None if it is not open."""
+        external, port = self.options.external, self.server.external.port
+        return (external.advertised_host, port + external.port_shift) if external and port else None
 
     def start(self) -> None:
         """Starts the event loop."""
@@ -354,32 +349,67 @@ class Actor(ABC, Generic[Options]):
         self._status = "starting", None
         return acquired.path
 
-    async def listen(self, name: str, configured_port: int, preferred_port: int = 0) -> None:
-        """Starts the listener, on the same port as in the previous run so that addresses stay valid.
+    async def listen(self, name: str, port_offset: int, preferred_port: int = 0) -> None:
+        """Opens the listeners, on the same ports as in the previous run so that addresses stay valid.
 
         The caller must hold the actor's lock.
 
         Args:
             name: The name of the file in `ports/` that stores the port.
+            port_offset: The distance of the actor's port from a listener's first port, if the settings have one.
+            preferred_port: The internal port for the first run, or 0.
+        """
+        config, server, external = self.config, self.server, self.options.external
+        await self.load_certificates()
+        port = config.port and config.port + port_offset
+        await self.open_port(server.internal, server.listen, name, port, preferred_port)
+        if external is not None:
+            listen = partial(server.listen, listener=server.external)
+            port = config.external_port and config.external_port + port_offset
+            await self.open_port(server.external, listen, f"external-{name}", port)
+
+    async def load_certificates(self) -> None:
+        """Reads the TLS files. It must precede the first connection in either direction."""
+        self.use_certificates(await self.retry(lambda: self.run_blocking(load_contexts, self.config)))
+
+    def use_certificates(self, contexts: TlsContexts) -> None:
+        """Makes new connections use these contexts."""
+        self.server.internal.tls = contexts.internal
+        self.server.external.tls = contexts.external
+        self.connector.tls = contexts.outgoing
+
+    async def open_port(
+        self, listener: Listener, listen: Listen, name: str, configured_port: int, preferred_port: int = 0
+    ) -> None:
+        """Opens one listener, with retries.
+
+        Args:
+            listener: The listener.
+            listen: Opens it at a host and a port.
+            name: The name of the file in `ports/` that stores the port.
             configured_port: The port from the settings, or 0. The actor waits for this port indefinitely.
             preferred_port: The port for the first run, or 0. If it is in use, the actor takes a free port immediately.
         """
-        await self.retry(lambda: self.run_blocking(self._tls.load))
-        await self.retry(lambda: self._listen(self.options.directory / "ports" / name, configured_port, preferred_port))
+        port_file = self.options.directory / "ports" / name
+        await self.retry(lambda: self._open_port(listener, listen, port_file, configured_port, preferred_port))
 
-    async def _listen(self, port_file: Path, configured_port: int, preferred_port: int) -> None:
-        host = self.options.listen_host
+    async def _open_port(
+        self, listener: Listener, listen: Listen, port_file: Path, configured_port: int, preferred_port: int
+    ) -> None:
+        host, setting = self.options.listen_host, "listen.host"
+        if not listener.is_internal and self.options.external is not None:
+            host, setting = self.options.external.listen_host, "external.listen.host"
         stored_port = await self.run_blocking(read_port, port_file)
         port = configured_port or stored_port or preferred_port
         deadline = self.loop.time() + PORT_WAIT_S
         while True:
             try:
-                await self.listener.listen(host, port)
+                await listen(host, port)
                 break
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise StorageError(
-                        f"Failed to listen on {host}:{port}: {error}. Set listen.host to an address of this node."
+                        f"Failed to listen on {host}:{port}: {error}. Set {setting} to an address of this node."
                     ) from error
             if port and not (configured_port or stored_port):
                 log.info("Port %d is in use, so the %s takes another port", port, self._name)
@@ -390,11 +420,11 @@ class Actor(ABC, Generic[Options]):
             if not configured_port and self.loop.time() >= deadline:
                 log.warning("Port %d is still in use, so the %s moves to another port", port, self._name)
                 port = 0
-        if self.port != stored_port:
+        if listener.port != stored_port:
             try:
-                await self.run_blocking(write_file, port_file, b"%d\n" % self.port)
+                await self.run_blocking(write_file, port_file, b"%d\n" % listener.port)
             except StorageError:
-                self.listener.close()
+                listener.close()
                 raise
 
     def probe_disk(self, files: FileSystem, name: str, check_room: CheckRoom | None = None) -> None:
@@ -473,9 +503,9 @@ class Actor(ABC, Generic[Options]):
 
     def _begin_closing(self) -> asyncio.Task[None]:
         async def close() -> None:
-            self.listener.close()
+            self.server.close()
             await _cancel(set(self._tasks))
-            self.listener.close()  # A task may have opened the listener before it was cancelled.
+            self.server.close()  # A task may have opened a listener before it was cancelled.
             await self.close()
 
         if self._closing is None:
@@ -504,47 +534,6 @@ async def _cancel(tasks: set[Any]) -> None:
         for task in tasks:
             task.cancel()
         _, tasks = await asyncio.wait(tasks, timeout=1.0)
-
-
-class TlsContexts:
-    """The TLS contexts for accepted and for outgoing connections. Both are None if `security.protocol` is PLAINTEXT."""
-
-    def __init__(self, config: BrokerConfig) -> None:
-        self._config = config
-        enabled = config.security_protocol == "SSL"
-        self.server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) if enabled else None
-        self.client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if enabled else None
-        if self.server is not None:
-            self.server.options |= ssl.OP_NO_RENEGOTIATION  # A peer gets one handshake for each connection.
-
-    def load(self) -> None:
-        """Reads the certificates and the key.
-
-        Raises:
-            ConfigError: A file is missing, unreadable or invalid, or the key does not match the certificate.
-        """
-        if self.server is None or self.client is None:
-            return
-        config = self._config
-        certificate, key, ca = config.ssl_certificate_location, config.ssl_key_location, config.ssl_ca_location
-        assert certificate is not None
-        try:
-            # Without a password argument, OpenSSL would prompt for the password of an encrypted key.
-            self.server.load_cert_chain(certificate, key, password="")
-        except OSError as error:
-            raise ConfigError(
-                f"Failed to load ssl.certificate.location={certificate} with ssl.key.location={key}: {error}. Every "
-                "node needs a PEM certificate and its unencrypted private key at these paths."
-            ) from error
-        try:
-            if ca is None:
-                self.client.load_default_certs()
-            else:
-                self.client.load_verify_locations(ca)
-        except OSError as error:
-            raise ConfigError(
-                f"Failed to load ssl.ca.location={ca}: {error}. Every node needs a PEM file at this path."
-            ) from error
 
 
 class KnownCoordinators(msgspec.Struct):

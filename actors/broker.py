@@ -33,6 +33,7 @@ from rayqueue.protocol.groups import (
 )
 from rayqueue.protocol.health import DESCRIBE_HEALTH, ClusterReport, ProcessReport
 from rayqueue.protocol.metrics import DiskMetrics, ProcessMetrics
+from rayqueue.server.address_book import AddressBook
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
 from rayqueue.server.coordination.metadata import ClusterState, Record, describe_cluster
 from rayqueue.server.data_files import read_json, write_json
@@ -94,7 +95,7 @@ class Broker(BrokerActor):
         self.server.register(DESCRIBE_HEALTH, self._handle_describe_health)
         self.server.register_with_caller(rpc.METADATA, self._handle_metadata)
         self.server.register(rpc.INIT_PRODUCER_ID, self._handle_init_producer_id)
-        self.server.register(FIND_GROUP_COORDINATOR, self._handle_find_group_coordinator)
+        self.server.register_with_caller(FIND_GROUP_COORDINATOR, self._handle_find_group_coordinator)
         serve_kafka_clients(self, self._cluster)
         self.start()
 
@@ -105,7 +106,7 @@ class Broker(BrokerActor):
         await self.acquire_lock([options.broker_lock])
         identity = await self.retry(lambda: self.run_blocking(self._load_identity))
         self._tiering = RemoteLogManager(self, self._cluster)
-        await self.listen("broker", options.port, 0 if options.broker_id else options.preferred_port)
+        await self.listen("broker", options.port_offset, 0 if options.broker_id else options.preferred_port)
         request = rpc.RegisterBroker(
             options.broker_id,
             identity.directory_id,
@@ -115,6 +116,7 @@ class Broker(BrokerActor):
             options.node_id,
             options.pool_size,
             options.zone,
+            external=self.external_address,
         )
         await self.register(rpc.REGISTER_BROKER, request)
         # With a block in reserve, new producers can start while no coordinator is active.
@@ -271,7 +273,7 @@ class Broker(BrokerActor):
         response = await describe_or_create(request, self.options.config, self._describe, self._cluster.create_topics)
         if request.topics and len(response.topics) < len(request.topics):
             caller.count_missing_topics([name for name in request.topics if name not in self.metadata.state.topics])
-        return response
+        return await AddressBook(self.metadata.state, caller.listener).translate_metadata(response)
 
     async def _describe(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         await self.metadata.wait_for(request.min_index, METADATA_WAIT_S)
@@ -286,7 +288,10 @@ class Broker(BrokerActor):
         self._check_registered()
         return rpc.InitProducerIdResponse(await self._cluster.new_producer_id(), 0)
 
-    async def _handle_find_group_coordinator(self, request: FindGroupCoordinatorRequest) -> GroupCoordinatorAddress:
+    async def _handle_find_group_coordinator(
+        self, caller: ServerConnection, request: FindGroupCoordinatorRequest
+    ) -> GroupCoordinatorAddress:
         self._check_registered()
         topic = TRANSACTION_STATE_TOPIC if request.is_transactional_id else GROUPS_TOPIC
-        return await self._cluster.find_group_coordinator(request, topic)
+        address = await self._cluster.find_group_coordinator(request, topic)
+        return AddressBook(self.metadata.state, caller.listener).translate_group_coordinator(address)

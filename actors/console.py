@@ -6,9 +6,7 @@ like the other processes of a broker, and its registration publishes its address
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import ssl
 from typing import Any
 
 from aiohttp import web
@@ -17,9 +15,7 @@ from rayqueue.actors.actor import BrokerActor
 from rayqueue.console.app import create_app
 from rayqueue.console.connection import MAX_URL_BYTES, HttpConnections
 from rayqueue.console.context import ConsoleContext
-from rayqueue.net.memory import MemoryAccount
-from rayqueue.net.scheduler import FairScheduler
-from rayqueue.net.server import LISTEN_BACKLOG, listening_socket
+from rayqueue.net.server import Server
 from rayqueue.protocol.controller import REGISTER_CONSOLE, RegisterConsole
 from rayqueue.server.coordination.metadata import CONSOLE, ClusterState, Record
 from rayqueue.server.options import BrokerOptions, console_url
@@ -33,22 +29,12 @@ SHUTDOWN_TIMEOUT_S = 0.05
 KEEPALIVE_TIMEOUT_S = 75.0
 
 
-class HttpListener:
-    """Implements `Listener` for an aiohttp application.
+class HttpServer:
+    """Serves an aiohttp application on the internal listener of a process, in place of the native protocol."""
 
-    Args:
-        scheduler: The scheduler of the process.
-        memory: The memory account of the process.
-        tls: The TLS context for HTTPS, or None for HTTP.
-    """
-
-    def __init__(self, scheduler: FairScheduler, memory: MemoryAccount, tls: ssl.SSLContext | None) -> None:
-        self.port = 0
-        self._scheduler = scheduler
-        self._memory = memory
-        self._tls = tls
+    def __init__(self, server: Server) -> None:
+        self._server = server
         self._runner: web.AppRunner | None = None
-        self._server: asyncio.Server | None = None
 
     async def start(self, app: web.Application) -> None:
         """Starts the application without listening."""
@@ -66,17 +52,11 @@ class HttpListener:
         self._runner = runner
 
     async def listen(self, host: str, port: int) -> int:
+        """Works like `Listener.open`."""
         assert self._runner is not None and self._runner.server is not None
-        sock = listening_socket(host, port)
-        connections = HttpConnections(self._runner.server, self._scheduler, self._memory, self._tls)
-        loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(connections.new_protocol, sock=sock, backlog=LISTEN_BACKLOG)
-        self.port = sock.getsockname()[1]
-        return self.port
-
-    def close(self) -> None:
-        if self._server is not None:
-            self._server.close()
+        server = self._server
+        connections = HttpConnections(self._runner.server, server.scheduler, server.memory, server.internal)
+        return await server.internal.open(host, port, connections.new_protocol)
 
     async def stop(self) -> None:
         """Closes all connections and stops the application."""
@@ -94,7 +74,7 @@ class Console(BrokerActor):
 
     def __init__(self, options: BrokerOptions, ray_dashboard_url: str = "", **keywords: Any) -> None:
         super().__init__("console", options, **keywords)
-        self.listener = self._http = HttpListener(self.server.scheduler, self.server.memory, self._tls.server)
+        self._http = HttpServer(self.server)
         self.context = ConsoleContext(self, ray_dashboard_url)
         self.start()
 
@@ -102,7 +82,9 @@ class Console(BrokerActor):
         options = self.options
         await self.acquire_lock([options.console_lock])
         await self._http.start(create_app(self.context))
-        await self.listen("console", options.console_port, PREFERRED_PORT if options.preferred_port else 0)
+        await self.load_certificates()
+        preferred_port = PREFERRED_PORT if options.preferred_port else 0
+        await self.open_port(self.server.internal, self._http.listen, "console", options.console_port, preferred_port)
         request = RegisterConsole(options.broker_id, self.incarnation, options.advertised_host, self.port)
         await self.register(REGISTER_CONSOLE, request)
         log.info("The console is listening at %s", console_url(options.config, options.advertised_host, self.port))

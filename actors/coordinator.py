@@ -25,7 +25,7 @@ from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import boot_ms, wall_ms
 from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue._internal.validation import validate
-from rayqueue.actors.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor, TlsContexts
+from rayqueue.actors.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor
 from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorDirectory
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.settings import Scope
@@ -46,10 +46,12 @@ from rayqueue.format.schemas import parse_columns, serialize_schema
 from rayqueue.net.addresses import format_addresses
 from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
+from rayqueue.net.tls import load_contexts
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol import tiering
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.health import ControllerReport, ProcessReport
+from rayqueue.server.address_book import AddressBook
 from rayqueue.server.cluster_service import describe_or_create
 from rayqueue.server.coordination import node as effects
 from rayqueue.server.coordination.controller import (
@@ -190,7 +192,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         self._metadata_changed = asyncio.Event()
 
         self.server.register(rpc.ALTER_CLUSTER_CONFIG, self._handle_alter_cluster_config)
-        self.server.register(rpc.METADATA, self._handle_metadata)
+        self.server.register_with_caller(rpc.METADATA, self._handle_metadata)
         for api in COMMAND_APIS:
             if api.members_only:
                 self.server.register(api, self.submit)
@@ -294,7 +296,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         self._set_cluster_id(self._directory.identity.cluster_id)
         self._committed_addresses = self._directory.addresses
         self._update_addresses(self._committed_addresses.addresses)
-        await self.listen("coordinator", options.port)
+        await self.listen("coordinator", options.port_offset)
         self._update_addresses({})
         self._publisher.start()
         self.probe_disk(self._files, "probe")
@@ -426,10 +428,10 @@ class Coordinator(Actor[CoordinatorOptions]):
         A start cannot turn TLS off, so such a change would keep the cluster from starting again.
         """
         changes = BrokerConfig.parse_changes(given)
-        if any(name.startswith(("ssl.", "security.")) for name in changes):
+        if any(name.startswith(("ssl.", "security.", "external.")) for name in changes):
             merged = {**self._open_node().image.state.settings.values, **changes}
             config = BrokerConfig.parse({name: value for name, value in merged.items() if value is not None})
-            await self.run_blocking(TlsContexts(config).load)
+            await self.run_blocking(load_contexts, config)
 
     async def check_remote_storage(self, given: Mapping[str, str | None]) -> None:
         """Raises `ConfigError` if a change of settings names an object store or a catalog that a node cannot use."""
@@ -465,8 +467,9 @@ class Coordinator(Actor[CoordinatorOptions]):
             await self.check_remote_storage(request.configs)
         return await self.submit(request)
 
-    async def _handle_metadata(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
-        return await describe_or_create(request, self.options.config, self._submit_for_client, self._submit_for_client)
+    async def _handle_metadata(self, caller: ServerConnection, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
+        response = await describe_or_create(request, self.config, self._submit_for_client, self._submit_for_client)
+        return await AddressBook(self._open_node().image.state, caller.listener).translate_metadata(response)
 
     def _handle_raft_message(
         self, connection: ServerConnection, correlation_id: int, request: rpc.RaftRequest, buffers: list[Buffer]
@@ -570,7 +573,8 @@ class Coordinator(Actor[CoordinatorOptions]):
             return
         # The placer passes these settings to each broker that it starts. Fixed ports depend on the number of replica
         # actors, so the brokers of a cluster with fixed ports must all change together, at its next start.
-        scopes = [Scope.DYNAMIC] if self.config.port else [Scope.DYNAMIC, Scope.RESTART]
+        has_fixed_ports = self.config.port or self.config.external_port
+        scopes = [Scope.DYNAMIC] if has_fixed_ports else [Scope.DYNAMIC, Scope.RESTART]
         self.apply_settings(state.config, scopes)
         self._publisher.restart_timer()
         pending = self.config.differing(state.config, [Scope.RESTART, Scope.NODE])
@@ -641,6 +645,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             options.advertised_host,
             self.port,
             options.node_id,
+            external=self.external_address,
         )
         leader_id = raft_node.leader.coordinator_id if raft_node.leader else -1
         for number, address in sorted(self.addresses.items(), key=lambda item: item[0] != leader_id):

@@ -126,8 +126,10 @@ class GroupCoordinator(BrokerActor):
     async def run(self) -> None:
         options = self.options
         await self.acquire_lock([options.groups_lock])
-        await self.listen("groups", options.groups_port)
-        request = RegisterGroupActor(options.broker_id, self.incarnation, options.advertised_host, self.port)
+        await self.listen("groups", options.groups_port_offset)
+        request = RegisterGroupActor(
+            options.broker_id, self.incarnation, options.advertised_host, self.port, external=self.external_address
+        )
         await self.register(REGISTER_GROUP_ACTOR, request)
         self.set_running()
 

@@ -147,7 +147,7 @@ class PartitionReplica(BrokerActor):
         TransactionVerifier(context, self.metadata, transaction_coordinators)
         self.share_manager = self._serve_share_groups(manager, cluster, peers)
         self._serve_kafka_clients(manager, self.share_manager, cluster, transaction_coordinators)
-        await self.listen(f"replica-{self.slot}", options.replica_port(self.slot))
+        await self.listen(f"replica-{self.slot}", options.replica_port_offset(self.slot))
 
         logs = await self.retry(lambda: self.run_blocking(partial(stored_logs, self._files, str(options.directory))))
         registration = RegisterReplicaActor(
@@ -160,6 +160,7 @@ class PartitionReplica(BrokerActor):
             unclean=state.unclean,
             previous_incarnation=state.incarnation,
             logs=logs,
+            external=self.external_address,
         )
         await self.register(REGISTER_REPLICA_ACTOR, registration)
         self._update_shutdown_state(incarnation=self.incarnation)

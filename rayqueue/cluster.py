@@ -64,7 +64,9 @@ class Cluster:
     Attributes:
         name: The name to pass to `connect` or as a client's `cluster` setting.
         cluster_id: The cluster's unique id.
-        bootstrap_servers: The broker addresses, for the `bootstrap.servers` setting of any client.
+        bootstrap_servers: The broker addresses, for the `bootstrap.servers` setting of any client. They are those of
+            the external listener if the cluster has one.
+        internal_bootstrap_servers: The addresses of the internal listener, for clients on the cluster's network.
         token: The access token for clients outside Ray, or `None` if the cluster does not require one.
         data_dir: The data directory on the coordinator's node.
     """
@@ -75,10 +77,11 @@ class Cluster:
     def _update(self, overview: ClusterOverview) -> None:
         self.name = overview.options.name
         self.cluster_id = overview.metadata.cluster_id
-        self.bootstrap_servers = overview.bootstrap_servers
+        self.bootstrap_servers = overview.external_bootstrap_servers or overview.bootstrap_servers
+        self.internal_bootstrap_servers = overview.bootstrap_servers
         self.token = overview.options.token
         self.data_dir = overview.options.data_dir
-        discovery.remember(self.name, self.cluster_id, self.bootstrap_servers, self.token, overview.options.config)
+        discovery.remember(self.name, self.cluster_id, overview.bootstrap_servers, self.token, overview.options.config)
 
     def __repr__(self) -> str:
         return f"Cluster({self.name!r}, bootstrap_servers={self.bootstrap_servers!r})"

@@ -21,6 +21,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import rayqueue
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.listeners import WILDCARD_HOSTS, value_for_node
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterMismatch,
@@ -30,7 +31,7 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.server.coordination.planner import Node, eligible_nodes, least_loaded
-from rayqueue.server.options import MetadataReplica
+from rayqueue.server.options import MetadataReplica, external_options
 
 log = logging.getLogger("rayqueue.cluster")
 
@@ -39,8 +40,6 @@ RUNTIME_ENV_TIMEOUT_S = 600.0
 
 HEAD_RESOURCE = "node:__internal_head__"
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
-
-WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
 
 
 @dataclass(frozen=True)
@@ -126,12 +125,14 @@ def node_options(node: NodeReport, config: BrokerConfig, loopback: bool) -> dict
     """Returns the fields of `ActorOptions` that depend on the node."""
     own_host = "127.0.0.1" if loopback else node.address
     listen_host = config.listen_host or own_host
+    advertised_host = value_for_node(config.internal_advertised_host, node.address, node.labels)
     return {
         "node_id": node.node_id,
         "data_dir": node.data_dir,
         "workers_are_niced": node.workers_are_niced,
         "listen_host": listen_host,
-        "advertised_host": config.advertised_host or (own_host if listen_host in WILDCARD_HOSTS else listen_host),
+        "advertised_host": advertised_host or (own_host if listen_host in WILDCARD_HOSTS else listen_host),
+        "external": external_options(config, node.address, node.labels),
     }
 
 

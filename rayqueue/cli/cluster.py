@@ -156,11 +156,13 @@ def _print_started(cluster: Cluster, as_json: bool) -> None:
         console_url = None
         output.info(f"Warning: {error}")
     if as_json:
-        fields = ("name", "cluster_id", "bootstrap_servers", "token", "data_dir")
+        fields = ("name", "cluster_id", "bootstrap_servers", "internal_bootstrap_servers", "token", "data_dir")
         output.write_json({field: getattr(cluster, field) for field in fields} | {"console_url": console_url})
         return
     output.write(f"Cluster {cluster.name} is running.")
     output.write(f"  Bootstrap servers  {cluster.bootstrap_servers}")
+    if cluster.internal_bootstrap_servers != cluster.bootstrap_servers:
+        output.write(f"  Internal servers   {cluster.internal_bootstrap_servers}")
     if console_url:
         output.write(f"  Console            {console_url}")
     output.write(f"  Data directory     {cluster.data_dir}")

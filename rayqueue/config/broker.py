@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from rayqueue.config.listeners import TlsSettings, host_per_node, port_per_node
 from rayqueue.config.settings import (
     INT32_MAX,
     Config,
@@ -108,36 +109,38 @@ class BrokerConfig(Config, kind="broker"):
     listen_host: str | None = setting(
         None,
         optional(text),
-        "Address that the servers listen on. If it is not set, it is the loopback address if rayqueue or "
+        "Address of the internal listener. If it is not set, it is the loopback address if rayqueue or "
         "`ray.init()` started Ray on this machine, and the node's address otherwise.",
         scope=Scope.NODE,
     )
-    advertised_host: str | None = setting(
+    internal_advertised_host: str | None = setting(
         None,
-        optional(text),
-        "Host that clients connect to. If it is not set, it is the address that the servers listen on.",
+        optional(host_per_node),
+        "Host of the internal listener, which the cluster's processes and the clients on its network connect to. It "
+        "accepts the same lists and labels as `advertised.host`. If it is not set, it is the address that the "
+        "listener listens on.",
         scope=Scope.NODE,
     )
     port: int = setting(
         0,
         integer(0, 65_535),
-        "Port of broker 0. The ports of all other processes are derived from it. With 0, each process picks a free "
-        "port and keeps it across restarts.",
+        "Port of broker 0 on the internal listener. The ports of all other processes are derived from it. With 0, each "
+        "process picks a free port and keeps it across restarts.",
         scope=Scope.NODE,
     )
     token: str | None = setting(
         None,
         optional(token),
         "Access token that clients must present. If it is not set, the cluster generates one when it listens on a "
-        "network address. A token that you supply is not stored, so every start needs it.",
+        "network address or has an external listener. A token that you supply is not stored, so every start needs it.",
         secret=True,
         scope=Scope.NODE,
     )
     security_protocol: str = setting(
         "PLAINTEXT",
         one_of("PLAINTEXT", "SSL"),
-        "Protocol of all listeners and of the connections between the cluster's processes: `PLAINTEXT`, or `SSL` for "
-        "TLS.",
+        "Protocol of the internal listener, of the connections between the cluster's processes and of the web console: "
+        "`PLAINTEXT`, or `SSL` for TLS.",
         scope=Scope.NODE,
     )
     ssl_ca_location: str | None = setting(
@@ -151,7 +154,7 @@ class BrokerConfig(Config, kind="broker"):
         None,
         optional(path),
         "Path of the PEM file with the node's certificate chain, on every node. The certificate must be valid for the "
-        "node's advertised host. It is required with `security.protocol=SSL`.",
+        "host of the node's internal listener. It is required with `security.protocol=SSL`.",
         scope=Scope.NODE,
     )
     ssl_key_location: str | None = setting(
@@ -159,6 +162,58 @@ class BrokerConfig(Config, kind="broker"):
         optional(path),
         "Path of the PEM file with the certificate's unencrypted private key, on every node. If it is not set, the "
         "key must be in the certificate file.",
+        scope=Scope.NODE,
+    )
+    advertised_host: str | None = setting(
+        None,
+        optional(host_per_node),
+        "Host that clients outside the cluster's network connect to. Setting it adds the external listener. A list "
+        "such as `10.0.0.5=a.example.com,10.0.0.6=b.example.com` gives each node its own host, and `{LABEL}` stands "
+        "for the node's Ray label with that name. A node without a value advertises its own IP address.",
+        scope=Scope.NODE,
+    )
+    advertised_port: str | None = setting(
+        None,
+        optional(port_per_node),
+        "Port that takes the place of `external.port` in the addresses that clients receive, if a gateway changes the "
+        "ports. It accepts the same lists and labels as `advertised.host`. A node without a value advertises the "
+        "ports that it listens on.",
+        scope=Scope.NODE,
+    )
+    external_listen_host: str | None = setting(
+        None,
+        optional(text),
+        "Address of the external listener. If it is not set, it is `listen.host`, or else all IPv4 addresses of the "
+        "node.",
+        scope=Scope.NODE,
+    )
+    external_port: int = setting(
+        0,
+        integer(0, 65_535),
+        "Port of broker 0 on the external listener. The ports of all other processes are derived from it. With 0, each "
+        "process picks a free port and keeps it across restarts.",
+        scope=Scope.NODE,
+    )
+    external_security_protocol: str | None = setting(
+        None,
+        optional(one_of("PLAINTEXT", "SSL")),
+        "Protocol of the external listener: `PLAINTEXT`, or `SSL` for TLS. If it is not set, it is "
+        "`security.protocol`. Clients must authenticate with either protocol.",
+        scope=Scope.NODE,
+    )
+    external_ssl_certificate_location: str | None = setting(
+        None,
+        optional(path),
+        "Path of the PEM file with the certificate chain of the external listener, on every node. The certificate must "
+        "be valid for the node's `advertised.host`. If it is not set, the listener uses `ssl.certificate.location` and "
+        "`ssl.key.location`.",
+        scope=Scope.NODE,
+    )
+    external_ssl_key_location: str | None = setting(
+        None,
+        optional(path),
+        "Path of the PEM file with the unencrypted private key of `external.ssl.certificate.location`, on every node. "
+        "If it is not set, the key must be in the certificate file.",
         scope=Scope.NODE,
     )
     console_enable: bool = setting(
@@ -178,7 +233,8 @@ class BrokerConfig(Config, kind="broker"):
         None,
         optional(text),
         "Comma-separated host names under which browsers reach the web console, such as that of a proxy. A name can "
-        "contain `*`. IP addresses, `localhost`, the node's host name and the advertised host are always allowed.",
+        "contain `*`. IP addresses, `localhost`, the node's host name and the hosts that it advertises are always "
+        "allowed.",
     )
     broker_heartbeat_interval_ms: int = setting(
         500,
@@ -370,6 +426,45 @@ class BrokerConfig(Config, kind="broker"):
         tls_files = self.ssl_ca_location or self.ssl_certificate_location or self.ssl_key_location
         if tls_files and self.security_protocol != "SSL":
             raise ConfigError("The ssl.* settings require security.protocol=SSL. Without it, nothing is encrypted.")
+        self._check_external_listener()
+
+    def _check_external_listener(self) -> None:
+        if (self.external_port or self.external_listen_host) and not self.has_external_listener:
+            raise ConfigError(
+                "external.port and external.listen.host require advertised.host, which adds the listener."
+            )
+        if self.advertised_port and not self.external_port:
+            raise ConfigError("advertised.port requires external.port, because a gateway needs fixed ports.")
+        if self.external_ssl_key_location and not self.external_ssl_certificate_location:
+            raise ConfigError("external.ssl.key.location requires external.ssl.certificate.location.")
+        if self.external_security_protocol == "SSL" and self.external_tls is None:
+            raise ConfigError("external.security.protocol=SSL requires external.ssl.certificate.location.")
+        if self.external_tls is None and self.external_ssl_certificate_location:
+            raise ConfigError(
+                "The external.ssl.* settings require external.security.protocol=SSL. Without it, nothing is encrypted."
+            )
+
+    @property
+    def has_external_listener(self) -> bool:
+        """Whether the processes have a second listener, for clients outside the cluster's network."""
+        return self.advertised_host is not None
+
+    @property
+    def internal_tls(self) -> TlsSettings | None:
+        """The TLS settings of the internal listener, or None if it is not encrypted."""
+        if self.ssl_certificate_location is None:
+            return None
+        return TlsSettings(self.ssl_certificate_location, self.ssl_key_location, self.ssl_ca_location)
+
+    @property
+    def external_tls(self) -> TlsSettings | None:
+        """The same for the external listener. It inherits the settings that it does not have itself."""
+        certificate, key = self.external_ssl_certificate_location, self.external_ssl_key_location
+        if certificate is None:
+            certificate, key = self.ssl_certificate_location, self.ssl_key_location
+        if certificate is None or (self.external_security_protocol or self.security_protocol) != "SSL":
+            return None
+        return TlsSettings(certificate, key, self.ssl_ca_location, "external.")
 
     @classmethod
     def parse(cls, given: Any = None) -> BrokerConfig:

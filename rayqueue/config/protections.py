@@ -50,6 +50,8 @@ def weakening_changes(before: BrokerConfig, after: BrokerConfig, factors: Iterab
         "flush.messages": new.flush_messages > old.flush_messages,
         "flush.ms": new.flush_ms > old.flush_ms,
         "security.protocol": before.security_protocol == "SSL" and after.security_protocol != "SSL",
+        "external.security.protocol": after.has_external_listener
+        and bool(before.external_tls) > bool(after.external_tls),
         "console.read.only": after.console_read_only < before.console_read_only,
     }
     return sorted({*deleting_changes(old, new), *limits, *(name for name, weakens in changes.items() if weakens)})

@@ -7,7 +7,6 @@ load the static files and log in.
 from __future__ import annotations
 
 import asyncio
-import ssl
 from typing import cast
 
 from aiohttp import web
@@ -16,6 +15,7 @@ from aiohttp.typedefs import Handler
 from rayqueue.console.security import AUTHENTICATOR
 from rayqueue.net.admission import UnauthenticatedConnections
 from rayqueue.net.connection import receive_buffer
+from rayqueue.net.listener import Listener
 from rayqueue.net.memory import Charges, MemoryAccount
 from rayqueue.net.scheduler import FairScheduler, Principal, Share
 from rayqueue.net.stream import ScheduledStream, TlsStream
@@ -35,24 +35,22 @@ class HttpConnections:
         server: aiohttp's factory of protocols.
         scheduler: The scheduler of the process.
         memory: The memory account of the process.
-        tls: The TLS context for HTTPS, or None for HTTP.
+        listener: The listener, whose TLS context selects HTTPS.
     """
 
-    def __init__(
-        self, server: web.Server, scheduler: FairScheduler, memory: MemoryAccount, tls: ssl.SSLContext | None
-    ) -> None:
+    def __init__(self, server: web.Server, scheduler: FairScheduler, memory: MemoryAccount, listener: Listener) -> None:
         self.scheduler = scheduler
         self.memory = memory
         self.unauthenticated = UnauthenticatedConnections(MAX_UNAUTHENTICATED)
         self._server = server
-        self._tls = tls
+        self._listener = listener
 
     def new_protocol(self) -> asyncio.BaseProtocol:
         """Returns the protocol for an accepted socket."""
         connection = HttpConnection(self, self._server())
-        if self._tls is None:
+        if self._listener.tls is None:
             return ScheduledStream(connection, self.scheduler, connection.share)
-        return TlsStream(connection, self.scheduler, connection.share, self._tls)
+        return TlsStream(connection, self.scheduler, connection.share, self._listener.tls)
 
 
 class HttpConnection(asyncio.BufferedProtocol):

@@ -159,7 +159,9 @@ async def _protect(request: web.Request, handler: Handler) -> web.StreamResponse
 
 def _check_host(request: web.Request, options: BrokerOptions) -> None:
     host = _hostname("//" + request.headers.get("Host", ""))
-    own_names = ("localhost", socket.gethostname().lower(), options.advertised_host.lower())
+    own_names = ["localhost", socket.gethostname().lower(), options.advertised_host.lower()]
+    if options.external is not None:
+        own_names.append(options.external.advertised_host.lower())
     if not (_is_ip_address(host) or host in own_names or _is_configured_host(host, options)):
         raise web.HTTPForbidden(
             text=f"The console does not accept the host name {host!r}. Use the node's IP address, or add the name to "

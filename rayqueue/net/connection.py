@@ -378,7 +378,7 @@ class Connector:
         token: The member token.
         cluster_id: The cluster that peers must belong to, or "" for any. It can be assigned later.
         client_id: The name of this process in the logs of its peers.
-        tls: The TLS context for outgoing connections, or None for plaintext.
+        tls: The TLS context for outgoing connections, or None for plaintext. It can be assigned later.
     """
 
     def __init__(
@@ -387,7 +387,7 @@ class Connector:
         self.cluster_id = cluster_id
         self._token = token
         self._client_id = client_id
-        self._tls = tls
+        self.tls = tls
 
     async def connect(
         self,
@@ -439,6 +439,6 @@ class Connector:
     async def open_transport(self, connection: ClientConnection, host: str, port: int) -> None:
         """Opens the socket. Test clusters and the simulator override this method to inject network faults."""
         loop = asyncio.get_running_loop()
-        transport, _ = await loop.create_connection(lambda: connection, host, port, ssl=self._tls)
+        transport, _ = await loop.create_connection(lambda: connection, host, port, ssl=self.tls)
         if (sock := transport.get_extra_info("socket")) is not None:
             framing.configure_socket(sock, detect_unacknowledged=True)

@@ -1,4 +1,4 @@
-"""The listener of a process: authentication, the dispatch table, and the limits that protect it from its clients.
+"""The server of a process: authentication, the dispatch table, and the limits that protect it from its clients.
 
 Every request of a client waits for its turn at the `FairScheduler`, and is charged to the `MemoryAccount`. A handler
 therefore needs no further protection, as long as each of its steps is short.
@@ -14,8 +14,6 @@ import inspect
 import logging
 import mmap
 import select
-import socket
-import ssl
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -37,6 +35,7 @@ from rayqueue.net import framing
 from rayqueue.net.admission import UnauthenticatedConnections
 from rayqueue.net.connection import WRITE_BUFFER_BYTES, Allocator, FramedConnection, receive_buffer
 from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, SMALL_FRAME_BYTES, Buffer
+from rayqueue.net.listener import Listener, ListenerName
 from rayqueue.net.memory import Charges, MemoryAccount
 from rayqueue.net.rejections import RejectionCounter
 from rayqueue.net.scheduler import FairScheduler, Principal, Share
@@ -56,7 +55,6 @@ from rayqueue.protocol.metrics import Histogram
 
 log = logging.getLogger(__name__)
 
-LISTEN_BACKLOG = 1024
 # The budget of a peer that has not authenticated.
 MAX_HANDSHAKE_BYTES = 4096
 MAX_UNAUTHENTICATED_REQUESTS = 16
@@ -90,21 +88,14 @@ def allocate_lazily(size: int) -> Buffer:
     return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
 
 
-def listening_socket(host: str, port: int) -> socket.socket:
-    """Returns a socket that listens at an address. Raises the same errors as `Server.listen`."""
-    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    dual_stack = host == "::" and socket.has_dualstack_ipv6()
-    return socket.create_server(address[:2], family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=dual_stack)
-
-
 class Server:
-    """Accepts connections on one port and dispatches their requests.
+    """Accepts connections on its listeners and dispatches their requests.
 
     Args:
         identity: This process. Its cluster id can be assigned later.
         client_token: The token that clients must present, or None to accept all clients.
         member_token: The token that the other processes of the cluster present.
-        tls: The TLS context, or None for plaintext.
+        uses_tls: Whether a listener is going to use TLS, whose handshakes take more memory.
         max_request_bytes: The size of the largest request that a client may send.
         max_in_flight: The number of unanswered requests at which the server stops reading from a client.
         queued_max_bytes: The limit for `memory`.
@@ -112,7 +103,8 @@ class Server:
         scheduler: Replaces the scheduler that uses the real clocks.
 
     Attributes:
-        port: The port that the server listens on, or 0 before `listen`.
+        internal: The internal listener.
+        external: The external listener, which stays closed unless the cluster has one.
         scheduler: Runs the work for the clients of this process.
         memory: The account for their requests and responses.
         unauthenticated: The connections that have not authenticated yet.
@@ -130,7 +122,7 @@ class Server:
         *,
         client_token: str | None,
         member_token: str,
-        tls: ssl.SSLContext | None = None,
+        uses_tls: bool = False,
         max_request_bytes: int = 100 << 20,
         max_in_flight: int = 64,
         queued_max_bytes: int = 256 << 20,
@@ -140,13 +132,16 @@ class Server:
         if not member_token or member_token == client_token:
             raise ConfigError("The member token must be set and must differ from the client token.")
         self.identity = identity
-        self.port = 0
+        self.internal = Listener(ListenerName.INTERNAL)
+        self.external = Listener(ListenerName.EXTERNAL)
         # The allowance covers the headers around a batch of the maximum size.
         self.max_client_frame_bytes = max_request_bytes + SMALL_FRAME_BYTES
         self.max_in_flight = max_in_flight
         self.scheduler = scheduler or FairScheduler()
         self.memory = MemoryAccount(queued_max_bytes)
-        self.unauthenticated = UnauthenticatedConnections(MAX_UNAUTHENTICATED_WITH_TLS if tls else MAX_UNAUTHENTICATED)
+        self.unauthenticated = UnauthenticatedConnections(
+            MAX_UNAUTHENTICATED_WITH_TLS if uses_tls else MAX_UNAUTHENTICATED
+        )
         self.allocate = allocate
         self.handlers: dict[int, tuple[Api[Any, Any], Callback[Any]]] = {HANDSHAKE.key: (HANDSHAKE, self._handshake)}
         self.requires_token = bool(client_token)
@@ -156,8 +151,6 @@ class Server:
         self.rejections = RejectionCounter()
         self._client_token = client_token
         self._member_token = member_token
-        self._tls = tls
-        self._listener: asyncio.AbstractServer | None = None
         self._accepted = 0
         self._connections: dict[ServerConnection, None] = {}
         self._tasks: dict[asyncio.Future[Any], None] = {}
@@ -200,23 +193,26 @@ class Server:
         assert api.key not in self.handlers, f"API key {api.key} is already registered."
         self.handlers[api.key] = api, callback
 
-    async def listen(self, host: str, port: int) -> int:
-        """Starts accepting connections, and returns the port. With port 0, the operating system picks one.
+    @property
+    def port(self) -> int:
+        """The port of the internal listener, or 0 before `listen`."""
+        return self.internal.port
+
+    async def listen(self, host: str, port: int, listener: Listener | None = None) -> int:
+        """Works like `Listener.open`, by default for the internal listener.
 
         Raises:
-            OSError: The port is in use, or the host is not an address of this machine.
+            ConfigError: The external listener would accept clients that have not authenticated.
         """
-        loop = asyncio.get_running_loop()
-        sock = listening_socket(host, port)
-        self._listener = await loop.create_server(self._new_protocol, sock=sock, backlog=LISTEN_BACKLOG)
-        self.port = sock.getsockname()[1]
-        return self.port
+        listener = listener or self.internal
+        if not (listener.is_internal or self.requires_token):
+            raise ConfigError("The external listener requires a token. Shut the cluster down and start it again.")
+        return await listener.open(host, port, partial(self._new_protocol, listener))
 
     def close(self) -> None:
         """Stops listening, closes all connections and cancels the running handlers."""
-        if self._listener is not None:
-            self._listener.close()
-            self._listener = None
+        self.internal.close()
+        self.external.close()
         for connection in list(self._connections):
             connection.close()
         for task in list(self._tasks):
@@ -237,14 +233,14 @@ class Server:
             counts["member" if is_member else "kafka" if connection.is_kafka else "native"] += 1
         return counts
 
-    def new_connection(self) -> ServerConnection:
-        """Returns the protocol for an accepted socket."""
+    def new_connection(self, listener: Listener | None = None) -> ServerConnection:
+        """Returns the protocol for a socket that a listener has accepted, by default the internal one."""
         self._accepted += 1
-        return ServerConnection(self, self._accepted)
+        return ServerConnection(self, self._accepted, listener or self.internal)
 
-    def _new_protocol(self) -> asyncio.BaseProtocol:
-        connection = self.new_connection()
-        return connection if self._tls is None else TlsStream(connection, self.scheduler, connection.share, self._tls)
+    def _new_protocol(self, listener: Listener) -> asyncio.BaseProtocol:
+        connection, tls = self.new_connection(listener), listener.tls
+        return connection if tls is None else TlsStream(connection, self.scheduler, connection.share, tls)
 
     def connection_opened(self, connection: ServerConnection) -> None:
         self._connections[connection] = None
@@ -259,20 +255,20 @@ class Server:
     ) -> None:
         if connection.principal is not Principal.NONE:
             raise ProtocolError("The connection has already completed its handshake.")
-        principal = self.authenticate(request.token)
+        principal = self.authenticate(request.token, connection.listener)
         self._check_identity(request)
         connection.authenticated(principal)
         versions = {key: (api.min_version, api.max_version) for key, (api, _) in self.handlers.items()}
         response = HandshakeResponse(self.identity, versions, connection.max_in_flight)
         connection.respond(HANDSHAKE, correlation_id, response)
 
-    def authenticate(self, token: str) -> Principal:
-        """Returns the principal that a token belongs to.
+    def authenticate(self, token: str, listener: Listener) -> Principal:
+        """Returns the principal that a token belongs to. Only the internal listener knows the member token.
 
         Raises:
             AuthenticationError: The token is missing or wrong.
         """
-        if hmac.compare_digest(token.encode(), self._member_token.encode()):
+        if listener.is_internal and hmac.compare_digest(token.encode(), self._member_token.encode()):
             return Principal.MEMBER
         if not self._client_token or hmac.compare_digest(token.encode(), self._client_token.encode()):
             return Principal.CLIENT
@@ -365,6 +361,7 @@ class ServerConnection(FramedConnection):
 
     Attributes:
         number: The position of this connection among those that the server has accepted.
+        listener: The listener through which the peer has connected.
         host: The peer's IP address.
         principal: What the peer has authenticated as.
         client_id: The name that the peer gave, for logs.
@@ -376,11 +373,12 @@ class ServerConnection(FramedConnection):
         request_bytes: The estimated memory of the native request that is being dispatched, without its buffers.
     """
 
-    def __init__(self, server: Server, number: int) -> None:
+    def __init__(self, server: Server, number: int, listener: Listener) -> None:
         super().__init__(
             MAX_HANDSHAKE_BYTES if server.requires_token else server.max_client_frame_bytes, server.allocate
         )
         self.number = number
+        self.listener = listener
         self.host = ""
         self.principal = Principal.NONE
         self.client_id = ""
@@ -414,9 +412,9 @@ class ServerConnection(FramedConnection):
 
     @property
     def is_local(self) -> bool:
-        """Whether both ends have the same address, which suggests that the peer runs on this host."""
+        """Whether the peer uses the internal listener from the same address, so it probably runs on this host."""
         own, peer = self.transport.get_extra_info("sockname"), self.transport.get_extra_info("peername")
-        return bool(own and peer and own[0] == peer[0])
+        return self.listener.is_internal and bool(own and peer and own[0] == peer[0])
 
     def _has_disconnected(self) -> bool:
         """Returns whether the peer is gone. The event loop does not report that while reading is paused."""

@@ -502,7 +502,8 @@ class ReassignPartitionsResponse(ChangeResponse):
 
 # --- Processes ---
 #
-# Every registration names the release of the process. See `coordination.features`.
+# Every registration names the release of the process. See `coordination.features`. `host` and `port` are the
+# address of its internal listener, and `external` is the advertised address of its external listener, if it has one.
 
 
 class RegisterCoordinator(ApiMessage):
@@ -515,6 +516,7 @@ class RegisterCoordinator(ApiMessage):
     port: int
     node_id: str
     release: Release = THIS_RELEASE
+    external: tuple[str, int] | None = None
 
 
 class RegisterBroker(ApiMessage):
@@ -529,6 +531,7 @@ class RegisterBroker(ApiMessage):
     pool_size: int
     zone: str = ""
     release: Release = THIS_RELEASE
+    external: tuple[str, int] | None = None
 
 
 class RegisterReplicaActor(ApiMessage):
@@ -553,6 +556,7 @@ class RegisterReplicaActor(ApiMessage):
     previous_incarnation: str = ""
     logs: list[tuple[bytes, int]] | None = None
     release: Release = THIS_RELEASE
+    external: tuple[str, int] | None = None
 
 
 class RegisterGroupActor(ApiMessage):
@@ -563,6 +567,7 @@ class RegisterGroupActor(ApiMessage):
     host: str
     port: int
     release: Release = THIS_RELEASE
+    external: tuple[str, int] | None = None
 
 
 class RegisterConsole(ApiMessage):

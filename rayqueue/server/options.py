@@ -6,13 +6,15 @@ from the metadata log.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.net.addresses import format_address
+from rayqueue.config.listeners import is_first_port, value_for_node
+from rayqueue.net.addresses import format_address, format_addresses
 from rayqueue.protocol.controller import MetadataResponse
 from rayqueue.protocol.health import ControllerReport
 from rayqueue.server.coordination.metadata import BrokerRecord, CoordinatorRecord, ReplicaActorRecord, SettingsRecord
@@ -29,6 +31,33 @@ from rayqueue.server.raft.raft import QuorumStatus
 Address = tuple[str, int]
 
 
+@dataclass(frozen=True)
+class ExternalOptions:
+    """The external listener of the actors on one node.
+
+    Attributes:
+        listen_host: The address to listen on.
+        advertised_host: The host that clients connect to.
+        port_shift: The difference between an advertised port and the port that an actor listens on.
+    """
+
+    listen_host: str
+    advertised_host: str
+    port_shift: int = 0
+
+
+def external_options(config: BrokerConfig, address: str, labels: Mapping[str, str]) -> ExternalOptions | None:
+    """Returns the external listener of the node with this IP address and these labels, or None if there is none."""
+    if not config.has_external_listener:
+        return None
+    port = value_for_node(config.advertised_port, address, labels)
+    return ExternalOptions(
+        config.external_listen_host or config.listen_host or "0.0.0.0",
+        value_for_node(config.advertised_host, address, labels) or address,
+        int(port) - config.external_port if is_first_port(port) else 0,
+    )
+
+
 @dataclass(frozen=True, kw_only=True)
 class ActorOptions:
     """The options that all actors have.
@@ -38,8 +67,9 @@ class ActorOptions:
         cluster_id: The id of the cluster. It is empty for the coordinator that creates the cluster.
         config: The broker settings at the start. A running actor replaces them with a `LiveConfig`.
         data_dir: The absolute path of the data directory on the actor's node.
-        listen_host: The address to listen on.
+        listen_host: The address of the internal listener.
         advertised_host: The host that other processes connect to.
+        external: The external listener, or None if the cluster has none.
         token: The client token, or None if clients need no token.
         member_token: The credential of the cluster's own processes. Clients must never see it.
         node_id: The id of the Ray node.
@@ -56,6 +86,7 @@ class ActorOptions:
     data_dir: str
     listen_host: str
     advertised_host: str
+    external: ExternalOptions | None = None
     token: str | None = field(default=None, repr=False)
     member_token: str = field(repr=False)
     node_id: str = ""
@@ -90,9 +121,9 @@ class CoordinatorOptions(ActorOptions):
         return Path(self.data_dir, f"coordinator-{self.coordinator_id}")
 
     @property
-    def port(self) -> int:
-        """The configured port, or 0."""
-        return self.config.port + COORDINATOR_PORT_OFFSET + self.coordinator_id if self.config.port else 0
+    def port_offset(self) -> int:
+        """The distance of the coordinator's port from a listener's first port."""
+        return COORDINATOR_PORT_OFFSET + self.coordinator_id
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -138,27 +169,25 @@ class BrokerOptions(ActorOptions):
         return self.directory / "locks" / f"replica-{slot}"
 
     @property
-    def port(self) -> int:
-        """The configured port of the broker, or 0."""
-        return self.config.port + self.broker_id if self.config.port else 0
+    def port_offset(self) -> int:
+        """The distance of the broker's port from a listener's first port."""
+        return self.broker_id
 
     @property
-    def groups_port(self) -> int:
-        """The configured port of the group coordinator, or 0."""
-        return self.config.port + GROUPS_PORT_OFFSET + self.broker_id if self.config.port else 0
+    def groups_port_offset(self) -> int:
+        """The same for the group coordinator."""
+        return GROUPS_PORT_OFFSET + self.broker_id
 
     @property
     def console_port(self) -> int:
         """The configured port of the console, or 0."""
         return self.config.console_port or (self.config.port + CONSOLE_PORT_OFFSET if self.config.port else 0)
 
-    def replica_port(self, slot: int) -> int:
-        """Returns the configured port of a slot, or 0."""
-        if not self.config.port:
-            return 0
+    def replica_port_offset(self, slot: int) -> int:
+        """Returns the distance of a slot's port from a listener's first port."""
         # Brokers can have different pool sizes, so each broker reserves ports for the largest possible pool.
         ports_per_broker = self.config.num_replica_actors or DEFAULT_POOL_SIZE_MAX
-        return self.config.port + REPLICA_PORT_OFFSET + self.broker_id * ports_per_broker + slot
+        return REPLICA_PORT_OFFSET + self.broker_id * ports_per_broker + slot
 
 
 class PlacementReport(msgspec.Struct, frozen=True):
@@ -199,7 +228,7 @@ class ClusterOverview(msgspec.Struct):
     """The active coordinator's view of the cluster.
 
     Attributes:
-        bootstrap_servers: The addresses of the brokers.
+        bootstrap_servers: The addresses of the brokers' internal listeners.
         options: The coordinator's options, without the member token.
         metadata: All topics and their leaders.
         brokers: The registered brokers, except those that have been replaced or removed.
@@ -227,6 +256,11 @@ class ClusterOverview(msgspec.Struct):
     controller: ControllerReport
     console_broker: int | None = None
     console_url: str | None = None
+
+    @property
+    def external_bootstrap_servers(self) -> str:
+        """The advertised addresses of the brokers' external listeners, or "" if they have none."""
+        return format_addresses([broker.external for broker in self.brokers if broker.external])
 
 
 def coordinator_name(cluster: str, coordinator_id: int) -> str:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -109,9 +108,8 @@ class FaultyConnector(Connector):
         token: str,
         cluster_id: str,
         client_id: str,
-        tls: ssl.SSLContext | None,
     ) -> None:
-        super().__init__(token, cluster_id, client_id, tls)
+        super().__init__(token, cluster_id, client_id)
         self._network = network
         self._node = node
 

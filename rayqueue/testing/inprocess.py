@@ -29,10 +29,19 @@ from rayqueue.config.settings import to_text
 from rayqueue.errors import RequestTimeout
 from rayqueue.format.ipc import PREFIX
 from rayqueue.net.addresses import format_addresses
+from rayqueue.protocol.controller import TokenSource
 from rayqueue.server.coordination.metadata import SettingsRecord
 from rayqueue.server.coordination.settings import StartSettings
-from rayqueue.server.data_files import MEMBER_TOKEN_FILE, check_data_dir, new_token, read_json, read_token, write_json
-from rayqueue.server.options import BrokerOptions, CoordinatorOptions, console_url
+from rayqueue.server.data_files import (
+    CLIENT_TOKEN_FILE,
+    MEMBER_TOKEN_FILE,
+    check_data_dir,
+    new_token,
+    read_json,
+    read_token,
+    write_json,
+)
+from rayqueue.server.options import BrokerOptions, CoordinatorOptions, console_url, external_options
 from rayqueue.server.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
 from rayqueue.server.storage import inspection
 from rayqueue.server.storage.log import Log, marker_path
@@ -65,6 +74,7 @@ class InProcessCluster:
 
     Attributes:
         data_dir: The directory for the cluster's files.
+        token: The client token after the start, or None if the cluster does not require one.
 
     Example:
         ```python
@@ -87,7 +97,7 @@ class InProcessCluster:
         console: bool = False,
     ) -> None:
         self.data_dir = Path(data_dir)
-        arguments, self._token = StartSettings.parse(config)
+        arguments, self.token = StartSettings.parse(config)
         changes = {**arguments.changes, "console.enable": to_text(console)}
         self._arguments = dataclasses.replace(arguments, changes=changes)
         self._settings = SettingsRecord()
@@ -120,7 +130,13 @@ class InProcessCluster:
 
     @property
     def bootstrap_servers(self) -> str:
-        """The addresses of the running brokers, for the `bootstrap_servers` setting of a client."""
+        """The addresses of the running brokers for a client, on the external listener if there is one."""
+        addresses = [broker.external_address for _, broker in sorted(self._brokers.items())]
+        return format_addresses(list(filter(None, addresses))) or self.internal_bootstrap_servers
+
+    @property
+    def internal_bootstrap_servers(self) -> str:
+        """The addresses of the internal listeners of the running brokers."""
         return format_addresses([(HOST, broker.port) for _, broker in sorted(self._brokers.items())])
 
     @property
@@ -157,6 +173,8 @@ class InProcessCluster:
         identity = read_json(self.data_dir / "coordinator-0" / "identity.json", CoordinatorIdentity)
         self._cluster_id = identity.cluster_id if identity else ""
         self._member_token = read_token(self.data_dir / MEMBER_TOKEN_FILE) or new_token()
+        if self._settings.token is TokenSource.GENERATED:
+            self.token = read_token(self.data_dir / CLIENT_TOKEN_FILE) or new_token()
         first = self._launch_coordinator(0)
         if not self._cluster_id:
             _wait_until_ready(first, timeout_s)
@@ -400,14 +418,17 @@ class InProcessCluster:
         return {number: (HOST, one.port) for number, one in self._coordinators.items() if one.port}
 
     def _common_options(self, node: int) -> dict[str, Any]:
+        config = self._settings.config()
+        external = external_options(config, HOST, {})
         return {
             "name": "inprocess",
             "cluster_id": self._cluster_id,
-            "config": self._settings.config(),
+            "config": config,
             "data_dir": str(self.data_dir),
             "listen_host": HOST,
             "advertised_host": HOST,
-            "token": self._token,
+            "external": external and dataclasses.replace(external, listen_host=config.external_listen_host or HOST),
+            "token": self.token,
             "member_token": self._member_token,
             "node_id": f"node-{node}",
         }
@@ -482,11 +503,12 @@ class InProcessCluster:
 
     def _node_at(self, port: int) -> Node | None:
         # The dictionaries are copied because other threads start and stop servers.
-        nodes = {server.port: Node("coordinator", number) for number, server in self._coordinators.copy().items()}
-        nodes |= {server.port: Node("broker", number) for number, server in self._brokers.copy().items()}
-        nodes |= {server.port: Node("broker", number) for number, server in self._groups.copy().items()}
-        nodes |= {server.port: Node("broker", number) for (number, _), server in self._replicas.copy().items()}
-        return nodes.get(port)
+        actors: list[tuple[Actor[Any], Node]] = []
+        actors += [(actor, Node("coordinator", number)) for number, actor in self._coordinators.copy().items()]
+        actors += [(actor, Node("broker", number)) for number, actor in self._brokers.copy().items()]
+        actors += [(actor, Node("broker", number)) for number, actor in self._groups.copy().items()]
+        actors += [(actor, Node("broker", number)) for (number, _), actor in self._replicas.copy().items()]
+        return {one: node for actor, node in actors for one in (actor.port, actor.server.external.port)}.get(port)
 
     def _partition_directories(self, broker_id: int, topic: str, partition: int) -> list[Path]:
         name = re.compile(rf"{re.escape(topic[:MAX_TOPIC_NAME_IN_PATH])}-[0-9a-f]{{32}}-{partition}")

@@ -165,6 +165,16 @@ def test_node_with_another_rayqueue_version_is_rejected(tmp_path, monkeypatch):
     assert_not_running("second")
 
 
+def test_cluster_starts_with_an_advertised_host_that_it_cannot_reach(tmp_path):
+    config = {**SMALL, "listen.host": "127.0.0.1", "advertised.host": "127.0.0.2"}
+    with rayqueue.start("behind-nat", brokers=1, data_dir=tmp_path, config=config) as cluster:
+        assert cluster.bootstrap_servers.startswith("127.0.0.2:")
+        assert cluster.internal_bootstrap_servers.startswith("127.0.0.1:")
+        assert cluster.token and cluster.status().healthy
+        with rayqueue.AdminClient(cluster="behind-nat") as through_ray:
+            through_ray.create_topic("t")
+
+
 def test_cluster_that_other_hosts_can_reach_requires_its_token(tmp_path):
     with rayqueue.start("open", brokers=1, data_dir=tmp_path, config={**SMALL, "listen.host": "0.0.0.0"}) as cluster:
         servers = cluster.bootstrap_servers

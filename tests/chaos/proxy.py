@@ -84,7 +84,7 @@ class Proxy:
     @property
     def cluster_config(self) -> dict[str, object]:
         """The cluster settings that route all connections through the proxy."""
-        return {"listen.host": LISTEN_HOST, "advertised.host": ADVERTISED_HOST, "port": self.port}
+        return {"listen.host": LISTEN_HOST, "internal.advertised.host": ADVERTISED_HOST, "port": self.port}
 
     def close(self) -> None:
         """Stops forwarding and closes all connections. Further calls have no effect."""

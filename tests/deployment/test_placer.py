@@ -71,7 +71,8 @@ def test_every_usable_node_that_matches_the_selector_gets_a_broker(tmp_path, mon
         ({}, False, "10.0.0.5", "10.0.0.5"),
         ({"listen.host": "0.0.0.0"}, False, "0.0.0.0", "10.0.0.5"),
         ({"listen.host": "10.1.1.1"}, False, "10.1.1.1", "10.1.1.1"),
-        ({"advertised.host": "queue.example"}, False, "10.0.0.5", "queue.example"),
+        ({"internal.advertised.host": "queue.example"}, False, "10.0.0.5", "queue.example"),
+        ({"advertised.host": "queue.example"}, False, "10.0.0.5", "10.0.0.5"),
     ],
 )
 def test_listen_and_advertised_hosts(config, loopback, listen_host, advertised_host):

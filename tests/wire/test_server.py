@@ -78,8 +78,9 @@ class EchoServer(Server):
 
 
 @asynccontextmanager
-async def serving(**options: Any) -> AsyncIterator[EchoServer]:
-    server = EchoServer(**options)
+async def serving(tls: ssl.SSLContext | None = None, **options: Any) -> AsyncIterator[EchoServer]:
+    server = EchoServer(uses_tls=tls is not None, **options)
+    server.internal.tls = tls
     await server.listen(HOST, 0)
     try:
         yield server

@@ -51,7 +51,7 @@ def run(console: Console, data_dir: Path | None = None) -> bool:
     flights, weather = data.read_flights(), data.read_weather()
     console.print("Starting Ray and three brokers...")
     with _ray_messages_only_on_failure(), _private_cluster(data_dir, {"console.enable": False}) as cluster:
-        client = {"bootstrap.servers": cluster.bootstrap_servers, "token": cluster.token}
+        client = {"bootstrap.servers": cluster.internal_bootstrap_servers, "token": cluster.token}
         with rayqueue.AdminClient(client) as admin:
             admin.create_topics(services.TOPICS)
             observed = Pipeline(cluster, client, admin, console).run(flights, weather)
@@ -65,7 +65,7 @@ def run_with_console(console: Console, data_dir: Path | None = None) -> None:
     data.read_weather()  # Fails early if the data is not installed.
     console.print("Starting Ray and three brokers...")
     with _ray_messages_only_on_failure(), _private_cluster(data_dir, live.RETENTION) as cluster:
-        client = {"bootstrap.servers": cluster.bootstrap_servers, "token": cluster.token}
+        client = {"bootstrap.servers": cluster.internal_bootstrap_servers, "token": cluster.token}
         with rayqueue.AdminClient(client) as admin:
             admin.create_topics(services.TOPICS)
             try:

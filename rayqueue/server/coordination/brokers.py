@@ -247,6 +247,7 @@ def register_coordinator(image: MetadataImage, request: RegisterCoordinator) -> 
         request.port,
         request.node_id,
         request.release,
+        request.external,
     )
     return _registered([] if image.state.coordinators.get(request.coordinator_id) == record else [record])
 
@@ -297,6 +298,7 @@ def register_broker(image: MetadataImage, request: RegisterBroker) -> Controller
         request.pool_size,
         request.zone,
         request.release,
+        request.external,
     )
     if previous == record and broker_id not in state.fenced_brokers:
         return _registered([])
@@ -348,7 +350,9 @@ def register_replica_actor(image: MetadataImage, request: RegisterReplicaActor) 
         return _registered([])
     is_clean = not request.unclean and previous in ("", request.previous_incarnation)
     rule = partitions.on_clean_restart if is_clean else partitions.on_unclean_restart
-    records: list[Record] = [ReplicaActorRecord(*key, request.incarnation, request.host, request.port, request.release)]
+    records: list[Record] = [
+        ReplicaActorRecord(*key, request.incarnation, request.host, request.port, request.release, request.external)
+    ]
     logs = None if request.logs is None else set(request.logs)
     for _, partition in state.partitions_on(*key):
         # A slot that registers for the first time has no logs yet, unless a change of the pool size gave it some.
@@ -368,7 +372,9 @@ def register_group_actor(image: MetadataImage, request: RegisterGroupActor) -> C
     _check_process(image, (request.broker_id, GROUPS), request.incarnation, request.release)
     if request.broker_id not in image.state.brokers:
         raise BrokerNotAvailable(f"Broker {request.broker_id} has not registered yet.")
-    record = GroupActorRecord(request.broker_id, request.incarnation, request.host, request.port, request.release)
+    record = GroupActorRecord(
+        request.broker_id, request.incarnation, request.host, request.port, request.release, request.external
+    )
     return _registered([] if image.state.group_actors.get(request.broker_id) == record else [record])
 
 

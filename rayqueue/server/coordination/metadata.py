@@ -87,6 +87,8 @@ class BrokerRecord(_Record, frozen=True, tag=2):
         node_id: The id of the Ray node.
         pool_size: The number of replica actors. Their slots are 0 to `pool_size - 1`.
         zone: The availability zone of the node, or "".
+        external: The advertised host and port of the external listener, or None. `host` and `port` are those of the
+            internal listener. The registrations of the other processes have the same fields.
     """
 
     broker_id: int
@@ -98,6 +100,7 @@ class BrokerRecord(_Record, frozen=True, tag=2):
     pool_size: int
     zone: str = ""
     release: Release = THIS_RELEASE
+    external: tuple[str, int] | None = None
 
 
 class BrokerFencingRecord(_Record, frozen=True, tag=3):
@@ -116,6 +119,7 @@ class ReplicaActorRecord(_Record, frozen=True, tag=4):
     host: str
     port: int
     release: Release = THIS_RELEASE
+    external: tuple[str, int] | None = None
 
 
 class TopicRecord(_Record, frozen=True, tag=5):
@@ -317,6 +321,7 @@ class CoordinatorRecord(_Record, frozen=True, tag=11):
     port: int
     node_id: str
     release: Release = THIS_RELEASE
+    external: tuple[str, int] | None = None
 
     @property
     def voter(self) -> Voter:
@@ -348,6 +353,7 @@ class GroupActorRecord(_Record, frozen=True, tag=14):
     host: str
     port: int
     release: Release = THIS_RELEASE
+    external: tuple[str, int] | None = None
 
 
 class BrokerDrainRecord(_Record, frozen=True, tag=15):

@@ -10,12 +10,13 @@ from rayqueue.errors import InvalidReplicaAssignment, InvalidReplicationFactor
 from rayqueue.protocol.controller import DrainReason
 from rayqueue.server.coordination.metadata import ActorKey, ClusterState
 
-# If `port` is set, broker i listens on port + i. The other processes add these offsets.
+# If a listener has a first port, broker i listens on that port + i. The other processes add these offsets.
 GROUPS_PORT_OFFSET = 500
 CONSOLE_PORT_OFFSET = 999
 COORDINATOR_PORT_OFFSET = 1_000
 REPLICA_PORT_OFFSET = 1_016
-PORT_MAX = 60_000
+# The smallest distance between the first ports of the two listeners. It is enough for 61 brokers with 16 actors.
+LISTENER_PORT_DISTANCE = 2_000
 # The maximum number of replica actors per broker, if that number is derived from the number of cores.
 DEFAULT_POOL_SIZE_MAX = 16
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
+from rayqueue.config.listeners import PORT_MAX
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.protections import weakening_changes
 from rayqueue.errors import ConfigError
@@ -34,7 +35,7 @@ from rayqueue.server.coordination.metadata import (
     effective_configs,
 )
 from rayqueue.server.coordination.partitions import check_min_insync, clear_elrs
-from rayqueue.server.coordination.placement import PORT_MAX
+from rayqueue.server.coordination.placement import LISTENER_PORT_DISTANCE
 from rayqueue.server.coordination.topics import check_effective_settings, normalize_overrides, request_limit
 
 TOKEN = "token"
@@ -91,7 +92,8 @@ def plan_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
             "config={'token': ...} or -c token=TOKEN."
         )
     changed, token = _change_by_start(state, request), TokenSource.SUPPLIED if request.has_token else stored.token
-    if token is TokenSource.NONE and not is_loopback(changed.config(), request.on_network):
+    config = changed.config()
+    if token is TokenSource.NONE and (config.has_external_listener or not is_loopback(config, request.on_network)):
         token = TokenSource.GENERATED
     planned = replace(
         changed,
@@ -104,7 +106,7 @@ def plan_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
 
 
 def is_loopback(config: BrokerConfig, on_network: bool) -> bool:
-    """Returns whether a cluster is reachable only from its own machine. `on_network` is that of `StartSettings`."""
+    """Returns whether the internal listener serves only its own machine. `on_network` is that of `StartSettings`."""
     return not on_network if config.listen_host is None else config.listen_host in LOOPBACK_HOSTS
 
 
@@ -210,9 +212,15 @@ def _check_cluster(config: BrokerConfig) -> None:
         raise ConfigError("partition.by cannot be set for the whole cluster. Set it on the topic.")
     factor = config.default_replication_factor or DEFAULT_REPLICAS_MAX
     check_min_insync(config.topic_defaults.get(MIN_INSYNC_REPLICAS), factor, "the cluster (default.replication.factor)")
-    if config.port > PORT_MAX:
+    for name, port in (("port", config.port), ("external.port", config.external_port)):
+        if port > PORT_MAX:
+            raise ConfigError(
+                f"{name} must be at most {PORT_MAX}, not {port}, because the other processes use the ports above it."
+            )
+    if config.port and config.external_port and abs(config.port - config.external_port) < LISTENER_PORT_DISTANCE:
         raise ConfigError(
-            f"port must be at most {PORT_MAX}, not {config.port}, because the other processes use the ports above it."
+            f"port ({config.port}) and external.port ({config.external_port}) must differ by at least "
+            f"{LISTENER_PORT_DISTANCE}, because the other processes use the ports above them."
         )
 
 

@@ -44,11 +44,13 @@ from rayqueue.format.schema_changes import SchemaDefinition
 from rayqueue.format.schemas import opaque_columns, rejecting_invalid_schemas, serialize_schema
 from rayqueue.format.type_text import format_schema, parse_schema
 from rayqueue.net.addresses import format_address
+from rayqueue.net.listener import Listener
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Request, decode, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ErrorCode, broker_of, error_code, node_id, slot_of
 from rayqueue.protocol.kafka.codec import Message
+from rayqueue.server.address_book import AddressBook
 from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Topic, effective_configs
 from rayqueue.server.coordination.topics import topic_size
 from rayqueue.server.kafka.metadata_apis import describe_topic, missing_topic_code, replica_nodes
@@ -333,7 +335,7 @@ class AdminApis:
             try:
                 if len(results) >= MAX_DESCRIBED_RESOURCES:
                     raise ProtocolError(f"A request can describe at most {MAX_DESCRIBED_RESOURCES} resources.")
-                entries = self._settings_of(kind, name)
+                entries = self._settings_of(kind, name, request.connection.listener)
                 if kind == Resource.TOPIC and (topic := self._loader.state.topics[name]).typed:
                     entries += await self._server.actor.run_blocking(_schema_settings, topic.schema)
             except RayQueueError as error:
@@ -349,7 +351,7 @@ class AdminApis:
             results.append({**resource, "configs": entries})
         return {"results": results}
 
-    def _settings_of(self, kind: int, name: str) -> list[Message]:
+    def _settings_of(self, kind: int, name: str, listener: Listener) -> list[Message]:
         state = self._loader.state
         if kind == Resource.TOPIC:
             check_topic_name(name)
@@ -364,9 +366,9 @@ class AdminApis:
         actor = next((actor for key, actor in state.replica_actors.items() if str(node_id(*key)) == name), None)
         if actor is None:
             raise ProtocolError(f"The cluster has no node with the id {name!r}.")
-        protocol = ("SASL_" if self._server.actor.options.token else "") + self._config.security_protocol
+        protocol = ("SASL_" if self._server.actor.options.token else "") + ("SSL" if listener.tls else "PLAINTEXT")
         identity = {
-            "advertised.listeners": f"{protocol}://{format_address(actor.host, actor.port)}",
+            "advertised.listeners": f"{protocol}://{format_address(*AddressBook(state, listener).address_of(actor))}",
             "broker.id": name,
             "node.id": name,
         }
@@ -394,7 +396,7 @@ class AdminApis:
                 changes |= _changed_settings(entries, GroupConfig.find, overrides, self._config)
                 await calls.call(rpc.ALTER_GROUP_CONFIG, rpc.AlterGroupConfigRequest(name, changes, validate_only))
                 return {}
-            self._settings_of(kind, name)  # Raises an error if the resource does not exist.
+            self._settings_of(kind, name, request.connection.listener)  # It raises an error for a missing resource.
             # In Kafka, AlterConfigs keeps the static settings of a broker. Here, it keeps all that the request lacks.
             defaults = effective_configs({}, state.topic_defaults, 1)
             if changes := _changed_settings(entries, BrokerConfig.find_any, defaults, self._config):

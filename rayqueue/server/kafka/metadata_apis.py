@@ -18,6 +18,7 @@ from rayqueue.protocol.groups import FindGroupCoordinatorRequest
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import NO_NODE, NO_TOPIC_ID, ErrorCode, UnknownTopicId, node_id
 from rayqueue.protocol.kafka.codec import Message
+from rayqueue.server.address_book import NO_ADDRESS, AddressBook
 from rayqueue.server.cluster_service import ClusterService, find_group_coordinator
 from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, ReplicaActorRecord, Topic
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
@@ -57,7 +58,7 @@ class MetadataApis:
         topics = [await self._describe_requested(key, errors) async for key in in_steps(keys)]
         if request.body.get("include_topic_authorized_operations"):
             topics = [topic | {"topic_authorized_operations": apis.TOPIC_OPERATIONS} for topic in topics]
-        return {**_describe_nodes(self._loader.state), **_cluster_operations(request), "topics": topics}
+        return {**_describe_nodes(self._loader.state, request), **_cluster_operations(request), "topics": topics}
 
     async def _create_missing(self, names: list[str]) -> dict[str, int]:
         """Creates topics if `auto.create.topics.enable` is set, and returns the error codes of the failures."""
@@ -85,7 +86,7 @@ class MetadataApis:
                 "error_code": ErrorCode.MISMATCHED_ENDPOINT_TYPE if is_known else ErrorCode.UNSUPPORTED_ENDPOINT_TYPE,
                 "error_message": "The coordinators do not accept Kafka clients. Use bootstrap.servers.",
             }
-        response = _describe_nodes(self._loader.state) | _cluster_operations(request)
+        response = _describe_nodes(self._loader.state, request) | _cluster_operations(request)
         response["brokers"] = [{**node, "broker_id": node["node_id"]} for node in response["brokers"]]
         return response
 
@@ -98,10 +99,10 @@ class MetadataApis:
                 await self._cluster.find_group_coordinator(lookup, COORDINATOR_TOPICS[key_type])
             except RayQueueError as error:  # This call only creates the internal topic and waits for a failover.
                 log.debug("Failed to find the coordinator of %r: %s", keys[0], error)
-        coordinators = [self._coordinator_of(key, key_type) async for key in in_steps(keys)]
+        coordinators = [self._coordinator_of(key, key_type, request) async for key in in_steps(keys)]
         return {"coordinators": coordinators} if "coordinator_keys" in request.body else coordinators[0]
 
-    def _coordinator_of(self, key: str, key_type: int) -> Message:
+    def _coordinator_of(self, key: str, key_type: int, request: KafkaRequest) -> Message:
         """Returns the node that leads the key's partition of an internal topic. It forwards the key's requests."""
         failure = {"key": key, "node_id": NO_NODE, "port": -1}
         if (topic := COORDINATOR_TOPICS.get(key_type)) is None:
@@ -113,10 +114,11 @@ class MetadataApis:
             return {**failure, "error_code": error.code, "error_message": str(error)}
         state = self._loader.state
         leader = _online_leader(state, state.topics[topic].partitions[address.shard])
-        if leader is None:
+        addresses = AddressBook(state, request.connection.listener)
+        if leader is None or addresses.address_of(leader) == NO_ADDRESS:
             message = f"The leader of {topic}-{address.shard} is offline."
             return {**failure, "error_code": GroupCoordinatorNotAvailable.code, "error_message": message}
-        return {"key": key, **_describe_node(leader)}
+        return {"key": key, **_describe_node(leader, addresses)}
 
 
 def missing_topic_code(name: str) -> int:
@@ -167,10 +169,12 @@ def _online_leader(state: ClusterState, partition: PartitionRecord) -> ReplicaAc
     return state.leader_actor(partition) if state.is_online(partition, partition.leader) else None
 
 
-def _describe_nodes(state: ClusterState) -> Message:
+def _describe_nodes(state: ClusterState, request: KafkaRequest) -> Message:
     """Lists the unfenced nodes. Any of them accepts admin requests, so the first one is named as the controller."""
     actors = [actor for key, actor in state.replica_actors.items() if key not in state.fenced_actors]
-    nodes = sorted(map(_describe_node, actors), key=lambda node: node["node_id"])
+    addresses = AddressBook(state, request.connection.listener)
+    nodes = [_describe_node(actor, addresses) for actor in actors if addresses.address_of(actor) != NO_ADDRESS]
+    nodes.sort(key=lambda node: node["node_id"])
     return {
         "cluster_id": state.cluster_id,
         "controller_id": nodes[0]["node_id"] if nodes else NO_NODE,
@@ -178,10 +182,11 @@ def _describe_nodes(state: ClusterState) -> Message:
     }
 
 
-def _describe_node(actor: ReplicaActorRecord) -> Message:
+def _describe_node(actor: ReplicaActorRecord, addresses: AddressBook) -> Message:
+    host, port = addresses.address_of(actor)
     return {
         "node_id": node_id(actor.broker_id, actor.slot),
-        "host": actor.host,
-        "port": actor.port,
+        "host": host,
+        "port": port,
         "rack": f"broker-{actor.broker_id}",
     }

@@ -1,6 +1,6 @@
 """The connections of Kafka clients: version negotiation, SASL, dispatching, and the order of responses.
 
-Kafka clients use the same listener as native ones. The API key of the first request shows which protocol a connection
+Kafka clients use the same listeners as native ones. The API key of the first request shows which protocol a connection
 speaks. The frames have this layout, in which only flexible versions have tagged fields (KIP-482):
 
     request      size i32 | API key i16 | API version i16 | correlation id i32 | client id | tagged fields | body
@@ -360,7 +360,8 @@ class KafkaSession:
         self._sasl_version = None
         fields = credentials.split(b"\0", 2)
         try:
-            self._actor.server.authenticate(fields[2].decode(errors="replace") if len(fields) == 3 else "")
+            password = fields[2].decode(errors="replace") if len(fields) == 3 else ""
+            self._actor.server.authenticate(password, self._connection.listener)
         except AuthenticationError:
             log.info("Rejected the Kafka client %r, which sent a wrong password", self._connection)
             raise AuthenticationError(

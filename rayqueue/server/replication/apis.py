@@ -142,19 +142,20 @@ class ReplicaApis:
 
     Args:
         manager: The partitions.
-        server: The listener.
-        data_directory: The response to `LOCATE_DATA`.
+        server: The server of the process.
+        data_directory: The response to `LOCATE_DATA` on the internal listener.
     """
 
     def __init__(self, manager: ReplicaManager, server: Server, data_directory: rpc.DataDirectory) -> None:
         self._manager = manager
         self._server = server
+        self._data_directory = data_directory
         server.register_callback(rpc.PRODUCE, self._start_producing)
         server.register_callback(rpc.SHARE_MEMORY, self._share_memory)
         server.register_callback(rpc.FETCH, self._start_fetching)
         server.register_callback(rpc.REPLICATE, self._start_replicating)
         server.register(WRITE_MARKERS, self._write_markers)
-        server.register(rpc.LOCATE_DATA, lambda _: data_directory)
+        server.register_with_caller(rpc.LOCATE_DATA, self._locate_data)
         server.register(rpc.VERIFY_BATCH, self._verify_batch)
         server.register(rpc.LIST_OFFSETS, self._list_offsets)
         server.register(rpc.FIND_TIMESTAMPS, self._find_timestamps)
@@ -210,6 +211,9 @@ class ReplicaApis:
         return rpc.ProduceResponse(await self._manager.write_markers(request.markers, request.timeout_ms))
 
     # Queries
+
+    async def _locate_data(self, caller: ServerConnection, _: Empty) -> rpc.DataDirectory:
+        return self._data_directory if caller.listener.is_internal else rpc.DataDirectory("", "")
 
     async def _verify_batch(self, request: rpc.VerifyBatchRequest) -> Empty:
         await self._manager.get_partition(request.topic_id, request.partition).verify(request.offset)

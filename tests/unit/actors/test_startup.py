@@ -287,7 +287,9 @@ def test_configured_ports_are_distinct_for_different_pool_sizes():
     config = BrokerConfig.parse({"port": 9000})
     brokers = [BrokerOptions(**common, config=config, broker_id=i, pool_size=n) for i, n in enumerate([16, 2, 8])]
     ports = [
-        port for one in brokers for port in (one.port, one.groups_port, *map(one.replica_port, range(one.pool_size)))
+        port
+        for one in brokers
+        for port in (one.port_offset, one.groups_port_offset, *map(one.replica_port_offset, range(one.pool_size)))
     ]
     assert len(set(ports)) == len(ports)
 

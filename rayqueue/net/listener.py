@@ -1,0 +1,67 @@
+"""The listeners of a server. A connection belongs to one, which decides what it may do and which addresses it gets.
+
+The *internal* listener serves the cluster's own processes, and the clients on the cluster's network. The *external*
+listener serves only clients. It has its own ports, TLS settings and advertised addresses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import socket
+import ssl
+from collections.abc import Callable
+
+LISTEN_BACKLOG = 1024
+
+
+class ListenerName(enum.StrEnum):
+    """The kinds of listener."""
+
+    INTERNAL = "internal"
+    EXTERNAL = "external"
+
+
+def listening_socket(host: str, port: int) -> socket.socket:
+    """Returns a socket that listens at an address. Raises the same errors as `Listener.open`."""
+    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    dual_stack = host == "::" and socket.has_dualstack_ipv6()
+    return socket.create_server(address[:2], family=family, backlog=LISTEN_BACKLOG, dualstack_ipv6=dual_stack)
+
+
+class Listener:
+    """One way into a process.
+
+    Attributes:
+        name: The kind of listener.
+        tls: The TLS context for new connections, or None for plaintext.
+        port: The port that it listens on, or 0 before `open`.
+    """
+
+    def __init__(self, name: ListenerName, tls: ssl.SSLContext | None = None) -> None:
+        self.name = name
+        self.tls = tls
+        self.port = 0
+        self._server: asyncio.AbstractServer | None = None
+
+    @property
+    def is_internal(self) -> bool:
+        """Whether a peer can be a member of the cluster, and can share files and memory with this process."""
+        return self.name is ListenerName.INTERNAL
+
+    async def open(self, host: str, port: int, new_protocol: Callable[[], asyncio.BaseProtocol]) -> int:
+        """Starts accepting connections, and returns the port. With port 0, the operating system picks one.
+
+        Raises:
+            OSError: The port is in use, or the host is not an address of this machine.
+        """
+        sock = listening_socket(host, port)
+        self._server = await asyncio.get_running_loop().create_server(new_protocol, sock=sock, backlog=LISTEN_BACKLOG)
+        self.port = sock.getsockname()[1]
+        return self.port
+
+    def close(self) -> None:
+        """Stops accepting connections. The open ones are not affected."""
+        if self._server is not None:
+            self._server.close()
+            self._server = None
