@@ -36,6 +36,7 @@ from rayqueue.config.broker import BrokerConfig, LiveConfig
 from rayqueue.config.settings import Scope
 from rayqueue.errors import (
     BrokerNotAvailable,
+    ConfigError,
     ProcessReplaced,
     RayQueueError,
     RequestTimeout,
@@ -47,7 +48,7 @@ from rayqueue.health.disk_probe import CheckRoom, DiskProbe
 from rayqueue.net.connection import Allocator, Connector
 from rayqueue.net.listener import Listener
 from rayqueue.net.server import Server, allocate_lazily
-from rayqueue.net.tls import TlsContexts, load_contexts
+from rayqueue.net.tls import FileVersions, TlsContexts, file_versions, load_contexts, tls_files
 from rayqueue.protocol.api import Api, Empty, Identity
 from rayqueue.protocol.controller import Registered
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE
@@ -86,6 +87,7 @@ PORT_RETRY_S = 0.1
 PORT_WAIT_S = 10.0
 # The loop shows the supervisor that it runs at least this often, so every valid hang timeout can apply at any time.
 LOCK_HEARTBEAT_MAX_S = 0.5
+CERTIFICATE_CHECK_INTERVAL_S = 5.0
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -161,6 +163,7 @@ class Actor(ABC, Generic[Options]):
         self._started_ms = wall_ms()
         self._stored_level = FIRST_LEVEL  # No release is too old for this level, so it needs no file.
         self._status: tuple[str, BaseException | None] = ("starting", None)
+        self._certificate_problem = ""
         self._locks: list[ProcessLock] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closing: asyncio.Task[None] | None = None
@@ -228,7 +231,7 @@ class Actor(ABC, Generic[Options]):
             pid=os.getpid(),
             incarnation=self.incarnation,
             state=state,
-            problem="" if error is None else str(error),
+            problem=self._certificate_problem if error is None else str(error),
             error=0 if error is None else error.code if isinstance(error, RayQueueError) else RayQueueError.code,
             host=self.options.advertised_host,
             port=self.port,
@@ -369,8 +372,29 @@ class Actor(ABC, Generic[Options]):
             await self.open_port(server.external, listen, f"external-{name}", port)
 
     async def load_certificates(self) -> None:
-        """Reads the TLS files. It must precede the first connection in either direction."""
-        self.use_certificates(await self.retry(lambda: self.run_blocking(load_contexts, self.config)))
+        """Reads the TLS files, and reads them again whenever they change. It must precede the first connection."""
+        if paths := tls_files(self.config):
+            versions = await self.run_blocking(file_versions, paths)
+            self.use_certificates(await self.retry(lambda: self.run_blocking(load_contexts, self.config)))
+            self.spawn(self._reload_certificates(versions))
+
+    async def _reload_certificates(self, loaded: FileVersions) -> None:
+        # The files can be on another disk, so they must not delay the operations in the disk pool.
+        while True:
+            await asyncio.sleep(CERTIFICATE_CHECK_INTERVAL_S)
+            versions = await asyncio.to_thread(file_versions, tls_files(self.config))
+            if versions == loaded and not self._certificate_problem:
+                continue
+            try:
+                self.use_certificates(await asyncio.to_thread(load_contexts, self.config))
+            except ConfigError as error:  # For example, a renewal has replaced the certificate but not yet the key.
+                problem = f"The process still uses its previous TLS files. {error}"
+                if problem != self._certificate_problem:
+                    log.warning("%s", problem)
+                self._certificate_problem = problem
+            else:
+                log.info("The %s has reloaded its TLS files", self._name)
+                loaded, self._certificate_problem = versions, ""
 
     def use_certificates(self, contexts: TlsContexts) -> None:
         """Makes new connections use these contexts."""

@@ -7,6 +7,7 @@ like the other processes of a broker, and its registration publishes its address
 from __future__ import annotations
 
 import logging
+import ssl
 from typing import Any
 
 from aiohttp import web
@@ -16,6 +17,7 @@ from rayqueue.console.app import create_app
 from rayqueue.console.connection import MAX_URL_BYTES, HttpConnections
 from rayqueue.console.context import ConsoleContext
 from rayqueue.net.server import Server
+from rayqueue.net.tls import TlsContexts
 from rayqueue.protocol.controller import REGISTER_CONSOLE, RegisterConsole
 from rayqueue.server.coordination.metadata import CONSOLE, ClusterState, Record
 from rayqueue.server.options import BrokerOptions, console_url
@@ -89,6 +91,11 @@ class Console(BrokerActor):
         await self.register(REGISTER_CONSOLE, request)
         log.info("The console is listening at %s", console_url(options.config, options.advertised_host, self.port))
         self.set_running()
+
+    def use_certificates(self, contexts: TlsContexts) -> None:
+        if contexts.internal is not None:
+            contexts.internal.verify_mode = ssl.CERT_NONE  # Browsers and Prometheus log in without a certificate.
+        super().use_certificates(contexts)
 
     async def close(self) -> None:
         await self._http.stop()

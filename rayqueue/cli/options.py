@@ -40,6 +40,8 @@ class ConnectionOptions:
     token: str | None
     security_protocol: str
     ssl_ca_location: str | None
+    ssl_certificate_location: str | None = None
+    ssl_key_location: str | None = None
 
     @property
     def through_ray(self) -> bool:
@@ -63,6 +65,8 @@ class ConnectionOptions:
             "token": self.token,
             "security.protocol": self.security_protocol,
             "ssl.ca.location": self.ssl_ca_location,
+            "ssl.certificate.location": self.ssl_certificate_location,
+            "ssl.key.location": self.ssl_key_location,
         }
 
     def admin(self) -> AdminClient:
@@ -162,7 +166,7 @@ def connection_options(command: F) -> F:
         envvar="RAYQUEUE_SECURITY_PROTOCOL",
         type=click.Choice(["plaintext", "ssl"], case_sensitive=False),
         help="Use ssl if the brokers in --bootstrap-servers use TLS. Default: $RAYQUEUE_SECURITY_PROTOCOL, or else ssl "
-        "if a CA file is given.",
+        "if a CA file or a certificate is given.",
     )
     @click.option(
         "--ssl-ca-location",
@@ -170,6 +174,20 @@ def connection_options(command: F) -> F:
         metavar="FILE",
         help="PEM file with the CA certificates that verify the brokers. Default: $RAYQUEUE_SSL_CA_LOCATION, or else "
         "the file is found through Ray, or the system's certificates apply.",
+    )
+    @click.option(
+        "--ssl-certificate-location",
+        envvar="RAYQUEUE_SSL_CERTIFICATE_LOCATION",
+        metavar="FILE",
+        help="PEM file with the client's certificate chain, if the brokers ask for one. Default: "
+        "$RAYQUEUE_SSL_CERTIFICATE_LOCATION.",
+    )
+    @click.option(
+        "--ssl-key-location",
+        envvar="RAYQUEUE_SSL_KEY_LOCATION",
+        metavar="FILE",
+        help="PEM file with the unencrypted key of that certificate. Default: $RAYQUEUE_SSL_KEY_LOCATION, or else the "
+        "key is in the certificate file.",
     )
     @name_option
     @functools.wraps(command)
@@ -179,11 +197,15 @@ def connection_options(command: F) -> F:
         token: str | None,
         security_protocol: str | None,
         ssl_ca_location: str | None,
+        ssl_certificate_location: str | None,
+        ssl_key_location: str | None,
         cluster: str,
         **kwargs: Any,
     ) -> Any:
-        protocol = security_protocol or ("ssl" if ssl_ca_location else "plaintext")
-        connection = ConnectionOptions(bootstrap_servers, cluster, token, protocol, ssl_ca_location)
+        protocol = security_protocol or ("ssl" if ssl_ca_location or ssl_certificate_location else "plaintext")
+        connection = ConnectionOptions(
+            bootstrap_servers, cluster, token, protocol, ssl_ca_location, ssl_certificate_location, ssl_key_location
+        )
         return command(*args, connection=connection, **kwargs)
 
     return wrapper  # type: ignore[return-value]

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from rayqueue.config.listeners import TlsSettings, host_per_node, port_per_node
+from rayqueue.config.listeners import CLIENT_AUTH_MODES, TlsSettings, host_per_node, port_per_node
 from rayqueue.config.settings import (
     INT32_MAX,
     Config,
@@ -146,8 +146,8 @@ class BrokerConfig(Config, kind="broker"):
     ssl_ca_location: str | None = setting(
         None,
         optional(path),
-        "Path of the PEM file with the CA certificates that the processes use to verify each other, on every node. If "
-        "it is not set, they use the system's CA certificates.",
+        "Path of the PEM file with the CA certificates that verify the processes and the certificates of clients, on "
+        "every node. If it is not set, the processes verify each other with the system's CA certificates.",
         scope=Scope.NODE,
     )
     ssl_certificate_location: str | None = setting(
@@ -162,6 +162,14 @@ class BrokerConfig(Config, kind="broker"):
         optional(path),
         "Path of the PEM file with the certificate's unencrypted private key, on every node. If it is not set, the "
         "key must be in the certificate file.",
+        scope=Scope.NODE,
+    )
+    ssl_client_auth: str = setting(
+        "none",
+        one_of(*CLIENT_AUTH_MODES),
+        "Whether the internal listener asks for a client certificate: `none`, `requested` if a client may connect "
+        "without one, or `required`. The listener verifies the certificate with `ssl.ca.location`. With `required`, "
+        "the node's certificate must be valid for client authentication too.",
         scope=Scope.NODE,
     )
     advertised_host: str | None = setting(
@@ -214,6 +222,20 @@ class BrokerConfig(Config, kind="broker"):
         optional(path),
         "Path of the PEM file with the unencrypted private key of `external.ssl.certificate.location`, on every node. "
         "If it is not set, the key must be in the certificate file.",
+        scope=Scope.NODE,
+    )
+    external_ssl_ca_location: str | None = setting(
+        None,
+        optional(path),
+        "Path of the PEM file with the CA certificates that verify the certificates of clients on the external "
+        "listener, on every node. If it is not set, it is `ssl.ca.location`.",
+        scope=Scope.NODE,
+    )
+    external_ssl_client_auth: str | None = setting(
+        None,
+        optional(one_of(*CLIENT_AUTH_MODES)),
+        "Whether the external listener asks for a client certificate: `none`, `requested` if a client may connect "
+        "without one, or `required`. If it is not set, it is `ssl.client.auth`.",
         scope=Scope.NODE,
     )
     console_enable: bool = setting(
@@ -424,9 +446,15 @@ class BrokerConfig(Config, kind="broker"):
         if self.security_protocol == "SSL" and self.ssl_certificate_location is None:
             raise ConfigError("security.protocol=SSL requires ssl.certificate.location.")
         tls_files = self.ssl_ca_location or self.ssl_certificate_location or self.ssl_key_location
-        if tls_files and self.security_protocol != "SSL":
+        if (tls_files or self.ssl_client_auth != "none") and self.security_protocol != "SSL":
             raise ConfigError("The ssl.* settings require security.protocol=SSL. Without it, nothing is encrypted.")
         self._check_external_listener()
+        for tls in filter(None, (self.internal_tls, self.external_tls)):
+            if tls.client_auth != "none" and tls.ca_location is None:
+                raise ConfigError(
+                    f"{tls.prefix}ssl.client.auth={tls.client_auth} requires {tls.prefix}ssl.ca.location, because the "
+                    "listener would otherwise accept the certificates of every public CA."
+                )
 
     def _check_external_listener(self) -> None:
         if (self.external_port or self.external_listen_host) and not self.has_external_listener:
@@ -439,7 +467,8 @@ class BrokerConfig(Config, kind="broker"):
             raise ConfigError("external.ssl.key.location requires external.ssl.certificate.location.")
         if self.external_security_protocol == "SSL" and self.external_tls is None:
             raise ConfigError("external.security.protocol=SSL requires external.ssl.certificate.location.")
-        if self.external_tls is None and self.external_ssl_certificate_location:
+        tls_files = self.external_ssl_certificate_location or self.external_ssl_ca_location
+        if (tls_files or self.external_ssl_client_auth not in (None, "none")) and self.external_tls is None:
             raise ConfigError(
                 "The external.ssl.* settings require external.security.protocol=SSL. Without it, nothing is encrypted."
             )
@@ -454,7 +483,9 @@ class BrokerConfig(Config, kind="broker"):
         """The TLS settings of the internal listener, or None if it is not encrypted."""
         if self.ssl_certificate_location is None:
             return None
-        return TlsSettings(self.ssl_certificate_location, self.ssl_key_location, self.ssl_ca_location)
+        return TlsSettings(
+            self.ssl_certificate_location, self.ssl_key_location, self.ssl_ca_location, self.ssl_client_auth
+        )
 
     @property
     def external_tls(self) -> TlsSettings | None:
@@ -464,7 +495,15 @@ class BrokerConfig(Config, kind="broker"):
             certificate, key = self.ssl_certificate_location, self.ssl_key_location
         if certificate is None or (self.external_security_protocol or self.security_protocol) != "SSL":
             return None
-        return TlsSettings(certificate, key, self.ssl_ca_location, "external.")
+        ca = self.external_ssl_ca_location or self.ssl_ca_location
+        return TlsSettings(certificate, key, ca, self.external_ssl_client_auth or self.ssl_client_auth, "external.")
+
+    @property
+    def node_certificate(self) -> tuple[str | None, str | None]:
+        """The certificate and the key that code on a node presents to the internal listener, if that requires one."""
+        if self.ssl_client_auth != "required":
+            return None, None
+        return self.ssl_certificate_location, self.ssl_key_location
 
     @classmethod
     def parse(cls, given: Any = None) -> BrokerConfig:

@@ -192,8 +192,8 @@ class CommonConfig(Config, kind="client"):
     ssl_certificate_location: str | None = setting(
         None,
         optional(path),
-        "Path of the PEM file with the client's certificate chain, for a TLS proxy that requires one. The brokers "
-        "authenticate clients by their token.",
+        "Path of the PEM file with the client's certificate chain, for a listener with `ssl.client.auth`. If it is not "
+        "set, `bootstrap.servers` is `auto` and the cluster requires a certificate, the client uses that of its node.",
         aliases=["ssl.certfile"],
     )
     ssl_key_location: str | None = setting(

@@ -15,6 +15,7 @@ from rayqueue.config.settings import Validator, text
 
 # The largest first port of a listener. The processes use the ports above it.
 PORT_MAX = 60_000
+CLIENT_AUTH_MODES = ("none", "requested", "required")
 WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
 
 _PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
@@ -25,12 +26,14 @@ class TlsSettings(NamedTuple):
     """The TLS settings that are in effect for one listener.
 
     Attributes:
+        client_auth: One of `CLIENT_AUTH_MODES`.
         prefix: The start of the names of the listener's settings, for error messages.
     """
 
     certificate_location: str
     key_location: str | None
     ca_location: str | None
+    client_auth: str
     prefix: str = ""
 
 

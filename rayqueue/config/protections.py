@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterable
 
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
+from rayqueue.config.listeners import TlsSettings
 from rayqueue.config.topic import TopicConfig
 
 
@@ -52,9 +53,16 @@ def weakening_changes(before: BrokerConfig, after: BrokerConfig, factors: Iterab
         "security.protocol": before.security_protocol == "SSL" and after.security_protocol != "SSL",
         "external.security.protocol": after.has_external_listener
         and bool(before.external_tls) > bool(after.external_tls),
+        "ssl.client.auth": _stops_requiring_certificates(before.internal_tls, after.internal_tls),
+        "external.ssl.client.auth": after.has_external_listener
+        and _stops_requiring_certificates(before.external_tls, after.external_tls),
         "console.read.only": after.console_read_only < before.console_read_only,
     }
     return sorted({*deleting_changes(old, new), *limits, *(name for name, weakens in changes.items() if weakens)})
+
+
+def _stops_requiring_certificates(before: TlsSettings | None, after: TlsSettings | None) -> bool:
+    return before is not None and after is not None and before.client_auth == "required" != after.client_auth
 
 
 def _is_lower(before: int, after: int) -> bool:

@@ -77,12 +77,15 @@ class ConsoleContext:
     def client_settings(self) -> dict[str, Any]:
         """Returns the settings for a client of the cluster. They contain the client token, never the member token."""
         config = self.options.config
+        certificate, key = config.node_certificate
         return {
             "bootstrap.servers": format_addresses([(one.host, one.port) for one in self.state.brokers_in_use()]),
             "client.id": CLIENT_ID,
             "token": self.options.token,
             "security.protocol": config.security_protocol,
             "ssl.ca.location": config.ssl_ca_location,
+            "ssl.certificate.location": certificate,
+            "ssl.key.location": key,
         }
 
     async def wait_for_topic(self, name: str) -> None:

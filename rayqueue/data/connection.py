@@ -117,4 +117,7 @@ def connect(settings: Mapping[str, Any]) -> Iterator[tuple[MetadataClient, Conne
             connection["token"] = security.token
         if security.tls:
             connection |= {"security_protocol": "SSL", "ssl_ca_location": security.ca_location}
+        if security.certificate_location is not None:
+            connection["ssl_certificate_location"] = security.certificate_location
+            connection["ssl_key_location"] = security.key_location
         yield client, connection

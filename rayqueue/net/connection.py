@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import ssl
 import threading
 from abc import ABC, abstractmethod
@@ -51,6 +52,7 @@ Allocator = Callable[[int], Buffer]
 # The transport reports backpressure when it has buffered this many unsent bytes.
 WRITE_BUFFER_BYTES = 256 * 1024
 
+_CERTIFICATE_ALERT = re.compile(r"_ALERT_(\w*CERTIFICATE\w*|UNKNOWN_CA)")
 _per_thread = threading.local()
 
 
@@ -351,7 +353,8 @@ class ClientConnection(FramedConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None and not self.closed:
-            self.error = BrokerNotAvailable(f"Lost the connection to {self.address}: {exc}")
+            lost = BrokerNotAvailable(f"Lost the connection to {self.address}: {exc}")
+            self.error = certificate_error(self.address, exc) or lost
             if not isinstance(exc, OSError):
                 log.error("Failed to handle a response from %s", self.address, exc_info=exc)
         for _, future in self._calls.values():
@@ -361,12 +364,23 @@ class ClientConnection(FramedConnection):
         super().connection_lost(exc)
 
 
-def untrusted_certificate(address: str, cause: ssl.SSLCertVerificationError) -> AuthenticationError:
-    """Returns the error for a server whose TLS certificate failed verification."""
-    error = AuthenticationError(
-        f"Failed to verify the certificate of {address}: {cause.verify_message.rstrip('.')}. Check ssl.ca.location and "
-        "the names in the certificate."
-    )
+def certificate_error(address: str, cause: Exception) -> AuthenticationError | None:
+    """Returns the error for a connection on which one end has rejected the other's certificate, or else None.
+
+    With TLS 1.3, the server's rejection arrives after the client has completed its handshake.
+    """
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        error = AuthenticationError(
+            f"Failed to verify the certificate of {address}: {cause.verify_message.rstrip('.')}. Check ssl.ca.location "
+            "and the names in the certificate."
+        )
+    elif isinstance(cause, ssl.SSLError) and (alert := _CERTIFICATE_ALERT.search(getattr(cause, "reason", None) or "")):
+        error = AuthenticationError(
+            f"{address} did not accept the client's certificate ({alert[1].lower().replace('_', ' ')}). Set "
+            "ssl.certificate.location to a client certificate from the CA that the listener trusts."
+        )
+    else:
+        return None
     error.__cause__ = cause
     return error
 
@@ -423,10 +437,9 @@ class Connector:
             await asyncio.wait_for(self.open_transport(connection, host, port), timeout_s)
         except TimeoutError:
             raise RequestTimeout(f"Failed to connect to {address} in {timeout_s:.3g} s.") from None
-        except ssl.SSLCertVerificationError as error:
-            raise untrusted_certificate(address, error) from error
         except OSError as error:
-            raise BrokerNotAvailable(f"Failed to connect to {address}: {error}") from error
+            failure = BrokerNotAvailable(f"Failed to connect to {address}: {error}")
+            raise certificate_error(address, error) or failure from error
         request = HandshakeRequest(self._token, self.cluster_id, broker_id, incarnation)
         try:
             remaining_s = max(0.0, deadline - loop.time())

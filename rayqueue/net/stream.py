@@ -185,6 +185,8 @@ class TlsStream(ScheduledStream):
         self._is_established = True
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        if name == "peercert":  # It has been verified. It is None if the peer has not presented a certificate.
+            return self._session.getpeercert() if self._session is not None and self._is_established else default
         return self._context if name == "sslcontext" else super().get_extra_info(name, default)
 
     def write(self, data: Buffer) -> None:

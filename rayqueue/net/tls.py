@@ -1,13 +1,24 @@
-"""Builds the TLS contexts of the servers from their settings. The functions read files, so they can block."""
+"""Builds the TLS contexts of the servers, and detects renewed certificates. The functions access files.
+
+A renewal replaces the contexts instead of changing them. OpenSSL cannot remove a CA from a context, and a failed load
+would leave a context with a certificate that does not match its key.
+"""
 
 from __future__ import annotations
 
+import os
 import ssl
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.listeners import TlsSettings
 from rayqueue.errors import ConfigError
+
+# The inode, the size and the modification time of each file, or None for a file that cannot be accessed.
+FileVersions = list[tuple[int, int, int] | None]
+
+_VERIFY_MODES = {"none": ssl.CERT_NONE, "requested": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
 
 
 class TlsContexts(NamedTuple):
@@ -22,6 +33,25 @@ class TlsContexts(NamedTuple):
     internal: ssl.SSLContext | None
     external: ssl.SSLContext | None
     outgoing: ssl.SSLContext | None
+
+
+def file_versions(paths: Iterable[str | None]) -> FileVersions:
+    """Returns a value that changes when one of the files is written or replaced. It follows symbolic links."""
+    versions: FileVersions = []
+    for path in filter(None, paths):
+        try:
+            status = os.stat(path)
+        except OSError:  # Loading the file reports the reason.
+            versions.append(None)
+        else:
+            versions.append((status.st_ino, status.st_size, status.st_mtime_ns))
+    return versions
+
+
+def tls_files(config: BrokerConfig) -> list[str | None]:
+    """Returns the paths that `load_contexts` may read."""
+    listeners = filter(None, (config.internal_tls, config.external_tls))
+    return [path for one in listeners for path in (one.certificate_location, one.key_location, one.ca_location)]
 
 
 def load_contexts(config: BrokerConfig) -> TlsContexts:
@@ -42,12 +72,17 @@ def _server_context(settings: TlsSettings) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.options |= ssl.OP_NO_RENEGOTIATION  # A peer gets one handshake for each connection.
     _load_certificate(context, settings)
+    context.verify_mode = _VERIFY_MODES[settings.client_auth]
+    if context.verify_mode != ssl.CERT_NONE:
+        _load_authorities(context, settings)
     return context
 
 
 def _outgoing_context(settings: TlsSettings) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _load_authorities(context, settings)
+    if settings.client_auth == "required":
+        _load_certificate(context, settings)
     return context
 
 

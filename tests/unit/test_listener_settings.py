@@ -12,6 +12,7 @@ from rayqueue.server.coordination.settings import StartSettings, plan_start
 from rayqueue.server.options import ExternalOptions, external_options
 
 TLS = {"security.protocol": "SSL", "ssl.certificate.location": "/node.pem", "ssl.key.location": "/node.key"}
+MUTUAL_TLS = {**TLS, "ssl.ca.location": "/ca.pem", "ssl.client.auth": "required"}
 EXTERNAL = {"advertised.host": "queue.example"}
 
 
@@ -51,6 +52,10 @@ def test_advertised_port_of_a_node(setting, shift):
         {**EXTERNAL, "external.port": 9094, "port": 9092},
         {**EXTERNAL, "external.security.protocol": "SSL"},
         {**EXTERNAL, "external.ssl.certificate.location": "/public.pem"},
+        {"ssl.client.auth": "required"},
+        {**TLS, "ssl.client.auth": "requested"},
+        {**EXTERNAL, "external.ssl.client.auth": "required"},
+        {**EXTERNAL, **TLS, "external.ssl.client.auth": "required"},
         {**EXTERNAL, **TLS, "external.ssl.key.location": "/public.key"},
     ],
 )
@@ -71,6 +76,9 @@ def test_external_listener_inherits_the_certificate_together_with_its_key():
     [
         (TLS | EXTERNAL, {"external.security.protocol": "PLAINTEXT"}, ["external.security.protocol"]),
         (TLS, EXTERNAL | {"external.security.protocol": "PLAINTEXT"}, ["external.security.protocol"]),
+        (MUTUAL_TLS, {"ssl.client.auth": "requested"}, ["ssl.client.auth"]),
+        (MUTUAL_TLS | EXTERNAL, {"external.ssl.client.auth": "none"}, ["external.ssl.client.auth"]),
+        (TLS, MUTUAL_TLS, []),
         (TLS, EXTERNAL, []),
         ({}, EXTERNAL, []),
     ],

@@ -413,6 +413,25 @@ async def test_tls_carries_small_and_large_frames(run):
 
 
 @on_both_loops
+async def test_connection_has_the_verified_certificate_of_its_peer(run):
+    async def common_name(caller: ServerConnection, _: Empty) -> str:
+        certificate = caller.transport.get_extra_info("peercert")
+        return "none" if certificate is None else dict(name for (name,) in certificate["subject"])["commonName"]
+
+    api, clients = Api(20_100, "CommonName", Empty, str), trustme.CA()
+    server_tls, client_tls = tls_contexts()
+    server_tls.verify_mode = ssl.CERT_OPTIONAL
+    clients.configure_trust(server_tls)
+    async with serving(tls=server_tls) as server:
+        server.register_with_caller(api, common_name)
+        for expected in ("none", "alice"):
+            connection = await Connector(CLIENT_TOKEN, tls=client_tls).connect(HOST, server.port, TIMEOUT_S)
+            assert await connection.call(api, Empty(), TIMEOUT_S) == expected
+            connection.close()
+            clients.issue_cert("alice.example", common_name="alice").configure_cert(client_tls)
+
+
+@on_both_loops
 async def test_tls_listener_rejects_plaintext(run):
     async with serving(tls=tls_contexts()[0]) as server:
         with pytest.raises((errors.BrokerNotAvailable, errors.ProtocolError)):

@@ -52,7 +52,7 @@ def configured_security(config: CommonConfig) -> Security:
 def discover(config: CommonConfig) -> tuple[str, Security]:
     """Returns the bootstrap servers and the credentials for `config.cluster`. This call can block for seconds.
 
-    The client's own token and CA file take precedence over the cluster's. A client that asks for TLS never falls back
+    The client's own token and TLS files take precedence over the cluster's. A client that asks for TLS never falls back
     to plaintext.
 
     Raises:
@@ -71,6 +71,9 @@ def discover(config: CommonConfig) -> tuple[str, Security]:
     ca_location = own.ca_location
     if ca_location is None and os.access(broker_config.ssl_ca_location or "", os.R_OK):
         ca_location = broker_config.ssl_ca_location
+    certificate, key = broker_config.node_certificate
+    if own.certificate_location is None and os.access(key or certificate or "", os.R_OK):
+        own = own._replace(certificate_location=certificate, key_location=key)
     return servers, own._replace(token=own.token or token, tls=uses_tls, ca_location=ca_location)
 
 

@@ -46,8 +46,9 @@ from rayqueue.client.network.scheduler import MAX_DELAY_S, Future, Operation, Ta
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import BrokerNotAvailable, ClientClosed, ConfigError, RayQueueError, RequestTimeout
 from rayqueue.net import framing
-from rayqueue.net.connection import untrusted_certificate
+from rayqueue.net.connection import certificate_error
 from rayqueue.net.framing import Buffer
+from rayqueue.net.tls import FileVersions, file_versions
 
 log = logging.getLogger("rayqueue.client")
 
@@ -98,13 +99,12 @@ class SocketTransport:
             await self._connect_socket()
             if context is not None:
                 await self._start_tls(context)
-        except ssl.SSLCertVerificationError as error:
-            self._fail(untrusted_certificate(connection.address, error))
         except RayQueueError as error:
             self._fail(error)
         except (OSError, UnicodeError) as error:
             hint = " Check that the cluster uses TLS, or omit security.protocol." if self._tls else ""
-            self._fail(BrokerNotAvailable(f"Failed to connect to {connection.address}: {error}.{hint}"))
+            failure = BrokerNotAvailable(f"Failed to connect to {connection.address}: {error}.{hint}")
+            self._fail(certificate_error(connection.address, error) or failure)
         else:
             self._open = True
             self._flush()
@@ -240,7 +240,10 @@ class SocketTransport:
     # Closing
 
     def _lost(self, error: OSError) -> None:
-        self._fail(BrokerNotAvailable(f"Lost the connection to {self._connection.address}: {error}"))
+        address = self._connection.address
+        self._fail(
+            certificate_error(address, error) or BrokerNotAvailable(f"Lost the connection to {address}: {error}")
+        )
 
     def _fail(self, error: RayQueueError) -> None:
         if self._open and not self._tls and not self._connection.opened.done:
@@ -312,6 +315,8 @@ class Driver(ABC):
         self.forked = False
         self.transports: set[SocketTransport] = set()
         self._tls_context: Future[ssl.SSLContext] | None = None
+        self._tls_versions: FileVersions = []
+        self._valid_tls_context: ssl.SSLContext | None = None
         self._close_abandoned: Callable[[], Operation[Any]] | None = None
         self._abandoned = False
         self.flush_at_exit: Callable[[], Operation[Any]] | None = None
@@ -368,12 +373,20 @@ class Driver(ABC):
         return outcome
 
     async def tls_context(self) -> ssl.SSLContext | None:
-        """Returns the context for new connections, or None for plaintext."""
-        if not self.network.security.tls:
+        """Returns the context for a new connection, or None for plaintext. It reloads files that have changed."""
+        security = self.network.security
+        if not security.tls:
             return None
-        if self._tls_context is None:
-            self._tls_context = self.run_blocking(partial(load_tls_context, self.network.security))
-        return await self._tls_context
+        versions = file_versions([security.ca_location, security.certificate_location, security.key_location])
+        if self._tls_context is None or versions != self._tls_versions:
+            self._tls_context, self._tls_versions = self.run_blocking(partial(load_tls_context, security)), versions
+        try:
+            self._valid_tls_context = await self._tls_context
+        except ConfigError as error:
+            if self._valid_tls_context is None:
+                raise
+            log.warning("The client still uses its previous TLS files. %s", error)
+        return self._valid_tls_context
 
     def manage(
         self,
