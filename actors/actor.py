@@ -244,6 +244,8 @@ class Actor(ABC, Generic[Options]):
             pending_settings=self.pending_settings,
             release=THIS_RELEASE,
             codec=codec.NAME,
+            external_port=self.server.external.port,
+            external=self.external_address,
         )
 
     def call_coroutine(self, function: Callable[[], Awaitable[T]], timeout_s: float = CALL_TIMEOUT_S) -> T:

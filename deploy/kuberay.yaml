@@ -1,5 +1,5 @@
-# Runs rayqueue on Kubernetes with KubeRay 1.6 or later. There are three broker pods, each with a persistent volume, and
-# an autoscaling group of spot GPU workers.
+# Runs rayqueue on Kubernetes with KubeRay 1.6 or later. There are three broker pods, each with a persistent volume and a
+# service, and an autoscaling group of spot GPU workers.
 # This example has not been tested on a Kubernetes cluster. See docs/deployment.md for details.
 #
 # 1. Run `make wheel`, and build an image that has the same Ray version as your clients:
@@ -10,25 +10,29 @@
 #      RUN RAYQUEUE_CODEC=compiled pip install --no-cache-dir /tmp/*.tar.gz
 #
 # 2. Set the image, the sizes, and the node selector of the GPU workers below. To use local disks, add a
-#    storageClassName to the claims.
+#    storageClassName to the claims. If the namespace is not `default`, change it in advertised.host below.
 #
 # 3. Deploy the pods, and start rayqueue when the three broker pods are ready:
 #
 #      kubectl apply -f deploy/kuberay.yaml
 #      kubectl wait raycluster/rayqueue --for=condition=RayClusterProvisioned --timeout=10m
-#      kubectl exec service/rayqueue-head-svc -- rayqueue start --node-selector rayqueue=broker --data-dir /data/rayqueue -c console.port=8092
+#      kubectl exec service/rayqueue-head-svc -- rayqueue start --node-selector rayqueue=broker --data-dir /data/rayqueue -c console.port=8092 -c advertised.host={rayqueue-service}.default.svc -c external.port=19092 -c num.replica.actors=2
 #
 # Volumes: All pods of a worker group mount the same claim, so each broker has its own group of one pod. A recreated
 # pod finds its broker ID and its data on the volume. Do not use ephemeral volumes, which are deleted with the pod.
 #
-# More brokers: Add a claim and a group with the label rayqueue=broker. The new pod gets a broker automatically. Then
-# run `rayqueue broker rebalance`.
+# More brokers: Add a claim, a service and a group with the label rayqueue=broker, and add the new broker's ports to the
+# services. The new pod gets a broker automatically. Then run `rayqueue broker rebalance`.
 #
 # Zones: To spread the replicas over zones, give each broker group a nodeSelector for one zone, and add that zone to its
 # labels as ray.io/availability-zone.
 #
-# Addresses: A recreated pod has a new IP address. Clients in the Ray cluster find it automatically. Give other clients
-# the addresses of all broker pods, and update the list before all of them have changed.
+# Addresses: A recreated pod has a new IP address. Clients in the Ray cluster find it automatically. Other clients use
+# the external listener, for which each pod advertises the name of its service. `rayqueue start` prints these addresses.
+#
+# Clients outside Kubernetes: Give the services the type LoadBalancer, create a DNS name for each of them, and set
+# advertised.host={rayqueue-service}.YOUR_DOMAIN. Mount a certificate for these names from a secret, and set
+# external.security.protocol=SSL and external.ssl.certificate.location. See docs/guides/external-access.md.
 #
 # Console: The web console and the metrics are on port 8092 of one broker pod, whose IP address `rayqueue status` shows.
 # Run `kubectl port-forward POD_NAME 8092` and open http://localhost:8092.
@@ -65,6 +69,52 @@ spec:
     requests:
       storage: 100Gi
 ---
+apiVersion: v1
+kind: List
+items:
+  - apiVersion: v1
+    kind: Service
+    metadata:
+      name: rayqueue-1
+    spec:
+      selector:
+        rayqueue-service: rayqueue-1
+      # Any pod can get any broker ID and any coordinator ID, so every service has the ports of all processes. A pod
+      # listens only on those of its own processes. A coordinator that replaces another one can have the ID 3.
+      ports: &ports
+        - {name: broker-0, port: 19092}
+        - {name: broker-1, port: 19093}
+        - {name: broker-2, port: 19094}
+        - {name: groups-0, port: 19592}
+        - {name: groups-1, port: 19593}
+        - {name: groups-2, port: 19594}
+        - {name: coordinator-0, port: 20092}
+        - {name: coordinator-1, port: 20093}
+        - {name: coordinator-2, port: 20094}
+        - {name: coordinator-3, port: 20095}
+        - {name: replica-0-0, port: 20108}
+        - {name: replica-0-1, port: 20109}
+        - {name: replica-1-0, port: 20110}
+        - {name: replica-1-1, port: 20111}
+        - {name: replica-2-0, port: 20112}
+        - {name: replica-2-1, port: 20113}
+  - apiVersion: v1
+    kind: Service
+    metadata:
+      name: rayqueue-2
+    spec:
+      selector:
+        rayqueue-service: rayqueue-2
+      ports: *ports
+  - apiVersion: v1
+    kind: Service
+    metadata:
+      name: rayqueue-3
+    spec:
+      selector:
+        rayqueue-service: rayqueue-3
+      ports: *ports
+---
 apiVersion: ray.io/v1
 kind: RayCluster
 metadata:
@@ -100,6 +150,7 @@ spec:
       # KubeRay sets these labels on the Ray node and on the pod.
       labels:
         rayqueue: broker
+        rayqueue-service: rayqueue-1
       # The node offers no CPUs, so that Ray runs no tasks next to the broker. The broker does not reserve any.
       rayStartParams:
         num-cpus: "0"
@@ -139,6 +190,7 @@ spec:
       maxReplicas: 1
       labels:
         rayqueue: broker
+        rayqueue-service: rayqueue-2
       rayStartParams:
         num-cpus: "0"
       template:
@@ -157,6 +209,7 @@ spec:
       maxReplicas: 1
       labels:
         rayqueue: broker
+        rayqueue-service: rayqueue-3
       rayStartParams:
         num-cpus: "0"
       template:

@@ -15,6 +15,9 @@ import pytest
 import yaml
 
 from rayqueue.cli.main import cli
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.server.coordination.placement import COORDINATOR_PORT_OFFSET
+from rayqueue.server.options import BrokerOptions, external_options
 
 ROOT = Path(__file__).parents[1]
 CLUSTER_YAML = ROOT / "cluster.yaml"
@@ -95,7 +98,14 @@ CLAIM = fields(
     metadata=fields(name=TEXT),
     spec=fields(accessModes=items({"const": "ReadWriteOnce"}), resources=RESOURCES),
 )
-SCHEMAS = {"RayCluster": RAY_CLUSTER, "PersistentVolumeClaim": CLAIM}
+SERVICE = fields(
+    apiVersion={"const": "v1"},
+    kind={"const": "Service"},
+    metadata=fields(name=TEXT),
+    spec=fields(selector=TEXTS, ports=items(fields(name=TEXT, port=COUNT))),
+)
+SERVICES = fields(apiVersion={"const": "v1"}, kind={"const": "List"}, items=items(SERVICE))
+SCHEMAS = {"RayCluster": RAY_CLUSTER, "PersistentVolumeClaim": CLAIM, "List": SERVICES}
 
 
 @pytest.fixture(scope="module")
@@ -140,6 +150,23 @@ def test_kuberay_selector_matches_three_pods_with_their_own_volumes(manifest: di
         claimed.append(volume["persistentVolumeClaim"]["claimName"])
     assert len(claimed) == 3
     assert sorted(claimed) == sorted(claim["metadata"]["name"] for claim in manifest["PersistentVolumeClaim"])
+
+
+def test_each_broker_pod_advertises_a_service_with_all_ports(manifest: dict[str, list[dict[str, Any]]]) -> None:
+    (command,) = re.findall(r"rayqueue start --.*", KUBERAY.read_text())
+    config = BrokerConfig.parse(dict(re.findall(r" -c (\S+)=(\S+)", command)))
+    common = dict.fromkeys(("name", "data_dir", "listen_host", "advertised_host", "member_token"), "")
+    offsets = {COORDINATOR_PORT_OFFSET + number for number in range(4)}
+    for broker in (BrokerOptions(**common, config=config, coordinators=(), broker_id=number) for number in range(3)):
+        offsets |= {broker.port_offset, broker.groups_port_offset}
+        offsets |= set(map(broker.replica_port_offset, range(config.num_replica_actors)))
+    groups = manifest["RayCluster"][0]["spec"]["workerGroupSpecs"]
+    services = manifest["List"][0]["items"]
+    assert len(services) == 3
+    for service in services:
+        (labels,) = (one["labels"] for one in groups if service["spec"]["selector"].items() <= one["labels"].items())
+        assert external_options(config, "", labels).advertised_host == f"{service['metadata']['name']}.default.svc"
+        assert {one["port"] - config.external_port for one in service["spec"]["ports"]} == offsets
 
 
 def test_ray_autoscaler_can_scale_the_kuberay_gpu_workers_to_zero(manifest: dict[str, list[dict[str, Any]]]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import importlib.metadata
-import ipaddress
 import os
 import platform
 import resource
@@ -25,6 +24,7 @@ from rayqueue.cli.options import ConnectionOptions, connection_options, json_opt
 from rayqueue.cli.output import count_text, size_text
 from rayqueue.config.broker import default_data_dir
 from rayqueue.errors import AuthenticationError, ClusterNotRunning, ConfigError, RayQueueError, UnsupportedVersion
+from rayqueue.net.addresses import is_loopback_host
 from rayqueue.server.data_files import check_data_dir
 
 if TYPE_CHECKING:
@@ -199,16 +199,9 @@ def _connection_failure(error: RayQueueError, connection: ConnectionOptions) -> 
 def _check_token(cluster: ClusterDescription, token: str | None) -> Check:
     if token:
         return Check("token", OK, "accepted")
-    if all(_is_loopback(broker.host) for broker in cluster.brokers):
+    if all(is_loopback_host(broker.host) for broker in cluster.brokers):
         return Check("token", OK, "the brokers accept connections only from this machine")
     return Check("token", OK, "found through Ray")
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _check_health(status: ClusterStatus) -> Iterator[Check]:

@@ -134,6 +134,8 @@ class HealthModel:
             release=report.release.version if report.release else "",
             max_feature_level=report.release.max_level if report.release else 0,
             codec=report.codec,
+            external_port=report.external_port,
+            external_endpoint=format_address(*report.external) if report.external else "",
         )
 
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import textwrap
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import groupby
 from typing import Any
+
+from rayqueue.net.addresses import is_loopback_host, parse_addresses
 
 WIDTH = 100
 # A summary names this many partitions or rejections.
@@ -45,7 +49,7 @@ class ProcessStatus:
         slot: The number of a replica actor within its broker, or -1.
         state: `"running"`, `"starting"`, `"waiting"`, `"failed"`, or `"gone"` if the process does not respond.
         problem: The reason why the process is not running, or `""`.
-        endpoint: The `host:port` that the process listens on, or `""`.
+        endpoint: The `host:port` of its internal listener, or `""`.
         pid: The process id on its node.
         node_id: The id of the Ray node.
         data_dir: The directory that the process uses.
@@ -60,6 +64,8 @@ class ProcessStatus:
         max_feature_level: The highest feature level that this release supports, or 0 if it is unknown.
         codec: `"compiled"` if the process uses the optional extension, `"plain"` if it does not, or `""` if it did not
             respond.
+        external_port: The port that its external listener listens on, or 0.
+        external_endpoint: The `host:port` that this listener advertises, or `""`.
     """
 
     role: str
@@ -81,6 +87,8 @@ class ProcessStatus:
     release: str = ""
     max_feature_level: int = 0
     codec: str = ""
+    external_port: int = 0
+    external_endpoint: str = ""
 
     @property
     def name(self) -> str:
@@ -89,6 +97,35 @@ class ProcessStatus:
             return f"coordinator {self.coordinator_id}" if self.coordinator_id >= 0 else "coordinator"
         suffix = {"broker": "", "replica": f" replica {self.slot}"}.get(self.role, f" {self.role}")
         return f"broker {self.broker_id}{suffix}"
+
+
+@dataclass(frozen=True)
+class NodePorts:
+    """The ports of one listener on one node.
+
+    Attributes:
+        listener: `"external"` or `"internal"`. The port of the web console belongs to the internal listener.
+        node: The host of the node on the cluster's network.
+        ports: The ports that the node's processes listen on, in ascending order.
+        advertised_host: The host that clients connect to.
+        advertised_ports: The ports that clients connect to, in the same order.
+    """
+
+    listener: str
+    node: str
+    ports: list[int]
+    advertised_host: str
+    advertised_ports: list[int]
+
+    @property
+    def summary(self) -> str:
+        """The ports as ranges, with the advertised address first if it differs."""
+        own = f"{self.node} ports {_format_ranges(self.ports)}"
+        if self.advertised_ports != self.ports:
+            return f"{self.advertised_host} ports {_format_ranges(self.advertised_ports)}, forwarded to {own}"
+        if self.advertised_host != self.node:
+            return f"{self.advertised_host} ports {_format_ranges(self.ports)}, forwarded to {self.node}"
+        return own
 
 
 @dataclass(frozen=True)
@@ -256,7 +293,8 @@ class ClusterStatus:
     Attributes:
         name: The name of the cluster, or `""` if it was queried by address.
         cluster_id: The cluster's unique id.
-        bootstrap_servers: The broker addresses for clients.
+        bootstrap_servers: The broker addresses for clients. They are those of the external listener if the cluster has
+            one, unless it was queried through its internal listener.
         needs_token: Whether clients must present the access token.
         data_dir: The data directory on the coordinator's node, or `""` if the cluster was queried by address.
         coordinator_epoch: A number that increases whenever a coordinator becomes active.
@@ -358,6 +396,22 @@ class ClusterStatus:
         return next((process for process in found if process.quorum_role == "active"), found[0])
 
     @property
+    def ports(self) -> list[NodePorts]:
+        """The ports that a firewall must let through. The external port of a process that is gone is not known."""
+        found: defaultdict[tuple[str, str, str], list[tuple[int, int]]] = defaultdict(list)
+        for process in self.processes:
+            if process.endpoint:
+                ((node, port),) = parse_addresses(process.endpoint)
+                found["internal", node, node].append((port, port))
+                if process.external_endpoint:
+                    ((host, advertised_port),) = parse_addresses(process.external_endpoint)
+                    found["external", node, host].append((process.external_port, advertised_port))
+        return [
+            NodePorts(listener, node, sorted(own for own, _ in pairs), host, sorted(other for _, other in pairs))
+            for (listener, node, host), pairs in sorted(found.items())
+        ]
+
+    @property
     def partitions(self) -> int:
         """The total number of partitions."""
         return sum(len(topic.partitions) for topic in self.topics)
@@ -410,7 +464,8 @@ class ClusterStatus:
             {"name": t.name, "typed": t.typed, "partitions": [p.to_dict() for p in t.partitions]} for t in self.topics
         ]
         verdict = {"healthy": self.healthy, "problems": self.problems, "upgrade_advice": self.upgrade_advice}
-        return {**dataclasses.asdict(self), "topics": topics, **verdict, **counts}
+        ports = [dataclasses.asdict(one) for one in self.ports]
+        return {**dataclasses.asdict(self), "topics": topics, "ports": ports, **verdict, **counts}
 
     def format(self, verbose: bool = False) -> str:
         """Format the status as text that fits 100 columns. A longer file path or address is not split.
@@ -446,6 +501,7 @@ class ClusterStatus:
             lines += _wrap(text, prefix, " " * len(prefix))
 
         lines += self._process_details() if verbose else self._process_summary()
+        lines += self._port_summary()
         lines += self._partition_details() if verbose else self._topic_summary()
         groups = [(g.group, g.state, g.members, "-" if g.lag is None else g.lag) for g in self.groups]
         lines += _table(("GROUP", "STATE", "MEMBERS", "LAG"), groups)
@@ -508,6 +564,22 @@ class ClusterStatus:
                 lines += ["", f"{heading}:", *(f"  {p.name:<19} {value}" for p, value in values)]
         return lines
 
+    def _port_summary(self) -> list[str]:
+        """Lists the ports, except those of an internal listener that only its own machine can reach."""
+        lines, ports = [], self.ports
+        for heading, listed in (
+            ("for external clients", [one for one in ports if one.listener == "external"]),
+            (
+                "between the nodes, and for clients on their network",
+                [one for one in ports if one.listener == "internal" and not is_loopback_host(one.node)],
+            ),
+        ):
+            if listed:
+                lines += ["", f"Ports to open {heading}:"]
+            for one in listed:
+                lines += _wrap(one.summary, "  - ", "    ")
+        return lines
+
     def _topic_summary(self) -> list[str]:
         rows = [
             (
@@ -559,6 +631,12 @@ def _utc(timestamp_ms: int) -> str:
 def format_ids(ids: list[int]) -> str:
     """Returns ids as a list with commas."""
     return ",".join(map(str, ids))
+
+
+def _format_ranges(numbers: list[int]) -> str:
+    """Formats ascending numbers as in "1, 3-5"."""
+    runs = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])]
+    return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs)
 
 
 def _replicas(partition: PartitionStatus) -> str:

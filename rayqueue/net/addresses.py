@@ -48,6 +48,14 @@ def format_addresses(addresses: list[tuple[str, int]]) -> str:
     return ",".join(format_address(*address) for address in addresses)
 
 
+def is_loopback_host(host: str) -> bool:
+    """Returns whether `host` is "localhost" or a loopback address."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 @lru_cache(maxsize=1024)
 def may_be_local_host(host: str) -> bool:
     """Returns whether `host` is an address or the name of this machine. Other names are not resolved."""

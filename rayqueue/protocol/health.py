@@ -69,6 +69,8 @@ class ProcessReport(ApiMessage):
             whole cluster.
         release: The release that the process runs, or None if the process did not respond.
         codec: The implementation of `format.codec` that the process uses, "compiled" or "plain".
+        external_port: The port that the external listener listens on, or 0.
+        external: The advertised host and port of that listener, or None.
     """
 
     role: str
@@ -90,6 +92,8 @@ class ProcessReport(ApiMessage):
     pending_settings: list[str] = []
     release: Release | None = None
     codec: str = ""
+    external_port: int = 0
+    external: tuple[str, int] | None = None
 
 
 class ControllerReport(ApiMessage):

@@ -15,6 +15,7 @@ from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinato
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.data_files import MEMBER_TOKEN_FILE, read_token
 from rayqueue.testing import InProcessCluster
+from tests.acceptance.cli_support import Cli
 from tests.acceptance.listener_support import (
     free_first_port,
     kafka_listeners,
@@ -152,6 +153,19 @@ def test_cluster_works_if_only_its_clients_can_reach_the_advertised_addresses(tm
         response = metadata((INTERNAL, port + 1), cluster.token, topic)
         assert response.coordinator_port == 31_000
         assert {partition.port for partition in response.topics[0].partitions} == {31_016, 31_032}
+
+        cli, token = Cli(cluster.internal_bootstrap_servers), ("--token", cluster.token)
+        external, internal = cli.json("status", *token)["ports"]
+        offsets = [0, 1, 500, 501, 1000, 1016, 1032]
+        assert external == {
+            "listener": "external",
+            "node": INTERNAL,
+            "ports": [port + offset for offset in offsets],
+            "advertised_host": "queue.invalid",
+            "advertised_ports": [30_000 + offset for offset in offsets],
+        }
+        assert len(internal["ports"]) == len(offsets)
+        assert "queue.invalid ports 30000-30001, 30500-30501, 31000, 31016, 31032," in cli("status", *token).stdout
 
 
 def test_existing_cluster_gets_a_token_with_its_external_listener(tmp_path):
