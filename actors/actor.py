@@ -66,6 +66,7 @@ from rayqueue.server.data_files import (
     write_json,
 )
 from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions
+from rayqueue.server.tunnels import accept_tunnels
 
 log = logging.getLogger(__name__)
 
@@ -156,6 +157,7 @@ class Actor(ABC, Generic[Options]):
             queued_max_bytes=config.queued_max_bytes,
             allocate=allocate,
         )
+        accept_tunnels(self.server)
         self.server.register(METRICS, self._handle_metrics)
         self.server.register(REPORT_HEALTH, self._handle_report_health)
         self.disk_probe = DiskProbe()

@@ -41,6 +41,7 @@ from rayqueue.server.kafka.handlers import serve_kafka_clients
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from rayqueue.server.tiering.manager import RemoteLogManager
+from rayqueue.server.tunnels import TunnelService
 
 log = logging.getLogger(__name__)
 
@@ -91,6 +92,7 @@ class Broker(BrokerActor):
         self._measuring_disk: asyncio.Future[DiskMetrics | None] | None = None
         self._cluster = ClusterService(self)
         self._health = HealthService(self)
+        self._tunnels = TunnelService(self)
         self._tiering: RemoteLogManager | None = None
         self.server.register(DESCRIBE_HEALTH, self._handle_describe_health)
         self.server.register_with_caller(rpc.METADATA, self._handle_metadata)
@@ -245,6 +247,7 @@ class Broker(BrokerActor):
         return report
 
     async def add_metrics(self, metrics: ProcessMetrics) -> None:
+        metrics.connections["tunnel"] = self._tunnels.count
         # A hanging disk delays the response only briefly, and measurements do not pile up behind it.
         if self._measuring_disk is None or self._measuring_disk.done():
             self._measuring_disk = self.run_blocking(self._measure_disk)

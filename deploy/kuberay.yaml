@@ -16,7 +16,7 @@
 #
 #      kubectl apply -f deploy/kuberay.yaml
 #      kubectl wait raycluster/rayqueue --for=condition=RayClusterProvisioned --timeout=10m
-#      kubectl exec service/rayqueue-head-svc -- rayqueue start --node-selector rayqueue=broker --data-dir /data/rayqueue -c console.port=8092 -c advertised.host={rayqueue-service}.default.svc -c external.port=19092 -c num.replica.actors=2
+#      kubectl exec service/rayqueue-head-svc -- rayqueue start --node-selector rayqueue=broker --data-dir /data/rayqueue -c console.port=8092 -c advertised.host={rayqueue-service}.default.svc -c external.port=22092 -c num.replica.actors=2
 #
 # Volumes: All pods of a worker group mount the same claim, so each broker has its own group of one pod. A recreated
 # pod finds its broker ID and its data on the volume. Do not use ephemeral volumes, which are deleted with the pod.
@@ -82,22 +82,22 @@ items:
       # Any pod can get any broker ID and any coordinator ID, so every service has the ports of all processes. A pod
       # listens only on those of its own processes. A coordinator that replaces another one can have the ID 3.
       ports: &ports
-        - {name: broker-0, port: 19092}
-        - {name: broker-1, port: 19093}
-        - {name: broker-2, port: 19094}
-        - {name: groups-0, port: 19592}
-        - {name: groups-1, port: 19593}
-        - {name: groups-2, port: 19594}
-        - {name: coordinator-0, port: 20092}
-        - {name: coordinator-1, port: 20093}
-        - {name: coordinator-2, port: 20094}
-        - {name: coordinator-3, port: 20095}
-        - {name: replica-0-0, port: 20108}
-        - {name: replica-0-1, port: 20109}
-        - {name: replica-1-0, port: 20110}
-        - {name: replica-1-1, port: 20111}
-        - {name: replica-2-0, port: 20112}
-        - {name: replica-2-1, port: 20113}
+        - {name: broker-0, port: 22092}
+        - {name: broker-1, port: 22093}
+        - {name: broker-2, port: 22094}
+        - {name: groups-0, port: 22592}
+        - {name: groups-1, port: 22593}
+        - {name: groups-2, port: 22594}
+        - {name: coordinator-0, port: 23092}
+        - {name: coordinator-1, port: 23093}
+        - {name: coordinator-2, port: 23094}
+        - {name: coordinator-3, port: 23095}
+        - {name: replica-0-0, port: 23108}
+        - {name: replica-0-1, port: 23109}
+        - {name: replica-1-0, port: 23110}
+        - {name: replica-1-1, port: 23111}
+        - {name: replica-2-0, port: 23112}
+        - {name: replica-2-1, port: 23113}
   - apiVersion: v1
     kind: Service
     metadata:

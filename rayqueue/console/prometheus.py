@@ -550,7 +550,8 @@ RAYQUEUE_FAMILIES = (
         "rayqueue_connections",
         "gauge",
         ("peer",),
-        "Number of accepted connections. The peer is a native client, a kafka client or a member of the cluster.",
+        "Number of accepted connections. The peer is a native client, a kafka client or a member of the cluster. "
+        "A tunnel is a native connection that a broker forwards for a proxy.",
         lambda metrics: (((peer,), count) for peer, count in metrics.connections.items()),
     ),
     _process(

@@ -229,6 +229,12 @@ class FramedConnection(asyncio.BufferedProtocol, ABC):
         else:
             self._close_callbacks.append(callback)
 
+    def hand_over(self, protocol: asyncio.BufferedProtocol) -> None:
+        """Ends this connection, and gives its open transport to another protocol. No frame may be in flight."""
+        self.transport.set_protocol(protocol)
+        self.connection_lost(None)
+        protocol.connection_made(self.transport)
+
     def close(self) -> None:
         """Closes the connection immediately and discards unsent data."""
         self.closed = True

@@ -142,6 +142,13 @@ def request_frame(
     return build_frame(header, api.encode(request, version), buffers)
 
 
+def set_stall_timeout(sock: Any, timeout_s: int) -> None:
+    """Makes the kernel close a connection whose peer accepts no data for this time. Only Linux supports that."""
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        with contextlib.suppress(OSError):  # The peer has disconnected already, and the next read reports that.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_s * 1000)
+
+
 def configure_socket(sock: Any, detect_unacknowledged: bool = False) -> None:
     """Disables Nagle's algorithm and enables the detection of lost hosts.
 
@@ -153,7 +160,7 @@ def configure_socket(sock: Any, detect_unacknowledged: bool = False) -> None:
     """
     options = dict(_KEEPALIVE_OPTIONS, TCP_NODELAY=1)
     if detect_unacknowledged:
-        options["TCP_USER_TIMEOUT"] = DEAD_PEER_TIMEOUT_S * 1000
+        set_stall_timeout(sock, DEAD_PEER_TIMEOUT_S)
     with contextlib.suppress(OSError):  # The peer has disconnected already, and the next read reports that.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in options.items():

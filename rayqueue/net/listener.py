@@ -1,7 +1,8 @@
 """The listeners of a server. A connection belongs to one, which decides what it may do and which addresses it gets.
 
 The *internal* listener serves the cluster's own processes, and the clients on the cluster's network. The *external*
-listener serves only clients. It has its own ports, TLS settings and advertised addresses.
+listener serves only clients. It has its own ports, TLS settings and advertised addresses. A client of
+`rayqueue proxy` belongs to a *proxy* listener, which has no socket and stands for the ports of that proxy.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ import socket
 import ssl
 from collections.abc import Callable
 
+from rayqueue.protocol.tunnels import ProxyAddress
+
 LISTEN_BACKLOG = 1024
 
 
@@ -20,6 +23,7 @@ class ListenerName(enum.StrEnum):
 
     INTERNAL = "internal"
     EXTERNAL = "external"
+    PROXY = "proxy"
 
 
 def listening_socket(host: str, port: int) -> socket.socket:
@@ -36,11 +40,13 @@ class Listener:
         name: The kind of listener.
         tls: The TLS context for new connections, or None for plaintext.
         port: The port that it listens on, or 0 before `open`.
+        proxy: The address of the proxy that a proxy listener stands for.
     """
 
-    def __init__(self, name: ListenerName, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, name: ListenerName, proxy: ProxyAddress | None = None) -> None:
         self.name = name
-        self.tls = tls
+        self.tls: ssl.SSLContext | None = None
+        self.proxy = proxy
         self.port = 0
         self._server: asyncio.AbstractServer | None = None
 

@@ -106,6 +106,9 @@ class ScheduledStream(asyncio.BufferedProtocol, asyncio.Transport):
     def get_protocol(self) -> asyncio.BaseProtocol:
         return self._protocol
 
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = cast(asyncio.BufferedProtocol, protocol)
+
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self.socket_transport.get_extra_info(name, default)
 

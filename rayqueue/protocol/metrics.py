@@ -94,7 +94,8 @@ class ProcessMetrics(ApiMessage):
 
     Attributes:
         loop_delay: The delays of a periodic timer on the event loop.
-        connections: The number of open connections by kind: "native", "kafka" or "member".
+        connections: The number of open connections by kind: "native", "kafka" or "member". A broker also counts each
+            "tunnel" of a proxy, which is one of its native connections.
         requests: The durations of the requests by protocol ("native" or "kafka") and by the name of the API.
         client_bytes: The memory that clients are charged for, by direction: "requests" or "responses".
         evictions: The number of clients that were disconnected because they had stalled while that memory was short.

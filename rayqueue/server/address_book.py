@@ -20,12 +20,37 @@ from rayqueue.server.coordination.metadata import (
     GroupActorRecord,
     ReplicaActorRecord,
 )
+from rayqueue.server.coordination.placement import (
+    COORDINATOR_PORT_OFFSET,
+    DEFAULT_POOL_SIZE_MAX,
+    GROUPS_PORT_OFFSET,
+    REPLICA_PORT_OFFSET,
+)
 from rayqueue.server.options import Address
 
 Registration = BrokerRecord | CoordinatorRecord | GroupActorRecord | ReplicaActorRecord
 
 # The address of a process that has not registered with the listener. A client treats the process as offline.
 NO_ADDRESS: Address = ("", 0)
+
+
+def processes_by_proxy_offset(state: ClusterState) -> dict[int, Registration]:
+    """Returns the processes that clients use, by the distance of their port from the first port of a proxy.
+
+    The layout is that of a listener. It depends only on the metadata, so all processes agree on it.
+    """
+    brokers = state.brokers_in_use()
+    ports_per_broker = max([DEFAULT_POOL_SIZE_MAX, *(broker.pool_size for broker in brokers)])
+    found: dict[int, Registration | None] = {
+        COORDINATOR_PORT_OFFSET + number: coordinator for number, coordinator in state.coordinators.items()
+    }
+    for broker in brokers:
+        number = broker.broker_id
+        found[number] = broker
+        found[GROUPS_PORT_OFFSET + number] = state.group_actors.get(number)
+        for slot in range(broker.pool_size):
+            found[REPLICA_PORT_OFFSET + number * ports_per_broker + slot] = state.replica_actors.get((number, slot))
+    return {offset: process for offset, process in found.items() if process is not None}
 
 
 class AddressBook:
@@ -39,7 +64,9 @@ class AddressBook:
         """Returns the address of a process, or `NO_ADDRESS`."""
         if self._listener.is_internal:
             return process.host, process.port
-        return process.external or NO_ADDRESS
+        if self._listener.proxy is None:
+            return process.external or NO_ADDRESS
+        return self._by_incarnation.get(process.incarnation, NO_ADDRESS)
 
     def translate_group_coordinator(self, address: GroupCoordinatorAddress) -> GroupCoordinatorAddress:
         """Returns the result of a lookup with the listener's address."""
@@ -63,8 +90,11 @@ class AddressBook:
 
     @cached_property
     def _by_incarnation(self) -> dict[str, Address]:
-        processes: list[Registration] = [*self._state.brokers.values(), *self._state.replica_actors.values()]
-        return {process.incarnation: self.address_of(process) for process in processes}
+        proxy = self._listener.proxy
+        return {
+            process.incarnation: (proxy.host, proxy.first_port + offset) if proxy else process.external or NO_ADDRESS
+            for offset, process in processes_by_proxy_offset(self._state).items()
+        }
 
     def _translate_broker(self, broker: BrokerInfo) -> BrokerInfo:
         host, port = self._by_incarnation.get(broker.incarnation, NO_ADDRESS)

@@ -18,6 +18,7 @@ from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.ray_processes import PATIENT, process_title, send_signal, wait_for_status, wait_until_healthy
 from tests.acceptance.support import Env
+from tests.acceptance.test_tls import tls_config
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
 
@@ -173,6 +174,17 @@ def test_cluster_starts_with_an_advertised_host_that_it_cannot_reach(tmp_path):
         assert cluster.token and cluster.status().healthy
         with rayqueue.AdminClient(cluster="behind-nat") as through_ray:
             through_ray.create_topic("t")
+
+
+def test_clients_in_ray_present_the_certificate_of_their_node(tmp_path):
+    config = {**SMALL, **tls_config(tmp_path), "ssl.client.auth": "required"}
+    with rayqueue.start("mutual-tls", brokers=1, data_dir=tmp_path / "data", config=config) as cluster:
+        with rayqueue.AdminClient(cluster="mutual-tls") as admin, rayqueue.Producer(cluster="mutual-tls") as producer:
+            admin.create_topic("t")
+            producer.produce("t", b"v").result(30)
+        assert [batch.num_rows for batch in rayqueue.train_iterator("t", cluster="mutual-tls")] == [1]
+        status = cluster.status()
+        assert status.healthy and not status.groups_error
 
 
 def test_cluster_that_other_hosts_can_reach_requires_its_token(tmp_path):

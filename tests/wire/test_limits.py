@@ -14,7 +14,7 @@ from msgspec import inspect
 from rayqueue import AdminClient, Consumer, NewTopic, Producer, TopicPartition, errors
 from rayqueue.format.batch_header import COMPRESSION_CODES
 from rayqueue.net.scheduler import ITEMS_PER_STEP, ROUND_S
-from rayqueue.protocol import controller, groups, replica
+from rayqueue.protocol import controller, groups, replica, tunnels
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Api
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import FETCH, PING, FetchPartition, FetchRequest
@@ -43,7 +43,7 @@ from tests.wire.client import (
 
 CLIENT_APIS = [
     api
-    for module in (controller, groups, replica)
+    for module in (controller, groups, replica, tunnels)
     for api in vars(module).values()
     if isinstance(api, Api) and not api.members_only
 ]

@@ -24,7 +24,9 @@ from rayqueue.net import server as server_module
 from rayqueue.net.connection import Connector
 from rayqueue.net.scheduler import Share
 from rayqueue.net.server import Server, ServerConnection
-from rayqueue.protocol.api import HANDSHAKE, Api, Empty, Identity
+from rayqueue.protocol.api import HANDSHAKE, Api, Empty, HandshakeRequest, Identity
+from rayqueue.protocol.tunnels import ACCEPT_TUNNEL, AcceptTunnelRequest, ProxyAddress
+from rayqueue.server.tunnels import accept_tunnels
 
 HOST = "127.0.0.1"
 CLIENT_TOKEN, MEMBER_TOKEN = "client", "member"
@@ -429,6 +431,28 @@ async def test_connection_has_the_verified_certificate_of_its_peer(run):
             assert await connection.call(api, Empty(), TIMEOUT_S) == expected
             connection.close()
             clients.issue_cert("alice.example", common_name="alice").configure_cert(client_tls)
+
+
+@on_both_loops
+async def test_tunnel_has_the_address_of_its_proxy_and_not_the_certificate_of_its_broker(run):
+    async def describe(caller: ServerConnection, _: Empty) -> str:
+        return f"{caller.listener.name} {caller.host} {bool(caller.transport.get_extra_info('peercert'))}"
+
+    api, nodes = Api(20_100, "DescribeCaller", Empty, str), trustme.CA()
+    server_tls, client_tls = tls_contexts()
+    server_tls.verify_mode = ssl.CERT_REQUIRED
+    nodes.configure_trust(server_tls)
+    nodes.issue_cert(HOST).configure_cert(client_tls)
+    async with serving(tls=server_tls) as server:
+        server.register_with_caller(api, describe)
+        accept_tunnels(server)
+        connection = await Connector(MEMBER_TOKEN, tls=client_tls).connect(HOST, server.port, TIMEOUT_S)
+        assert await connection.call(api, Empty(), TIMEOUT_S) == f"internal {HOST} True"
+        await connection.call(ACCEPT_TUNNEL, AcceptTunnelRequest(ProxyAddress(HOST, 1), ("192.0.2.1", 1)), TIMEOUT_S)
+        await connection.call(HANDSHAKE, HandshakeRequest(CLIENT_TOKEN), TIMEOUT_S)
+        assert await connection.call(api, Empty(), TIMEOUT_S) == "proxy 192.0.2.1 False"
+        assert server.count_connections() == {"native": 1, "kafka": 0, "member": 0}
+        connection.close()
 
 
 @on_both_loops

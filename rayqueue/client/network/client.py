@@ -17,6 +17,7 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue._internal.backoff import doubled
+from rayqueue.client.network.reachability import Reachability
 from rayqueue.client.network.scheduler import Future, Operation, TaskScheduler, Timer
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import (
@@ -249,6 +250,7 @@ class NodeConnection:
             self.close(response)
             return
         self.handshake, self.ready = response, True
+        self._network.reachability.reached(self.endpoint)
         self._max_frame_bytes = framing.MAX_FRAME_BYTES
         queued, self._queued = self._queued, []
         for request in queued:
@@ -287,7 +289,8 @@ class NodeConnection:
         elif self.ready:
             self.close(RequestTimeout(f"{self.address} did not respond to the {api.name} request in time."))
         else:
-            self.close(BrokerNotAvailable(f"Failed to connect to {self.address}: the connection timed out."))
+            waited_s = self._network.config.socket_connection_setup_timeout_ms / 1000
+            self.close(self._network.reachability.failed(self.endpoint, "the connection timed out", waited_s))
 
     # Receiving
 
@@ -392,6 +395,7 @@ class NetworkClient:
 
     Attributes:
         request_timeout: `request.timeout.ms` in seconds.
+        reachability: Explains the failures to connect.
     """
 
     def __init__(
@@ -409,6 +413,7 @@ class NetworkClient:
         self.random = random.Random(seed)
         self.request_timeout = config.request_timeout_ms / 1000
         self.connections: dict[tuple[Endpoint, Channel], NodeConnection] = {}
+        self.reachability = Reachability(config.bootstrap_servers, scheduler.now, self._warn_about_retries)
         self._warned_about_retries = False
 
     def connection(self, endpoint: Endpoint, channel: Channel = Channel.CONTROL) -> NodeConnection:
@@ -438,14 +443,19 @@ class NetworkClient:
                 if not error.retriable:
                     raise
                 scheduler.record_error(error)
-                if not self._warned_about_retries and scheduler.now() - started > RETRY_WARNING_S:
-                    self._warned_about_retries = True
-                    log.warning("Still retrying after an error: %s", error)
+                if scheduler.now() - started > RETRY_WARNING_S:
+                    self._warn_about_retries(error)
             else:
-                self._warned_about_retries = False
+                if failures:  # An attempt can contain other operations, whose success does not end the problem.
+                    self._warned_about_retries = False
                 return result
             await scheduler.sleep(self.backoff(failures))
             failures += 1
+
+    def _warn_about_retries(self, error: RayQueueError) -> None:
+        if not self._warned_about_retries:
+            self._warned_about_retries = True
+            log.warning("Still retrying after an error: %s", error)
 
     def close(self) -> None:
         """Closes all connections."""

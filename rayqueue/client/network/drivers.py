@@ -102,9 +102,12 @@ class SocketTransport:
         except RayQueueError as error:
             self._fail(error)
         except (OSError, UnicodeError) as error:
-            hint = " Check that the cluster uses TLS, or omit security.protocol." if self._tls else ""
-            failure = BrokerNotAvailable(f"Failed to connect to {connection.address}: {error}.{hint}")
-            self._fail(certificate_error(connection.address, error) or failure)
+            if self._tls:
+                hint = "Check that the cluster uses TLS, or omit security.protocol."
+                failure = BrokerNotAvailable(f"Failed to connect to {connection.address}: {error}. {hint}")
+                self._fail(certificate_error(connection.address, error) or failure)
+            else:
+                self._fail(self._driver.network.reachability.failed(connection.endpoint, str(error)))
         else:
             self._open = True
             self._flush()

@@ -99,10 +99,11 @@ class MetadataApis:
                 await self._cluster.find_group_coordinator(lookup, COORDINATOR_TOPICS[key_type])
             except RayQueueError as error:  # This call only creates the internal topic and waits for a failover.
                 log.debug("Failed to find the coordinator of %r: %s", keys[0], error)
-        coordinators = [self._coordinator_of(key, key_type, request) async for key in in_steps(keys)]
+        addresses = AddressBook(self._loader.state, request.connection.listener)
+        coordinators = [self._coordinator_of(key, key_type, addresses) async for key in in_steps(keys)]
         return {"coordinators": coordinators} if "coordinator_keys" in request.body else coordinators[0]
 
-    def _coordinator_of(self, key: str, key_type: int, request: KafkaRequest) -> Message:
+    def _coordinator_of(self, key: str, key_type: int, addresses: AddressBook) -> Message:
         """Returns the node that leads the key's partition of an internal topic. It forwards the key's requests."""
         failure = {"key": key, "node_id": NO_NODE, "port": -1}
         if (topic := COORDINATOR_TOPICS.get(key_type)) is None:
@@ -114,7 +115,6 @@ class MetadataApis:
             return {**failure, "error_code": error.code, "error_message": str(error)}
         state = self._loader.state
         leader = _online_leader(state, state.topics[topic].partitions[address.shard])
-        addresses = AddressBook(state, request.connection.listener)
         if leader is None or addresses.address_of(leader) == NO_ADDRESS:
             message = f"The leader of {topic}-{address.shard} is offline."
             return {**failure, "error_code": GroupCoordinatorNotAvailable.code, "error_message": message}

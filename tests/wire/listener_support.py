@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from typing import Any
 
@@ -18,7 +19,9 @@ PORT_OFFSETS = (*range(3), *range(500, 503), *range(1000, 1064))
 
 def free_first_port() -> int:
     """Returns a first port for a listener. It is below the range from which the operating system picks ports."""
-    for first in range(12_000, 20_000, 1100):
+    # The layouts of up to four parallel test processes fit into each other's gaps, so they never choose the same port.
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    for first in range(12_000 + worker % 4 * 100, 19_000, 1400):
         try:
             for offset in PORT_OFFSETS:
                 socket.create_server(("127.0.0.1", first + offset)).close()

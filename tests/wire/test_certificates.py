@@ -17,8 +17,8 @@ from rayqueue.actors import actor
 from rayqueue.net.addresses import parse_addresses
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import FAILURE, Cli
-from tests.acceptance.listener_support import kafka_settings, use_kafka_clients, use_native_clients
 from tests.acceptance.support import TIMEOUT
+from tests.wire.listener_support import kafka_settings, use_kafka_clients, use_native_clients
 
 HOST = "127.0.0.1"
 SMALL = {"offsets.topic.num.partitions": 1}

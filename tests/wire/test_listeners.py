@@ -16,17 +16,17 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.server.data_files import MEMBER_TOKEN_FILE, read_token
 from rayqueue.testing import InProcessCluster
 from tests.acceptance.cli_support import Cli
-from tests.acceptance.listener_support import (
+from tests.acceptance.support import TIMEOUT, take, unique_name
+from tests.acceptance.test_tls import tls_config
+from tests.kafka.support import RawKafkaConnection
+from tests.raw_connection import RawConnection
+from tests.wire.listener_support import (
     free_first_port,
     kafka_listeners,
     kafka_settings,
     use_kafka_clients,
     use_native_clients,
 )
-from tests.acceptance.support import TIMEOUT, take, unique_name
-from tests.acceptance.test_tls import tls_config
-from tests.kafka.support import RawKafkaConnection
-from tests.raw_connection import RawConnection
 
 # The internal listener advertises 127.0.0.1, so the host of an address shows its listener.
 INTERNAL, EXTERNAL = "127.0.0.1", "localhost"

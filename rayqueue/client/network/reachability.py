@@ -1,0 +1,53 @@
+"""Explains why a client that has reached its bootstrap servers cannot connect to an advertised address."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from rayqueue.errors import BrokerNotAvailable
+from rayqueue.net.addresses import format_address, parse_addresses
+from rayqueue.protocol.controller import Endpoint
+
+# A process that has crashed is replaced sooner than this. A consumer raises no error, so the client logs the reason.
+WARNING_S = 3.0
+
+
+class Reachability:
+    """Distinguishes an address that has stopped working from an advertised one that has never worked for this client.
+
+    Args:
+        bootstrap_servers: The client's setting.
+        clock: Returns monotonic time in seconds.
+        warn: Logs the error of an advertised address that has not worked for `WARNING_S`.
+
+    Raises:
+        ConfigError: `bootstrap_servers` is malformed.
+    """
+
+    def __init__(
+        self, bootstrap_servers: str, clock: Callable[[], float], warn: Callable[[BrokerNotAvailable], None]
+    ) -> None:
+        self._warn = warn
+        self._clock = clock
+        self._known = set() if bootstrap_servers == "auto" else set(parse_addresses(bootstrap_servers))
+        self._first_failures: dict[tuple[str, int], float] = {}
+
+    def reached(self, endpoint: Endpoint) -> None:
+        """Records that a server has accepted a connection."""
+        self._known.add((endpoint.host, endpoint.port))
+
+    def failed(self, endpoint: Endpoint, reason: str, waited_s: float = 0.0) -> BrokerNotAvailable:
+        """Records that a connection could not be established within `waited_s` seconds, and returns the error."""
+        address = endpoint.host, endpoint.port
+        failure = f"Failed to connect to {format_address(*address)}: {reason}."
+        if address in self._known:
+            return BrokerNotAvailable(failure)
+        error = BrokerNotAvailable(
+            f"{failure} The cluster advertises this address, and a client must reach it in addition to the bootstrap "
+            "servers. If the process is running, open the ports that `rayqueue status` lists. From another network, "
+            "use the external listener (the setting advertised.host), or run `rayqueue proxy` on a forwarded port."
+        )
+        now = self._clock()
+        if now - self._first_failures.setdefault(address, now - waited_s) > WARNING_S:
+            self._warn(error)
+        return error
