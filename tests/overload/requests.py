@@ -156,11 +156,13 @@ class Builder:
                 )
                 return dict(pairs or ())
             case inspect.BytesType():
-                return self.topic_id(number) if kind.max_length == 16 else bytes(self.bytes_length)
+                length = min(self.bytes_length, kind.max_length or self.bytes_length)
+                return self.topic_id(number) if kind.max_length == 16 else bytes(length)
             case inspect.StrType():
                 return self.text(path, number)
             case inspect.IntType():
-                return min(self.integer(path, number), kind.le or 1 << 62)
+                value = min(self.integer(path, number), kind.le or 1 << 62)
+                return value if kind.ge is None else max(value, kind.ge)
             case inspect.EnumType():
                 return next(iter(kind.cls))
             case inspect.BoolType():
