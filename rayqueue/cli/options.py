@@ -183,7 +183,7 @@ def connection_options(command: F) -> F:
         envvar="RAYQUEUE_SECURITY_PROTOCOL",
         type=click.Choice(["plaintext", "ssl"], case_sensitive=False),
         help="Use ssl if the brokers in --bootstrap-servers use TLS. Default: $RAYQUEUE_SECURITY_PROTOCOL, or else ssl "
-        "if a CA file is given.",
+        "if a CA file or a certificate is given.",
     )
     @click.option(
         "--ssl-ca-location",

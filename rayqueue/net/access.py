@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 
 from rayqueue.errors import AuthenticationError, AuthorizationError, BrokerNotAvailable
 from rayqueue.net.audit import AuditEvent, AuditLog
+from rayqueue.net.listener import Listener
 from rayqueue.net.scheduler import Principal
 from rayqueue.security.acls import canonical_host
 from rayqueue.security.authorizer import Authorizer
@@ -56,6 +57,7 @@ class Peer(Protocol):
     """The part of a `ServerConnection` that a login needs."""
 
     host: str
+    listener: Listener
 
     @property
     def address(self) -> str: ...
@@ -123,7 +125,7 @@ class AccessControl:
         Raises:
             AuthenticationError: The token is missing or wrong.
         """
-        if _is_same(token, self._member_token):
+        if peer.listener.is_internal and _is_same(token, self._member_token):
             return Login(Principal.MEMBER)
         if not self._client_token or _is_same(token, self._client_token):
             return Login(Principal.CLIENT)
@@ -163,7 +165,7 @@ class AccessControl:
             if not isinstance(claim, Claim):
                 return claim, None
             user = claim.user
-            if claim.password is not None and (login := self._find_token_login(user, claim.password)):
+            if claim.password is not None and (login := self._find_token_login(peer, user, claim.password)):
                 return b"", login
             attempt = asyncio.get_running_loop().create_task(self._verify(peer.host, claim))
             peer.on_close(partial(_cancel, attempt))
@@ -175,9 +177,10 @@ class AccessControl:
             self.record_failed_login(peer, user, "The SASL exchange has failed.")
             raise
 
-    def _find_token_login(self, user: str, password: str) -> Login | None:
+    def _find_token_login(self, peer: Peer, user: str, password: str) -> Login | None:
         """Returns the identity of a PLAIN login that does not depend on a user's password, or None."""
-        if (delegation := find_delegation(user, password, self._member_token, time.time())) is not None:
+        delegation = find_delegation(user, password, self._member_token, time.time())
+        if delegation is not None and peer.listener.is_internal:
             return Login(Principal.CLIENT, delegation.user, delegation.host)
         if _is_same(password, self._client_token) if self._client_token else user not in self.metadata().users:
             return Login(Principal.CLIENT)

@@ -106,6 +106,9 @@ class ScheduledStream(asyncio.BufferedProtocol, asyncio.Transport):
     def get_protocol(self) -> asyncio.BaseProtocol:
         return self._protocol
 
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = cast(asyncio.BufferedProtocol, protocol)
+
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self.socket_transport.get_extra_info(name, default)
 
@@ -185,6 +188,8 @@ class TlsStream(ScheduledStream):
         self._is_established = True
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        if name == "peercert":  # It has been verified. It is None if the peer has not presented a certificate.
+            return self._session.getpeercert() if self._session is not None and self._is_established else default
         return self._context if name == "sslcontext" else super().get_extra_info(name, default)
 
     def write(self, data: Buffer) -> None:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from rayqueue.config.group import DEAD_LETTER_SETTING
 from rayqueue.config.names import INTERNAL_TOPICS, dead_letter_queue_name
 from rayqueue.net.access import Permission
-from rayqueue.protocol import controller, groups, health, replica, security, share, tiering, transactions
+from rayqueue.protocol import controller, groups, health, replica, security, share, tiering, transactions, tunnels
 from rayqueue.protocol.api import Api
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action, Caller
@@ -261,6 +261,10 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     controller.ALTER_CLUSTER_CONFIG: Permission(_cluster(ALTER_CONFIGS), audit=_setting_names()),
     controller.ELECT_LEADERS: Permission(_cluster(ALTER), audit=_fields("unclean")),
     controller.REASSIGN_PARTITIONS: Permission(_cluster(ALTER), audit=lambda one: f"partitions={len(one.changes)}"),
+    # The proxy. The client at the other end of a tunnel logs in by itself.
+    tunnels.DESCRIBE_PROXY_PORTS: Permission(_nothing),
+    tunnels.OPEN_TUNNEL: Permission(_nothing),
+    tunnels.TUNNEL: Permission(_nothing),
     # Users, ACLs and quotas
     security.DESCRIBE_USERS: Permission(_cluster(DESCRIBE)),
     security.ALTER_USER: Permission(_cluster(ALTER), audit=_fields("name")),

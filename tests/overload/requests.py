@@ -171,7 +171,8 @@ class Builder:
             case inspect.StrType():
                 return self.text(path, number)
             case inspect.IntType():
-                return min(self.integer(path, number), kind.le or 1 << 62)
+                value = min(self.integer(path, number), kind.le or 1 << 62)
+                return value if kind.ge is None else max(value, kind.ge)
             case inspect.FloatType():
                 return 1e9
             case inspect.EnumType():

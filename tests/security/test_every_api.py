@@ -37,7 +37,7 @@ TRANSACTION = ["write transactional_id"]
 NEEDS = {
     "Metadata": ["describe topic"],
     "DescribeTopicPartitions": ["describe topic"],
-    "DescribeCluster": [],
+    **dict.fromkeys(["DescribeCluster", "DescribeProxyPorts", "OpenTunnel", "Tunnel"], ()),
     "DescribeHealth": ["describe cluster"],
     "FindCoordinator": ["describe group"],
     "FindGroupCoordinator": ["describe group"],

@@ -24,7 +24,9 @@ from rayqueue.net import server as server_module
 from rayqueue.net.connection import Connector
 from rayqueue.net.scheduler import Share
 from rayqueue.net.server import Server, ServerConnection
-from rayqueue.protocol.api import HANDSHAKE, Api, Empty, Identity
+from rayqueue.protocol.api import HANDSHAKE, Api, Empty, HandshakeRequest, Identity
+from rayqueue.protocol.tunnels import ACCEPT_TUNNEL, AcceptTunnelRequest, ProxyAddress
+from rayqueue.server.tunnels import accept_tunnels
 
 HOST = "127.0.0.1"
 CLIENT_TOKEN, MEMBER_TOKEN = "client", "member"
@@ -78,8 +80,9 @@ class EchoServer(Server):
 
 
 @asynccontextmanager
-async def serving(**options: Any) -> AsyncIterator[EchoServer]:
-    server = EchoServer(**options)
+async def serving(tls: ssl.SSLContext | None = None, **options: Any) -> AsyncIterator[EchoServer]:
+    server = EchoServer(uses_tls=tls is not None, **options)
+    server.internal.tls = tls
     await server.listen(HOST, 0)
     try:
         yield server
@@ -408,6 +411,47 @@ async def test_tls_carries_small_and_large_frames(run):
             assert [await client.receive() for _ in range(6)] == [(0, [], payload), (0, b"small", b"")] * 3
         connection = await Connector(MEMBER_TOKEN, tls=client_tls).connect(HOST, server.port, TIMEOUT_S)
         assert await connection.call(ECHO, payload, TIMEOUT_S) == payload
+        connection.close()
+
+
+@on_both_loops
+async def test_connection_has_the_verified_certificate_of_its_peer(run):
+    async def common_name(caller: ServerConnection, _: Empty) -> str:
+        certificate = caller.transport.get_extra_info("peercert")
+        return "none" if certificate is None else dict(name for (name,) in certificate["subject"])["commonName"]
+
+    api, clients = Api(20_100, "CommonName", Empty, str), trustme.CA()
+    server_tls, client_tls = tls_contexts()
+    server_tls.verify_mode = ssl.CERT_OPTIONAL
+    clients.configure_trust(server_tls)
+    async with serving(tls=server_tls) as server:
+        server.register_with_caller(api, common_name)
+        for expected in ("none", "alice"):
+            connection = await Connector(CLIENT_TOKEN, tls=client_tls).connect(HOST, server.port, TIMEOUT_S)
+            assert await connection.call(api, Empty(), TIMEOUT_S) == expected
+            connection.close()
+            clients.issue_cert("alice.example", common_name="alice").configure_cert(client_tls)
+
+
+@on_both_loops
+async def test_tunnel_has_the_address_of_its_proxy_and_not_the_certificate_of_its_broker(run):
+    async def describe(caller: ServerConnection, _: Empty) -> str:
+        return f"{caller.listener.name} {caller.host} {bool(caller.transport.get_extra_info('peercert'))}"
+
+    api, nodes = Api(20_100, "DescribeCaller", Empty, str), trustme.CA()
+    server_tls, client_tls = tls_contexts()
+    server_tls.verify_mode = ssl.CERT_REQUIRED
+    nodes.configure_trust(server_tls)
+    nodes.issue_cert(HOST).configure_cert(client_tls)
+    async with serving(tls=server_tls) as server:
+        server.register_with_caller(api, describe)
+        accept_tunnels(server)
+        connection = await Connector(MEMBER_TOKEN, tls=client_tls).connect(HOST, server.port, TIMEOUT_S)
+        assert await connection.call(api, Empty(), TIMEOUT_S) == f"internal {HOST} True"
+        await connection.call(ACCEPT_TUNNEL, AcceptTunnelRequest(ProxyAddress(HOST, 1), ("192.0.2.1", 1)), TIMEOUT_S)
+        await connection.call(HANDSHAKE, HandshakeRequest(CLIENT_TOKEN), TIMEOUT_S)
+        assert await connection.call(api, Empty(), TIMEOUT_S) == "proxy 192.0.2.1 False"
+        assert server.count_connections() == {"native": 1, "kafka": 0, "member": 0}
         connection.close()
 
 

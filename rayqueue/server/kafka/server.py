@@ -1,6 +1,6 @@
 """The connections of Kafka clients: version negotiation, SASL, dispatching, and the order of responses.
 
-Kafka clients use the same listener as native ones. The API key of the first request shows which protocol a connection
+Kafka clients use the same listeners as native ones. The API key of the first request shows which protocol a connection
 speaks. The frames have this layout, in which only flexible versions have tagged fields (KIP-482):
 
     request      size i32 | API key i16 | API version i16 | correlation id i32 | client id | tagged fields | body

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable
 from rayqueue.net import access, audit
 from rayqueue.net.access import AccessControl
+from rayqueue.net.listener import Listener, ListenerName
 from rayqueue.security.delegation import Delegation, find_delegation
 from rayqueue.security.sasl import MECHANISMS, Claim, SaslClient, SaslCredentials, SaslServer
 from rayqueue.security.scram import ScramCredential, ScramMechanism
@@ -71,6 +72,7 @@ def test_malformed_message_is_an_authentication_error(mechanism: str, is_second:
 class FakePeer:
     host: str
     address: str = "address"
+    listener: Listener = field(default_factory=lambda: Listener(ListenerName.INTERNAL))
     callbacks: list = field(default_factory=list)
 
     def on_close(self, callback) -> None:

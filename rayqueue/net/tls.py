@@ -1,0 +1,111 @@
+"""Builds the TLS contexts of the servers, and detects renewed certificates. The functions access files.
+
+A renewal replaces the contexts instead of changing them. OpenSSL cannot remove a CA from a context, and a failed load
+would leave a context with a certificate that does not match its key.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.listeners import TlsSettings
+from rayqueue.errors import ConfigError
+
+# The inode, the size and the modification time of each file, or None for a file that cannot be accessed.
+FileVersions = list[tuple[int, int, int] | None]
+
+_VERIFY_MODES = {"none": ssl.CERT_NONE, "requested": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
+
+
+class TlsContexts(NamedTuple):
+    """The contexts of one process. Each is None if its connections are not encrypted.
+
+    Attributes:
+        internal: The context of the internal listener.
+        external: The context of the external listener.
+        outgoing: The context for connections to the other processes.
+    """
+
+    internal: ssl.SSLContext | None
+    external: ssl.SSLContext | None
+    outgoing: ssl.SSLContext | None
+
+
+def file_versions(paths: Iterable[str | None]) -> FileVersions:
+    """Returns a value that changes when one of the files is written or replaced. It follows symbolic links."""
+    versions: FileVersions = []
+    for path in filter(None, paths):
+        try:
+            status = os.stat(path)
+        except OSError:  # Loading the file reports the reason.
+            versions.append(None)
+        else:
+            versions.append((status.st_ino, status.st_size, status.st_mtime_ns))
+    return versions
+
+
+def tls_files(config: BrokerConfig) -> list[str | None]:
+    """Returns the paths that `load_contexts` may read."""
+    listeners = filter(None, (config.internal_tls, config.external_tls))
+    return [path for one in listeners for path in (one.certificate_location, one.key_location, one.ca_location)]
+
+
+def load_contexts(config: BrokerConfig) -> TlsContexts:
+    """Reads the certificates and the keys.
+
+    Raises:
+        ConfigError: A file is missing, unreadable or invalid, or a key does not match its certificate.
+    """
+    internal, external = config.internal_tls, config.external_tls if config.has_external_listener else None
+    return TlsContexts(
+        _server_context(internal) if internal else None,
+        _server_context(external) if external else None,
+        _outgoing_context(internal) if internal else None,
+    )
+
+
+def _server_context(settings: TlsSettings) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.options |= ssl.OP_NO_RENEGOTIATION  # A peer gets one handshake for each connection.
+    _load_certificate(context, settings)
+    context.verify_mode = _VERIFY_MODES[settings.client_auth]
+    if context.verify_mode != ssl.CERT_NONE:
+        _load_authorities(context, settings)
+    return context
+
+
+def _outgoing_context(settings: TlsSettings) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    _load_authorities(context, settings)
+    if settings.client_auth == "required":
+        _load_certificate(context, settings)
+    return context
+
+
+def _load_certificate(context: ssl.SSLContext, settings: TlsSettings) -> None:
+    certificate, key, prefix = settings.certificate_location, settings.key_location, settings.prefix
+    try:
+        # Without a password argument, OpenSSL would prompt for the password of an encrypted key.
+        context.load_cert_chain(certificate, key, password="")
+    except OSError as error:
+        raise ConfigError(
+            f"Failed to load {prefix}ssl.certificate.location={certificate} with {prefix}ssl.key.location={key}: "
+            f"{error}. Every node needs a PEM certificate and its unencrypted private key at these paths."
+        ) from error
+
+
+def _load_authorities(context: ssl.SSLContext, settings: TlsSettings) -> None:
+    try:
+        if settings.ca_location is None:
+            context.load_default_certs()
+        else:
+            context.load_verify_locations(settings.ca_location)
+    except OSError as error:
+        raise ConfigError(
+            f"Failed to load {settings.prefix}ssl.ca.location={settings.ca_location}: {error}. Every node needs a PEM "
+            "file at this path."
+        ) from error
