@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import datetime
 import importlib.util
 import shutil
-import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pyarrow as pa
 import pytest
 from pyiceberg.catalog import load_catalog
 
 from rayqueue import errors
-from rayqueue.server.tiering.committer import TableCommitter
-from rayqueue.server.tiering.group_offsets import GroupProgress
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.column_samples import SUPPORTED, nested
@@ -366,40 +361,6 @@ def test_new_leaders_continue_the_table(start_tiered):
         env.cluster.kill_broker(leader)
         assert offsets_in(wait_for_table(env, topic, start + 10)) == list(range(start + 10))
         env.cluster.start_broker(leader)
-
-
-@pytest.mark.parametrize("change", ["schema", "partitions"])
-def test_restore_continues_the_table_after_a_change_that_was_not_stored(start_tiered, monkeypatch, change: str):
-    old = start_tiered()
-    topic = old.topic(schema=pa.schema({"id": pa.int64()}), config=WITH_TABLE)
-    old.write_table(topic, pa.table({"id": [0]}))
-    wait_for_table(old, topic, 1)
-    is_lost, steps = threading.Event(), []
-    of_topic, step = GroupProgress.of_topic, TableCommitter.step
-
-    async def wait_for_coordinators(self: GroupProgress, topic_id: bytes) -> Any:
-        is_lost.set()
-        await asyncio.Event().wait()
-
-    async def count_step(self: TableCommitter) -> None:
-        await step(self)
-        steps.append(None)
-
-    monkeypatch.setattr(GroupProgress, "of_topic", wait_for_coordinators)
-    assert is_lost.wait(TIMEOUT)
-    monkeypatch.setattr(TableCommitter, "step", count_step)
-    if change == "schema":
-        old.admin.alter_topic_schema(topic, add={"more": pa.string()})
-    else:
-        old.admin.create_partitions(topic, 2)
-    wait_until(lambda: steps, TIMEOUT)
-    old.cluster.kill_broker(0)
-    monkeypatch.setattr(GroupProgress, "of_topic", of_topic)
-
-    new = start_tiered()
-    new.admin.restore_topic(topic)
-    new.write_table(topic, pa.table({"id": [1]}), partition=0)
-    assert scan(wait_for_table(new, topic, 2))["id"].to_pylist() == [0, 1]
 
 
 def test_restore_continues_the_table_or_moves_it(start_tiered, tmp_path: Path):

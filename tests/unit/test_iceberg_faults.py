@@ -1,0 +1,73 @@
+"""The restore of an Iceberg table whose topic has an outdated descriptor in the store."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from rayqueue.server.tiering.committer import TableCommitter
+from rayqueue.server.tiering.group_offsets import GroupProgress
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.iceberg_support import WITH_TABLE, scan, wait_for_table
+from tests.acceptance.support import TIMEOUT, Env
+from tests.acceptance.tiering_support import (
+    SETTINGS,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+
+
+@pytest.fixture
+def start_tiered(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path) -> Iterator[Callable[..., Env]]:
+    """A function that starts a cluster. All of these clusters have the same store."""
+    with ExitStack() as stack:
+
+        def start(**options: Any) -> Env:
+            config = SETTINGS | {"remote.storage.uri": tmp_path / "store"}
+            cluster = stack.enter_context(
+                InProcessCluster(tmp_path_factory.mktemp("cluster"), config=config, **options)
+            )
+            return stack.enter_context(closing(Env(cluster)))
+
+        yield start
+
+
+@pytest.mark.parametrize("change", ["schema", "partitions"])
+def test_restore_continues_the_table_after_a_change_that_was_not_stored(start_tiered, monkeypatch, change: str):
+    old = start_tiered()
+    topic = old.topic(schema=pa.schema({"id": pa.int64()}), config=WITH_TABLE)
+    old.write_table(topic, pa.table({"id": [0]}))
+    wait_for_table(old, topic, 1)
+    is_lost, steps = threading.Event(), []
+    of_topic, step = GroupProgress.of_topic, TableCommitter.step
+
+    async def wait_for_coordinators(self: GroupProgress, topic_id: bytes) -> Any:
+        is_lost.set()
+        await asyncio.Event().wait()
+
+    async def count_step(self: TableCommitter) -> None:
+        await step(self)
+        steps.append(None)
+
+    monkeypatch.setattr(GroupProgress, "of_topic", wait_for_coordinators)
+    assert is_lost.wait(TIMEOUT)
+    monkeypatch.setattr(TableCommitter, "step", count_step)
+    if change == "schema":
+        old.admin.alter_topic_schema(topic, add={"more": pa.string()})
+    else:
+        old.admin.create_partitions(topic, 2)
+    wait_until(lambda: steps, TIMEOUT)
+    old.cluster.kill_broker(0)
+    monkeypatch.setattr(GroupProgress, "of_topic", of_topic)
+
+    new = start_tiered()
+    new.admin.restore_topic(topic)
+    new.write_table(topic, pa.table({"id": [1]}), partition=0)
+    assert scan(wait_for_table(new, topic, 2))["id"].to_pylist() == [0, 1]
