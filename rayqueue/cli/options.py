@@ -86,7 +86,7 @@ class ConnectionOptions:
 
     def status(self) -> ClusterStatus:
         """Return the status of the cluster, with its groups and its long transactions."""
-        if self.through_ray:
+        if self.through_ray and not self.username:  # Through Ray, the command would run as the superuser.
             output.reserve_stdout()
             from rayqueue import cluster
 

@@ -25,7 +25,7 @@ from rayqueue.cli.options import (
 from rayqueue.cli.produce import produce
 from rayqueue.cli.schema import alter_schema, print_columns, propose_schema, read_schema_options, show_schema
 from rayqueue.config.settings import INT64_MAX
-from rayqueue.errors import InvalidReplicaAssignment, TopicAlreadyExists
+from rayqueue.errors import InvalidReplicaAssignment, TopicAlreadyExists, TopicAuthorizationFailed
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient, PartitionDescription, PartitionReassignment, TopicDescription
@@ -177,7 +177,14 @@ def create(
             if exist_ok:
                 raise
             raise TopicAlreadyExists(f"Topic {name!r} already exists. Pass --exist-ok to accept that.") from None
-        topic = admin.describe_topic(name)
+        try:
+            topic = admin.describe_topic(name)
+        except TopicAuthorizationFailed:  # The permission to create a topic does not include that to describe it.
+            if as_json:
+                output.write_json({"name": name})
+            else:
+                output.write(f"Created topic {name}.")
+            return
     if as_json:
         output.write_json(topic.to_dict())
     elif existed:

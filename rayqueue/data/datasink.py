@@ -89,7 +89,7 @@ def write_topic(
             `written_by` to find the records that were written.
         CommitOutcomeUnknown: An atomic write may or may not have been committed.
     """
-    plan = TransactionPlan.for_thread() if atomic else None
+    plan = TransactionPlan.for_thread(topic) if atomic else None
     options = {"ray_remote_args": ray_remote_args, "concurrency": concurrency}
     return write_dataset(dataset, topic, key_column, plan, producer_config, options, settings)
 

@@ -24,7 +24,7 @@ from rayqueue.types import ConsumerGroupMetadata
 TRANSACTION_TIMEOUT_MS = 30_000
 
 _PROCESS_TOKEN = uuid.uuid4().hex[:16]
-_MAX_GROUP_ID_PREFIX = 200  # It leaves room for the rest of a transactional id.
+_MAX_NAME_PREFIX = 200  # It leaves room for the rest of a transactional id.
 
 
 class TransactionPlan(NamedTuple):
@@ -39,9 +39,12 @@ class TransactionPlan(NamedTuple):
     progress: ConsumerGroupMetadata | None = None
 
     @classmethod
-    def for_thread(cls) -> TransactionPlan:
-        """Returns the plan for `write_topic`. The cluster keeps each id for days, so a thread reuses its id."""
-        return cls(f"write-{_PROCESS_TOKEN}-{os.getpid()}-{threading.get_ident():x}")
+    def for_thread(cls, topic: str) -> TransactionPlan:
+        """Returns the plan for `write_topic`. The cluster keeps each id for days, so a thread reuses its id.
+
+        The id contains the topic, so that an ACL with a prefix does not cover the writes of other teams.
+        """
+        return cls(f"write-{topic!s:.{_MAX_NAME_PREFIX}}-{_PROCESS_TOKEN}-{os.getpid()}-{threading.get_ident():x}")
 
     @classmethod
     def for_stream(cls, progress: ConsumerGroupMetadata) -> TransactionPlan:
@@ -52,7 +55,7 @@ class TransactionPlan(NamedTuple):
         """
         first, group_id = min(progress.positions), progress.group_id
         digest = hashlib.blake2b(f"{first.topic} {group_id}".encode(), digest_size=8).hexdigest()
-        return cls(f"stream-{group_id[:_MAX_GROUP_ID_PREFIX]}-{digest}-{first.partition}", progress)
+        return cls(f"stream-{group_id[:_MAX_NAME_PREFIX]}-{digest}-{first.partition}", progress)
 
 
 class WriteTransaction(Producer):

@@ -17,7 +17,8 @@ from rayqueue.net.rejections import printable
 log = logging.getLogger("rayqueue.audit")
 
 MAX_ENTRY_CHARACTERS = 2_000
-# Each kind of event has its own limit, so that a flood of denied requests cannot hide a change.
+# Each kind of event has its own limit, and so do the changes of each user. A flood of requests therefore cannot hide
+# the change of another user.
 MAX_BURST = 1_000
 ENTRIES_PER_S = 10.0
 SUMMARY_INTERVAL_S = 10.0
@@ -41,21 +42,21 @@ class AuditLog:
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.counts: Counter[AuditEvent] = Counter()
         self._clock = clock
-        # For each kind, the time at which its whole burst is available again.
-        self._refilled_s = dict.fromkeys(AuditEvent, 0.0)
+        # For each limit, the time at which its whole burst is available again.
+        self._refilled_s: dict[tuple[AuditEvent, str | None], float] = {}
         self._omitted: Counter[AuditEvent] = Counter()
 
     def record(self, event: AuditEvent, user: str | None, address: str, text: str) -> None:
         """Adds an entry. `user` is None for a client that uses a token."""
         self.counts[event] += 1
-        now_s = self._clock()
-        refilled_s = max(self._refilled_s[event], now_s) + 1 / ENTRIES_PER_S
+        now_s, limit = self._clock(), (event, user if event is AuditEvent.CHANGE else None)
+        refilled_s = max(self._refilled_s.get(limit, now_s), now_s) + 1 / ENTRIES_PER_S
         if refilled_s - now_s > MAX_BURST / ENTRIES_PER_S:
             if not self._omitted[event]:
                 asyncio.get_running_loop().call_later(SUMMARY_INTERVAL_S, self._summarize, event)
             self._omitted[event] += 1
             return
-        self._refilled_s[event] = refilled_s
+        self._refilled_s[limit] = refilled_s
         name = "<token>" if user is None else repr(user)
         log.info("%s", printable(f"event={event} address={address} user={name} {text}", MAX_ENTRY_CHARACTERS))
 

@@ -73,6 +73,8 @@ MAX_UNAUTHENTICATED_WITH_TLS = 2_000  # An incomplete TLS handshake takes about 
 
 # A throttled request notices within this time that its quota has changed, or that its client has disconnected.
 QUOTA_CHECK_INTERVAL_S = 0.5
+# The time for which a revocation may check the open connections. The process sends no heartbeats meanwhile.
+MAX_REVOCATION_CHECK_S = 0.1
 # A rejected peer has this long to read the error.
 LINGER_S = 2.0
 # The member that forwards a client's request charges its memory, but only until its own timeout. A request that has
@@ -255,11 +257,24 @@ class Server:
         self.access.close()
 
     def apply_revocations(self) -> None:
-        """Ends the connections of deleted users, and those that have used a permission which has been revoked."""
-        for connection in list(self._connections):
-            if connection.caller is not None and connection.caller.has_lost_access():
+        """Ends the connections of deleted users, and those that have used a permission which has been revoked.
+
+        The connections that have used the fewest permissions are checked first. Those for which no time remains are
+        ended as well, and their clients connect again.
+        """
+        callers = {one: one.caller for one in self._connections if one.caller is not None}
+        deadline_s, unchecked = self.scheduler.clock() + MAX_REVOCATION_CHECK_S, 0
+        for connection in sorted(callers, key=lambda one: callers[one].used_bytes):
+            if self.scheduler.clock() >= deadline_s:
+                unchecked += 1
+                connection.close()
+            elif callers[connection].has_lost_access():
                 log.info("Closed the connection of %r, because its user has lost a permission", connection)
                 connection.close()
+        if unchecked:
+            log.warning(
+                "Closed %d connections after a revocation, because checking them would take too long", unchecked
+            )
 
     def apply_quotas(self, quotas: Quotas) -> None:
         """Replaces the quotas, also for the open connections."""
@@ -522,6 +537,7 @@ class ServerConnection(FramedConnection):
 
         def release(_: asyncio.Task[None]) -> None:
             self.charges.release(size + HANDLER_BYTES)
+            self._record_request_time()
             for coroutine in filter(inspect.iscoroutine, (handler, awaited)):
                 coroutine.close()
 
@@ -738,9 +754,14 @@ class ServerConnection(FramedConnection):
         """Returns the time for which the next request of the API with this key must wait, in seconds."""
         if (quotas := self.quotas) is None:
             return 0.0
-        quotas.record(QuotaType.REQUEST, self.share.used_s)
-        self.share.used_s = 0.0
+        self._record_request_time()
         return max(quotas.delay_s(QuotaType.REQUEST), quotas.delay_s(self._server.metered.get(key, QuotaType.REQUEST)))
+
+    def _record_request_time(self) -> None:
+        """Charges the time of the finished steps. The connection may never send another request."""
+        if self.quotas is not None:
+            self.quotas.record(QuotaType.REQUEST, self.share.used_s)
+            self.share.used_s = 0.0
 
     def _frame_delay_s(self, frame: memoryview) -> float:
         if self.quotas is None or len(frame) < REQUEST_HEADER_END:
@@ -803,6 +824,8 @@ class ServerConnection(FramedConnection):
                 elapsed_s = scheduler.clock() - started_s
                 scheduler.remaining_s -= elapsed_s
                 self.share.used_s += elapsed_s
+                if self.quotas is not None:
+                    self._record_request_time()
                 if memory.finishing is not None:
                     self.charges.request_dispatched()
 

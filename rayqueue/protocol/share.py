@@ -129,12 +129,15 @@ class ShareFetchResponse(ApiMessage, gc=False):
     Attributes:
         has_records: Whether a request with `max_records=0` has found available records.
         lock_duration_ms: The time for which the records are locked.
+        throttle_ms: The time after which the member's quota allows a fetch, or 0. If it is positive, the leader has
+            ignored the request.
     """
 
     parts: list[SharePart]
     errors: list[PartitionError]
     has_records: bool
     lock_duration_ms: int
+    throttle_ms: int = 0
 
 
 class CancelShareFetchRequest(ApiMessage):

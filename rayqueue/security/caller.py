@@ -69,6 +69,9 @@ class Caller:
         host: The user's IP address, or None if it is unknown.
         metadata: Returns the current metadata.
         on_denied: Called with the error for each denied action.
+
+    Attributes:
+        used_bytes: The estimated size of the remembered permissions.
     """
 
     def __init__(
@@ -83,7 +86,7 @@ class Caller:
         self._metadata = metadata
         self._on_denied = on_denied
         self._used: set[tuple[Operation, ResourceType, str | bytes]] = set()
-        self._used_bytes = 0
+        self.used_bytes = 0
 
     def may(self, operation: Operation, kind: ResourceType, name: str | bytes = CLUSTER_NAME) -> bool:
         """Returns whether the user may perform an operation. Use it to filter a response."""
@@ -103,9 +106,9 @@ class Caller:
             return
         if not self.may(*action):
             self._deny(*action)
-        elif self._used_bytes <= MAX_REMEMBERED_BYTES:
+        elif self.used_bytes <= MAX_REMEMBERED_BYTES:
             self._used.add(action)
-            self._used_bytes += _PERMISSION_BYTES + len(name)
+            self.used_bytes += _PERMISSION_BYTES + len(name)
 
     def find_denial(self, actions: Iterable[Action]) -> RayQueueError | None:
         """Checks actions like `require`, and returns the first error instead of raising it."""
@@ -119,7 +122,7 @@ class Caller:
     def has_lost_access(self) -> bool:
         """Returns whether the connection must end. Call it after a change that may have revoked a permission."""
         metadata = self._metadata()
-        if self.user not in metadata.users or self._used_bytes > MAX_REMEMBERED_BYTES:
+        if self.user not in metadata.users or self.used_bytes > MAX_REMEMBERED_BYTES:
             return True
         return not all(
             self.may(operation, kind, name) or (isinstance(name, bytes) and metadata.is_deleted(name))
@@ -145,6 +148,8 @@ def describe_denial(user: str | None, operation: Operation, kind: ResourceType, 
     subject = "The user" if user is None else f"User {user!r}"
     name = name[:MAX_USER_CHARACTERS]
     resource = "the cluster" if kind is ResourceType.CLUSTER else f"{kind.replace('_', ' ')} {name!r}"
+    if operation is Operation.IDEMPOTENT_WRITE:  # This permission alone would not help the producer.
+        operation, resource = Operation.WRITE, "the topic"
     return (
         f"{subject} lacks the permission {operation.upper()} on {resource}. An administrator can grant it with "
         "`rayqueue acl create`."

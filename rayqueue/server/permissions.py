@@ -119,21 +119,38 @@ def _alter_share_offsets(request: share.AlterShareOffsetsRequest, state: Cluster
     yield from _topics(READ, request.deleted_topics)
 
 
+def _setting(settings: Mapping[str, str | None], name: str) -> Iterator[str]:
+    """Yields the values of a setting. A request can spell its name with underscores, and can repeat it that way."""
+    return (value for key, value in settings.items() if value and key.replace("_", ".") == name)
+
+
+def create_topic(name: str, settings: Mapping[str, str | None]) -> Iterator[Action]:
+    """Yields what a new topic needs. A queue takes over the group with its name, and its deletion resets that group."""
+    yield Action(CREATE, TOPIC, name)
+    if any(value != "false" for value in _setting(settings, "queue.enable")):
+        yield Action(ALTER_CONFIGS, GROUP, name)
+
+
+def _create_topics(request: controller.CreateTopicsRequest, state: ClusterState) -> Iterator[Action]:
+    return (action for topic in request.topics for action in create_topic(topic.name, topic.configs))
+
+
 def configure_group(group_id: str, settings: Mapping[str, str | None]) -> Iterator[Action]:
     """Yields what a change of a group's settings needs. The leader checks the source when it writes a dead letter."""
     yield Action(ALTER_CONFIGS, GROUP, group_id)
-    if target := settings.get(DEAD_LETTER_SETTING):
-        yield Action(WRITE, TOPIC, target)
+    yield from _topics(WRITE, _setting(settings, DEAD_LETTER_SETTING))
 
 
 def _open_queue(request: controller.OpenQueueRequest, state: ClusterState) -> Iterator[Action]:
     """A user of an existing queue may pass the settings that the queue already has."""
-    name, topic = request.name, state.topics.get(request.name)
+    name, topic, dead_letters = request.name, state.topics.get(request.name), dead_letter_queue_name(request.name)
     yield Action(DESCRIBE, TOPIC, name)
     if topic is None:
-        yield from _topics(CREATE, [name, dead_letter_queue_name(name)])
+        yield from _topics(CREATE, [name, dead_letters])
     elif not request.topic_configs.items() <= state.configs(topic).items():
         yield Action(ALTER_CONFIGS, TOPIC, name)
+    if dead_letters not in state.topics and dead_letters in _setting(request.group_configs, DEAD_LETTER_SETTING):
+        yield Action(CREATE, TOPIC, dead_letters)
     # The creation of a queue sets the settings of its group, which may exist already.
     if topic is None or not request.group_configs.items() <= state.group_overrides.get(name, {}).items():
         yield from configure_group(name, request.group_configs)
@@ -272,7 +289,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     security.ALTER_QUOTA: Permission(_cluster(ALTER_CONFIGS), audit=_fields("entity", "limits", "validate_only")),
     # Topics
     controller.CREATE_TOPICS: Permission(
-        lambda request, _: _topics(CREATE, [topic.name for topic in request.topics]),
+        _create_topics,
         audit=lambda request: f"names={[topic.name for topic in request.topics]} validate_only={request.validate_only}",
     ),
     controller.DELETE_TOPICS: Permission(lambda request, _: _topics(DELETE, request.names), audit=_fields("names")),
@@ -281,7 +298,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     controller.ALTER_CONFIG: Permission(_named_topic(ALTER_CONFIGS), audit=_setting_names("name")),
     tiering.RESTORE_TOPIC: Permission(_restore_topic, audit=_fields("name")),
     # Records. A request can be for several topics, so `ReplicaManager` checks each batch, and `ConsumerSession` checks
-    # each subscription. The handler of SHARE_MEMORY rejects all users.
+    # each subscription. The handler of SHARE_MEMORY offers a user no memory.
     replica.PRODUCE: Permission(_nothing),
     replica.FETCH: Permission(_nothing),
     replica.SHARE_MEMORY: Permission(_nothing),

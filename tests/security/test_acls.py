@@ -13,9 +13,16 @@ import pytest
 
 import rayqueue
 from rayqueue import Acl, errors
+from rayqueue.cli import output
+from rayqueue.client.network import discovery
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.net import server
+from rayqueue.protocol import controller
 from rayqueue.testing import wait_until
+from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, take, unique_name
-from tests.security.support import SecureEnv
+from tests.raw_connection import RawConnection
+from tests.security.support import PASSWORD, TOKEN, SecureEnv
 
 EARLIEST = {"auto_offset_reset": "earliest"}
 
@@ -34,6 +41,13 @@ def open_queue(**options: Any) -> Iterator[rayqueue.Queue]:
         yield queue
     finally:
         queue.shutdown()
+
+
+def connect(env: SecureEnv, user: str) -> RawConnection:
+    """Returns a connection to the coordinator."""
+    (endpoint,) = (one.endpoint for one in env.admin.describe_health().processes if one.role == "coordinator")
+    host, port = endpoint.split(":")
+    return env.open(closing(RawConnection(host, int(port), PASSWORD, user)))
 
 
 # Producers and consumers
@@ -61,6 +75,41 @@ def test_revocation_stops_a_producer_and_a_grant_resumes_it(env: SecureEnv):
     producer.produce(other, b"other").result(TIMEOUT)
     env.allow(user, f"write topic {topic}")
     assert producer.produce(topic, b"second").result(TIMEOUT).offset == 1
+
+
+def test_producer_that_loses_its_last_topic_fails_each_record(env: SecureEnv):
+    topic = env.topic()
+    user = env.user(f"write topic {topic}", f"describe topic {topic}")
+    producer = env.open(rayqueue.Producer(**env.login(user)))
+    producer.produce(topic, b"first").result(TIMEOUT)
+    env.revoke(user, f"write topic {topic}")
+    assert producer.produce(topic, b"denied").exception(TIMEOUT)
+    with pytest.raises(errors.AuthorizationError):  # The producer now needs a new id, which it cannot get.
+        producer.produce(topic, b"denied").result(TIMEOUT)
+    env.allow(user, f"write topic {topic}")
+    assert producer.produce(topic, b"second").result(TIMEOUT).offset == 1
+
+
+def test_producer_of_a_user_causes_no_rejection(env: SecureEnv):
+    topic = env.topic()
+    user = env.user(f"write topic {topic}")
+    env.open(rayqueue.Producer(**env.login(user))).produce(topic, b"value").result(TIMEOUT)
+    cli = Cli(env.cluster.bootstrap_servers)
+    cli.environment |= {"RAYQUEUE_USERNAME": env.user("describe cluster"), "RAYQUEUE_PASSWORD": PASSWORD}
+    assert "StorageError" not in cli("status", "--json").stdout
+
+
+def test_revocation_closes_the_connections_that_it_has_no_time_to_check(env: SecureEnv, monkeypatch):
+    topic = env.topic(records=1)
+    user, other = env.user(f"read topic {topic}"), env.user("describe cluster")
+    consumer, connection = env.open(rayqueue.Consumer(topic, **env.login(user, **EARLIEST))), connect(env, user)
+    take(consumer, 1)
+    monkeypatch.setattr(server, "MAX_REVOCATION_CHECK_S", 0)
+    env.revoke(other, "describe cluster")
+    with pytest.raises(errors.BrokerNotAvailable):
+        connection.call(controller.METADATA, controller.MetadataRequest([]))
+    env.fill(topic, 1)
+    assert take(consumer, 1)[0].offset == 1
 
 
 @pytest.mark.parametrize("remaining", ["describe", "describe_configs"])
@@ -152,6 +201,11 @@ def test_worker_of_a_queue_needs_only_read(env: SecureEnv):
             raise ZeroDivisionError
     wait_until(lambda: env.admin.describe_topic(f"dlq.{name}").records == 1, TIMEOUT)
 
+    env.allow(worker, f"describe_configs group {name}", f"write topic {name}")
+    env.allow(worker, f"read topic dlq.{name}", f"read group dlq.{name}")
+    env.open(rayqueue.AdminClient(**env.login(worker))).resend_dead_letters(name)
+    assert env.admin.describe_queue(name).waiting == 1
+
 
 def test_dead_letters_need_the_permissions_of_the_user_who_configured_them(env: SecureEnv, caplog):
     caplog.set_level(logging.WARNING)
@@ -171,6 +225,53 @@ def test_dead_letters_need_the_permissions_of_the_user_who_configured_them(env: 
     assert env.admin.describe_topic(target).records == 0
     env.allow(user, f"read topic {secret}")
     wait_until(lambda: env.admin.describe_topic(target).records == 1, TIMEOUT)
+
+
+def test_dead_letter_topic_is_checked_in_either_spelling(env: SecureEnv):
+    group, target = unique_name("g"), env.topic(config={"errors.deadletterqueue.group.enable": True})
+    request = controller.AlterGroupConfigRequest(group, {"errors_deadletterqueue_topic_name": target})
+    with pytest.raises(errors.TopicAuthorizationFailed):
+        connect(env, env.user(f"alter_configs group {group}")).call(controller.ALTER_GROUP_CONFIG, request)
+
+
+def test_topic_cannot_take_over_a_foreign_group_as_a_queue(env: SecureEnv):
+    name, config = unique_name("g"), {"queue.enable": "true"}
+    user = env.user(f"all topic {name}")
+    with pytest.raises(errors.GroupAuthorizationFailed):
+        env.open(rayqueue.AdminClient(**env.login(user))).create_topic(name, partitions=1, config=config)
+    kafka = kafka_admin.AdminClient(env.kafka_login(user))
+    with pytest.raises(confluent_kafka.KafkaException, match="GROUP_AUTHORIZATION_FAILED"):
+        kafka.create_topics([kafka_admin.NewTopic(name, 1, config=config)])[name].result(TIMEOUT)
+
+
+def test_dead_letter_queue_is_created_only_with_the_permission(env: SecureEnv):
+    name = env.topic(config={"queue.enable": True})
+    connection = connect(env, env.user("write topic *", f"alter_configs group {name}"))
+    request = controller.OpenQueueRequest(name, group_configs={"errors.deadletterqueue.topic.name": f"dlq.{name}"})
+    with pytest.raises(errors.TopicAuthorizationFailed):
+        connection.call(controller.OPEN_QUEUE, request)
+
+
+# The command line
+
+
+def test_commands_for_a_topic_need_no_further_permission(env: SecureEnv):
+    name, cli = unique_name("t"), Cli(env.cluster.bootstrap_servers)
+    user = env.user(f"create topic {name}")
+    cli.environment |= {"RAYQUEUE_USERNAME": user, "RAYQUEUE_PASSWORD": PASSWORD}
+    cli("topic", "create", name)
+    env.allow(user, f"describe topic {name}", f"alter_configs topic {name}")
+    cli("topic", "alter-config", name, "retention.ms=3600000")
+    assert env.admin.describe_topic_config(name)["retention.ms"].value == "3600000"
+
+
+def test_status_runs_as_the_user_if_the_cluster_is_found_through_ray(env: SecureEnv, monkeypatch):
+    location = "", env.cluster.bootstrap_servers, TOKEN, BrokerConfig.parse({})
+    monkeypatch.setattr(discovery, "_ask_ray", lambda name: location)
+    monkeypatch.setattr(output, "reserve_stdout", lambda: None)
+    cli = Cli("auto")
+    cli.environment |= {"RAYQUEUE_USERNAME": env.user(), "RAYQUEUE_PASSWORD": PASSWORD}
+    assert "DESCRIBE" in cli("status", status=1).stderr
 
 
 # What a user sees

@@ -12,10 +12,12 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.net.quotas import BURST_S
+from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.kafka import apis
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, take, unique_name
 from tests.kafka.support import PRODUCE_VERSION, RawKafkaConnection, build_batch, produce_request
+from tests.raw_connection import RawConnection
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
 
 RATE = 100_000
@@ -73,6 +75,22 @@ def test_consumer_is_throttled(env: SecureEnv, kind: str):
             assert len(consumer.consume(RECORDS, TIMEOUT)) == RECORDS
 
 
+def test_throttled_worker_can_acknowledge(env: SecureEnv):
+    name, user = unique_name("queue"), limited_user(env, consumer_byte_rate=1)
+    # A timeout would replace the connection, and thus hide an acknowledgement that waits behind a fetch.
+    queue = rayqueue.Queue(name=name, **env.login(user, request_timeout_ms=100_000))
+    try:
+        queue.put(VALUE)
+        queue.put(VALUE)
+        with queue.receive(timeout=TIMEOUT), pytest.raises(rayqueue.Empty):
+            queue.get(timeout=0.1)
+        assert (queue.qsize(), queue.in_flight()) == (1, 0)
+        env.admin.delete_quota(user=user)
+        assert queue.get_nowait() == VALUE
+    finally:
+        queue.shutdown()
+
+
 def test_debt_outlasts_the_connection_and_ends_with_the_quota(env: SecureEnv):
     topic, user = env.topic(), limited_user(env, producer_byte_rate=1)
     request = produce_request(topic, build_batch([bytes(10_000)], timestamp=-1))
@@ -90,6 +108,14 @@ def test_request_time_is_limited(env: SecureEnv):
     connection = connect(env, limited_user(env, request_percentage=0.01))
     names = [{"name": f"missing-{number}"} for number in range(2000)]
     assert connection.call(apis.METADATA, {"topics": names})["throttle_time"] > 0
+
+
+def test_only_request_of_a_connection_is_charged(env: SecureEnv):
+    user, (host, port) = limited_user(env, request_percentage=0.2), env.cluster.bootstrap_servers.split(":")
+    first, second = (env.open(closing(RawConnection(host, int(port), PASSWORD, user))) for _ in range(2))
+    first.call(METADATA, MetadataRequest([f"missing-{number}" for number in range(20_000)]))
+    with pytest.raises(errors.RequestTimeout):
+        second.call(METADATA, MetadataRequest([]), timeout_s=0.2)
 
 
 def test_quotas_are_managed_with_kafkas_apis_and_the_command_line(env: SecureEnv):

@@ -105,6 +105,18 @@ def test_deleting_a_user_ends_its_connections(env: SecureEnv):
         take(consumer, 1)
 
 
+def test_producer_of_a_deleted_user_fails_its_records(env: SecureEnv):
+    topic = env.topic()
+    user = env.user(f"write topic {topic}")
+    producer = env.open(rayqueue.Producer(**env.login(user)))
+    producer.produce(topic, b"first").result(TIMEOUT)
+    env.admin.delete_user(user)
+    # The first record may have been sent on the old connection, which makes its outcome unknown.
+    for expected in ((errors.AuthenticationError, errors.DeliveryTimeout), errors.AuthenticationError):
+        with pytest.raises(expected):
+            producer.produce(topic, b"denied").result(TIMEOUT)
+
+
 def test_kafka_admin_manages_credentials(env: SecureEnv):
     admin = kafka_admin.AdminClient(env.kafka_login(env.user("alter cluster")))
     name, sha_512 = unique_name("user"), kafka_admin.ScramMechanism.SCRAM_SHA_512
@@ -198,6 +210,7 @@ def test_audit_log_has_changes_failed_logins_and_denials(env: SecureEnv, caplog:
         ("event=denied", f"user='{user}'", "DELETE", topic),
     ):
         assert sum(all(part in entry for part in (*parts, "address=127.0.0.1:")) for entry in entries) == 1, parts
+    assert not any("event=change" in entry and "DeleteTopics" in entry for entry in entries)
     assert not any(secret in caplog.text for secret in (PASSWORD, "a wrong one", TOKEN))
 
 

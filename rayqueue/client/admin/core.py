@@ -360,9 +360,8 @@ class AdminCore:
         await self._change(ALTER_CLUSTER_CONFIG, AlterClusterConfigRequest(_cluster_changes(config), CHANGE_TIMEOUT_MS))
 
     async def preview_config_change(self, config: Mapping[str, Any], topic: str | None) -> list[AffectedTopic]:
-        stored = (await self._stored_settings()).values
         if topic is None:
-            changes = _cluster_changes(config)
+            stored, changes = (await self._stored_settings()).values, _cluster_changes(config)
             await self._ask_coordinator(ALTER_CLUSTER_CONFIG, AlterClusterConfigRequest(changes, validate_only=True))
             candidates = [RetentionChange.of_cluster(one, changes, stored) for one in (await self._refresh()).topics]
         else:
@@ -372,6 +371,8 @@ class AdminCore:
                 ALTER_CONFIG, AlterConfigRequest(topic, changes, validate_only=True)
             )
             _check_results(validated.results, "change")
+            # Only a reset needs the cluster's defaults, which the owner of a topic may not be allowed to read.
+            stored = (await self._stored_settings()).values if None in changes.values() else {}
             candidates = [RetentionChange.of(info, changes, stored)]
         deleting = [change for change in candidates if change.changes]
         topics = [change.topic for change in deleting]

@@ -32,6 +32,7 @@ from rayqueue.config.topic import MAX_RECORD_BYTES, TopicConfig
 from rayqueue.consumer import Consumer
 from rayqueue.errors import (
     ConfigError,
+    GroupAuthorizationFailed,
     GroupNotEmpty,
     GroupNotFound,
     InvalidRecordState,
@@ -99,8 +100,9 @@ class DeadLetterClient:
             consumer = stack.enter_context(ShareConsumer(self._settings, backlog.topic.name, **options))
             result = self._move(backlog, consumer, target, limit, on_progress)
         if is_queue(backlog.topic):
-            # This removes only the empty membership. A queue keeps its progress and its settings.
-            with suppress(GroupNotEmpty, GroupNotFound):
+            # This removes only the empty membership. A queue keeps its progress and its settings, so the
+            # membership can also remain.
+            with suppress(GroupAuthorizationFailed, GroupNotEmpty, GroupNotFound):
                 run(admin.delete_group(backlog.reader_group))
         return result
 

@@ -23,6 +23,8 @@ from rayqueue.client.producer.accumulator import PartitionQueue, ProducerTopic, 
 from rayqueue.client.producer.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch, SequenceState
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import (
+    AuthenticationError,
+    AuthorizationError,
     DeliveryTimeout,
     FencedLeaderEpoch,
     NotLeaderOrFollower,
@@ -148,6 +150,12 @@ class Sender:
     async def _request_producer_id(self) -> None:
         response = await self._metadata.call_broker(INIT_PRODUCER_ID, Empty())
         self._producer_id, self._producer_epoch = response.producer_id, response.producer_epoch
+
+    async def _replace_producer_id(self) -> None:
+        try:
+            await self._request_producer_id()
+        except (AuthenticationError, AuthorizationError) as error:
+            self._fail_without_access(error)
 
     def set_identity(self, identity: FixedIdentity) -> None:
         """Numbers all further batches under another identity. Every record must have an outcome."""
@@ -330,7 +338,7 @@ class Sender:
             else:
                 queue.retry_at = now + self._network.backoff(0)
                 if self._producer_id_task is None or self._producer_id_task.done:
-                    self._producer_id_task = self._scheduler.spawn(self._request_producer_id())
+                    self._producer_id_task = self._scheduler.spawn(self._replace_producer_id())
         if queue.leader is None:
             self._back_off(queue, NotLeaderOrFollower("The partition has no leader. Run `rayqueue status`."), now)
             self._metadata.request_update()
@@ -387,6 +395,8 @@ class Sender:
                     if queue in self._accumulator.ready:
                         self._back_off(queue, connection.error, now)
                         self._metadata.request_update()
+        if isinstance(connection.error, AuthenticationError):
+            self._fail_without_access(connection.error)
         self.request_run()
 
     def _back_off(self, queue: PartitionQueue, error: RayQueueError, now: float) -> None:
@@ -634,6 +644,11 @@ class Sender:
         self._accumulator.fail(batch, error)
         if self._identity is not None:
             self.on_failure(error)
+
+    def _fail_without_access(self, error: RayQueueError) -> None:
+        """Fails the records of a client that can no longer log in or write. Later records are attempted again."""
+        for batch in list(self._accumulator.incomplete):
+            self._fail(batch, error)
 
     def reject_new_records(self, error: RayQueueError) -> None:
         """Makes further `produce` calls raise `error`. This method does not need the lock."""

@@ -28,6 +28,8 @@ from rayqueue.client.values.tables import LEADING_COLUMNS, TableBuilder, TopicLa
 from rayqueue.config.clients import ShareConsumerConfig
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.errors import (
+    AuthenticationError,
+    AuthorizationError,
     ClientClosed,
     ConfigError,
     GroupNotFound,
@@ -326,7 +328,10 @@ class ShareConsumerCore:
         await self._fetcher.flush()
         if self._member_epoch != JOIN_EPOCH:
             request = ShareHeartbeatRequest(self.config.group_id, self._fetcher.member_id, LEAVE_EPOCH)
-            await self._coordinator.call(SHARE_HEARTBEAT, request)
+            try:
+                await self._coordinator.call(SHARE_HEARTBEAT, request)
+            except (AuthenticationError, AuthorizationError) as error:
+                log.warning("Failed to leave the group %r: %s", self.config.group_id, error)
 
 
 def subscribed_names(topics: Any) -> list[str]:

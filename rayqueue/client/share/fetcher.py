@@ -19,7 +19,7 @@ from rayqueue.client.network.client import Channel, NodeConnection, copy_error
 from rayqueue.client.network.scheduler import Future, Semaphore
 from rayqueue.client.share.acknowledgements import AcknowledgementSender
 from rayqueue.client.share.leaders import LeaderClient, deleted_error, no_leader_error
-from rayqueue.errors import RayQueueError, from_code
+from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.groups import GroupPartition
@@ -274,6 +274,13 @@ class ShareFetcher:
         self, request: _Request, response: ShareFetchResponse | RayQueueError, buffers: Sequence[Buffer]
     ) -> None:
         partitions, acquired = request.message.partitions, []
+        if isinstance(response, ShareFetchResponse) and response.throttle_ms:
+            # The member asks again before a long wait has ended, because the quota may have been raised.
+            retry_at = self._scheduler.now() + min(response.throttle_ms / 1000, MAX_WAIT_S)
+            self._failures |= dict.fromkeys(partitions, (0, retry_at))
+            self._last_error = RequestTimeout("The client has exceeded its fetch quota. Run `rayqueue quota list`.")
+            request.done.set_result(None)
+            return
         if isinstance(response, RayQueueError):
             errors = dict.fromkeys(partitions, response)
         else:

@@ -23,7 +23,6 @@ from rayqueue.security.caller import Action, Caller, UnresolvedTopicId
 from rayqueue.server.permissions import (
     ALTER,
     ALTER_CONFIGS,
-    CREATE,
     DELETE,
     DESCRIBE,
     DESCRIBE_CONFIGS,
@@ -33,6 +32,7 @@ from rayqueue.server.permissions import (
     TRANSACTIONAL_ID,
     WRITE,
     configure_group,
+    create_topic,
     may_list_group,
 )
 
@@ -96,10 +96,12 @@ class Authorization:
 
     Attributes:
         error: The reason why the request or one of its items was denied, or None.
+        has_allowed_item: Whether an item remains for the handler.
     """
 
     def __init__(self, api: KafkaApi, caller: Caller, body: Message) -> None:
         self.error: RayQueueError | None = None
+        self.has_allowed_item = False
         self._permission = PERMISSIONS[api]
         self._caller = caller
         self._body = body
@@ -122,6 +124,7 @@ class Authorization:
         for number, item in enumerate(items, 1):
             if (error := denial or self._caller.find_denial(needs(item))) is None:
                 allowed.append(item)
+                self.has_allowed_item = True
             else:
                 self._failures.append(_failed_item(item, error))
                 self.error = error
@@ -238,6 +241,14 @@ def _transactional_offsets(body: Message) -> Iterator[Action]:
     yield Action(READ, GROUP, body["group_id"])
 
 
+def _settings(item: Message) -> dict[str, str | None]:
+    return {entry["name"]: entry["value"] for entry in item["configs"]}
+
+
+def _new_topic(topic: Message) -> Iterable[Action]:
+    return create_topic(topic["name"], _settings(topic))
+
+
 def _config_resource(operation: Operation) -> Needs:
     def needs(resource: Message) -> Iterable[Action]:
         kind, name = resource["resource_type"], resource["resource_name"]
@@ -247,7 +258,7 @@ def _config_resource(operation: Operation) -> Needs:
             return [Action(operation)]
         if operation is DESCRIBE_CONFIGS:
             return [Action(operation, GROUP, name)]
-        return configure_group(name, {entry["name"]: entry["value"] for entry in resource["configs"]})
+        return configure_group(name, _settings(resource))
 
     return needs
 
@@ -400,7 +411,7 @@ PERMISSIONS: dict[KafkaApi, KafkaPermission] = {
         _group(DELETE), _each("topics", "responses", _topic(READ)), audit=_listed("topics")
     ),
     # Administration
-    apis.CREATE_TOPICS: KafkaPermission(items=_each("topics", "topics", _topic(CREATE)), audit=_listed("topics")),
+    apis.CREATE_TOPICS: KafkaPermission(items=_each("topics", "topics", _new_topic), audit=_listed("topics")),
     apis.DELETE_TOPICS: KafkaPermission(
         items=lambda _: Items(("topics", "topic_names"), "responses", _topic(DELETE)),
         audit=_listed("topics", "topic_names"),

@@ -254,6 +254,7 @@ class KafkaSession:
             denial = yield from authorization.check()
             if authorization.error is not None:
                 connection.count_rejection("", authorization.error)
+                audit = audit if authorization.has_allowed_item else None
             if denial is not None:
                 yield from self._respond(pending, denial)
                 return

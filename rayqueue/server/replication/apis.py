@@ -185,8 +185,11 @@ class ReplicaApis:
     def _share_memory(self, connection: ServerConnection, correlation_id: int, _: Empty, __: list[Buffer]) -> None:
         if rpc.PRODUCE.key in connection.callbacks:
             raise ProtocolError("Shared memory can be requested only once, before the first produce request.")
-        if not connection.is_local or connection.caller is not None:
-            connection.fail(correlation_id, StorageError("Only the superuser can share memory, on the same host."))
+        if connection.caller is not None:  # The producer uses the socket. An error would appear in the status.
+            connection.respond(rpc.SHARE_MEMORY, correlation_id, rpc.SharedMemory(0, 0, 0, ""))
+            return
+        if not connection.is_local:
+            connection.fail(correlation_id, StorageError("Only a producer on the same host can share memory."))
             return
         try:
             memory = ServerMemory()

@@ -7,6 +7,7 @@ from time import perf_counter
 from rayqueue.errors import ProtocolError
 from rayqueue.format.segment import LogSlice
 from rayqueue.net.framing import Buffer
+from rayqueue.net.quotas import to_throttle_ms
 from rayqueue.net.server import Server, ServerConnection
 from rayqueue.protocol import share as rpc
 from rayqueue.security.quotas import QuotaType
@@ -21,7 +22,6 @@ class ShareApis:
         self._manager = manager
         self._fetch_durations = server.request_durations[rpc.SHARE_FETCH.name]
         server.register_callback(rpc.SHARE_FETCH, self._start_fetch)
-        server.metered[rpc.SHARE_FETCH.key] = QuotaType.FETCH
         server.register_callback(rpc.CANCEL_SHARE_FETCH, self._cancel_fetch)
         server.register_with_caller(rpc.SHARE_ACKNOWLEDGE, self._acknowledge)
         server.register(rpc.QUEUE_SIZE, self._queue_size)
@@ -33,6 +33,12 @@ class ShareApis:
             raise ProtocolError("min_records must be 1, or more for a provisional fetch.")
         if 0 < request.max_records < request.min_records:
             raise ProtocolError("min_records must not exceed max_records.")
+        if request.max_records and connection.quotas and (delay_s := connection.quotas.delay_s(QuotaType.FETCH)):
+            # The member waits instead of the connection, which must keep reading its acknowledgements and renewals.
+            lock_duration_ms = self._manager.lock_duration_ms(request.group_id)
+            response = rpc.ShareFetchResponse([], [], False, lock_duration_ms, to_throttle_ms(delay_s))
+            connection.respond(rpc.SHARE_FETCH, correlation_id, response)
+            return
         session = self._manager.open_session(connection, request.group_id, request.member_id)
         connection.request_started()
         connection.start_handler(self._fetch(session, correlation_id, request), connection.request_bytes)

@@ -17,7 +17,7 @@ def test_too_many_writers_in_a_partition_fail(start_cluster) -> None:
     settings = {"request.timeout.ms": 3000, "delivery.timeout.ms": 4000}
     with connect({"bootstrap_servers": env.servers}) as (client, connection):
         target = WriteTarget.of(client.topic(env.topic()), connection, producer=settings)
-    with WriteTransaction(target, TransactionPlan.for_thread(), 1) as transaction, RowWriter(target) as writer:
+    with WriteTransaction(target, TransactionPlan.for_thread("topic"), 1) as transaction, RowWriter(target) as writer:
         invitation = transaction.begin()
         with pytest.raises(errors.TooManyProducers):
             for _ in range(100):

@@ -118,3 +118,16 @@ def test_flood_of_denials_does_not_hide_a_change(caplog: pytest.LogCaptureFixtur
     asyncio.run(main())
     assert len(caplog.records) <= audit.MAX_BURST + 1
     assert caplog.records[-1].getMessage() == "event=change address=address user='ana' two?lines"
+
+
+def test_flood_of_changes_does_not_hide_the_change_of_another_user(caplog: pytest.LogCaptureFixture):
+    caplog.set_level(logging.INFO)
+
+    async def main() -> None:
+        entries = audit.AuditLog(clock=lambda: 100.0)
+        for user in ["ana"] * 3 * audit.MAX_BURST + ["bob"]:
+            entries.record(audit.AuditEvent.CHANGE, user, "address", "text")
+
+    asyncio.run(main())
+    assert len(caplog.records) <= audit.MAX_BURST + 1
+    assert "user='bob'" in caplog.records[-1].getMessage()
