@@ -11,7 +11,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import pyarrow as pa
 
-from rayqueue.client.admin.core import AdminCore, admin_settings
+from rayqueue.client.admin.core import AdminCore, admin_settings, hash_password
 from rayqueue.client.admin.dead_letters import DeadLetterCalls
 from rayqueue.client.admin.descriptions import (
     BrokerDescription,
@@ -388,7 +388,7 @@ class AdminClient:
             UserAlreadyExists: A user has this name.
             ConfigError: The name or the password is invalid.
         """
-        self._run(AdminCore.set_user, name, password, False)
+        self._run(AdminCore.set_user, name, [] if password is None else hash_password(password), False)
 
     def alter_user(self, name: str, password: str) -> None:
         """Replaces the password of a user. The user's open connections continue.
@@ -397,7 +397,7 @@ class AdminClient:
             UserNotFound: The user does not exist.
             ConfigError: The password is invalid.
         """
-        self._run(AdminCore.set_user, name, password, True)
+        self._run(AdminCore.set_user, name, hash_password(password), True)
 
     def delete_user(self, name: str) -> None:
         """Deletes a user and ends its connections. As in Kafka, its ACLs remain.

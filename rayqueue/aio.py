@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, NoReturn, ParamSpec
 
 import pyarrow as pa
 
-from rayqueue.client.admin.core import AdminCore, admin_settings
+from rayqueue.client.admin.core import AdminCore, admin_settings, hash_password
 from rayqueue.client.admin.dead_letters import DeadLetterCalls
 from rayqueue.client.admin.descriptions import (
     ClusterDescription,
@@ -259,11 +259,12 @@ class AdminClient:
 
     async def create_user(self, name: str, password: str | None = None) -> None:
         """Creates a user. See `rayqueue.AdminClient.create_user`."""
-        await self._run(AdminCore.set_user, name, password, False)
+        credentials = [] if password is None else await asyncio.to_thread(hash_password, password)
+        await self._run(AdminCore.set_user, name, credentials, False)
 
     async def alter_user(self, name: str, password: str) -> None:
         """Replaces the password of a user. See `rayqueue.AdminClient.alter_user`."""
-        await self._run(AdminCore.set_user, name, password, True)
+        await self._run(AdminCore.set_user, name, await asyncio.to_thread(hash_password, password), True)
 
     async def delete_user(self, name: str) -> None:
         """Deletes a user and ends its connections. See `rayqueue.AdminClient.delete_user`."""

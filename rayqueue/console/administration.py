@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
 from operator import attrgetter
 
 import msgspec
 from aiohttp import web
 
-from rayqueue.admin import AdminClient
 from rayqueue.client.admin.descriptions import UserDescription
 from rayqueue.client.admin.settings import AffectedTopic
 from rayqueue.console.context import CONTEXT
@@ -49,24 +46,13 @@ class _NewPassword(msgspec.Struct, forbid_unknown_fields=True):
     password: str
 
 
-async def _set_password(change: Callable[[AdminClient], None]) -> web.Response:
-    """Makes a change with a blocking client, because the asyncio client would hash the password on the event loop."""
-    settings = VISITOR.get().client_settings()
-
-    def run() -> None:
-        with AdminClient(settings) as admin:
-            change(admin)
-
-    await asyncio.to_thread(run)
-    return json_response({})
-
-
 @routes.post("/api/users")
 @requires(on_cluster(Operation.ALTER))
 async def create_user(request: web.Request) -> web.Response:
     """Creates a user. Without a password, the user can log in only with a certificate."""
     new = await read_body(request, _NewUser)
-    return await _set_password(lambda admin: admin.create_user(new.name, new.password))
+    await VISITOR.get().admin.create_user(new.name, new.password)
+    return json_response({})
 
 
 @routes.patch("/api/users")
@@ -74,7 +60,8 @@ async def create_user(request: web.Request) -> web.Response:
 async def change_password(request: web.Request) -> web.Response:
     """Replaces the password of a user, which ends its sessions."""
     name, new = read_id(request), await read_body(request, _NewPassword)
-    return await _set_password(lambda admin: admin.alter_user(name, new.password))
+    await VISITOR.get().admin.alter_user(name, new.password)
+    return json_response({})
 
 
 @routes.delete("/api/users")

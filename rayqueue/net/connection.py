@@ -180,11 +180,19 @@ class FramedConnection(asyncio.BufferedProtocol, ABC):
     def resume_reading(self) -> None:
         """Undoes one call of `pause_reading`."""
         self._pauses -= 1
+        if self._pauses or self.closed:
+            return
+        if self._unparsed and not self._parsing:
+            # The caller may be in the middle of a state change, so the handlers must not run now.
+            asyncio.get_running_loop().call_soon(self._handle_unparsed)
+        else:
+            self.transport.resume_reading()
+
+    def _handle_unparsed(self) -> None:
+        """Handles the received frames before the next read, which may find that the peer has disconnected."""
+        self.buffer_updated(0)
         if not self._pauses and not self.closed:
             self.transport.resume_reading()
-            if self._unparsed and not self._parsing:
-                # The caller may be in the middle of a state change, so the handlers must not run now.
-                asyncio.get_running_loop().call_soon(self.buffer_updated, 0)
 
     # Writing
 

@@ -17,7 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -91,8 +91,16 @@ READ_S_PER_BYTE = 0.5e-9
 
 # Receives the connection, the correlation id, the request and its buffers.
 Callback = Callable[["ServerConnection", int, Request, list[Buffer]], None]
-# Takes the arguments of `FramedConnection.frame_received`.
-FrameHandler = Callable[[memoryview, bool], None]
+
+
+class FrameHandler(Protocol):
+    """Handles the requests of a connection that speaks Kafka's protocol."""
+
+    def frame_received(self, frame: memoryview, copy: bool) -> None:
+        """See `FramedConnection.frame_received`."""
+
+    def is_one_way(self, frame: memoryview) -> bool:
+        """Returns whether a request gets no response."""
 
 
 def allocate_lazily(size: int) -> Buffer:
@@ -708,15 +716,23 @@ class ServerConnection(FramedConnection):
         self.scheduler.submit(self.share, take_turn)
 
     def _postpone_frame(self, frame: memoryview, copy: bool) -> None:
-        """Handles a frame when the connection's quotas allow it, its memory is available, and it has its turn."""
+        """Handles a frame when the connection's quotas allow it, its memory is available, and it has its turn.
+
+        A client that disconnects has abandoned the requests that have a response, so they are discarded if they are
+        throttled. It regards its one-way requests as complete, so they keep waiting.
+        """
         kept = memoryview(frame.tobytes()) if copy else frame
+
+        def release() -> None:
+            self._postponed_bytes = 0
+            if not self.closed:
+                self.charges.set_arriving(self._buffered_bytes)
 
         def handle() -> None:
             self._postponed_bytes, self._is_admitted = 0, True
             self.frame_received(kept, False)
             self._is_admitted = False
-            if not self.closed:
-                self.charges.set_arriving(self._buffered_bytes)
+            release()
 
         self._postponed_bytes = len(frame)
         self.charges.set_arriving(self._buffered_bytes + len(frame) if copy else len(frame))
@@ -727,13 +743,21 @@ class ServerConnection(FramedConnection):
             if not (delay_s := self._frame_delay_s(kept)):
                 self.postpone(len(kept) * DECODED_SIZE_FACTOR, handle)
                 self.resume_reading()
-            elif self._has_disconnected():
-                self.close()
+            elif self._has_disconnected() and not self._is_one_way(kept):
+                self.postpone(0, release)
+                self.resume_reading()
             else:
                 asyncio.get_running_loop().call_later(min(delay_s, QUOTA_CHECK_INTERVAL_S), wait_for_quotas)
 
         self.pause_reading()
         wait_for_quotas()
+
+    def _is_one_way(self, frame: memoryview) -> bool:
+        """Returns whether a request gets no response, like a produce request with `acks=0`."""
+        if self._kafka_session is not None:
+            return self._kafka_session.is_one_way(frame)
+        _, _, correlation_id, _ = REQUEST_HEADER.unpack_from(frame, SIZE.size)
+        return not correlation_id
 
     # Quotas
 
@@ -784,7 +808,7 @@ class ServerConnection(FramedConnection):
         started_s = scheduler.clock()
         try:
             if self._kafka_session is not None:
-                self._kafka_session(frame, copy)
+                self._kafka_session.frame_received(frame, copy)
                 return
             if len(frame) < REQUEST_HEADER_END:
                 raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")

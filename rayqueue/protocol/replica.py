@@ -488,14 +488,12 @@ class ProducerResult(ApiMessage):
 
     Attributes:
         next_sequence: All sequence numbers below this one are committed. It is 0 for an unknown producer.
-        deleted: Whether all records of the producer have been deleted. Only clients of release 0.1 use it.
         producer_epoch: The epoch of its last batch, or -1 for an unknown producer.
     """
 
     next_sequence: int = 0
     error: int = 0
     message: str = ""
-    deleted: bool = False
     producer_epoch: int = -1
 
 

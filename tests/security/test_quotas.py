@@ -14,9 +14,10 @@ from rayqueue import errors
 from rayqueue.net.quotas import BURST_S
 from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.kafka import apis
+from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, take, unique_name
-from tests.kafka.support import PRODUCE_VERSION, RawKafkaConnection, build_batch, produce_request
+from tests.kafka.support import PRODUCE_VERSION, RawKafkaConnection, build_batch, produce_request, request_frame
 from tests.raw_connection import RawConnection
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
 
@@ -55,6 +56,37 @@ def test_native_producer_is_throttled(env: SecureEnv):
         for _ in range(RECORDS):
             producer.produce(topic, VALUE)
     assert env.admin.describe_topic(topic).records == RECORDS
+
+
+@pytest.mark.parametrize("kind", ["native", "kafka"])
+def test_records_without_acks_are_appended_after_the_producer_has_closed(env: SecureEnv, kind: str):
+    topic, user = env.topic(), limited_user(env, producer_byte_rate=2000)
+    if kind == "native":
+        producer = rayqueue.Producer(**env.login(user, acks=0))
+    else:
+        producer = confluent_kafka.Producer(env.kafka_login(user, acks=0))
+    for _ in range(3):  # The first record causes a debt of more than a second.
+        producer.produce(topic, bytes(4500))
+        producer.flush()
+    producer.close()
+    del producer  # confluent-kafka disconnects when the object is freed.
+    wait_until(lambda: env.admin.describe_topic(topic).records >= 2, TIMEOUT)
+    env.admin.delete_quota(user=user)
+    wait_until(lambda: env.admin.describe_topic(topic).records == 3, TIMEOUT)
+
+
+@pytest.mark.parametrize("version", [3, 9])
+def test_abandoned_request_is_discarded_and_the_next_one_is_kept(env: SecureEnv, version: int):
+    topic, user = env.topic(), limited_user(env, producer_byte_rate=2000)
+    requests = [
+        produce_request(topic, build_batch([value], timestamp=-1), acks=acks)
+        for value, acks in ((bytes(4500), 0), (b"abandoned", -1), (b"kept", 0))
+    ]
+    connection = connect(env, user)
+    connection.socket.sendall(b"".join(request_frame(apis.PRODUCE, version, one, 1) for one in requests))
+    connection.close()
+    consumer = env.open(rayqueue.Consumer(topic, **env.superuser, auto_offset_reset="earliest"))
+    assert take(consumer, 2)[1].value == b"kept"
 
 
 @pytest.mark.parametrize("kind", ["native", "share", "kafka"])

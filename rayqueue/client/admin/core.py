@@ -866,15 +866,9 @@ class AdminCore:
 
     # Users, ACLs and quotas
 
-    async def set_user(self, name: str, password: str | None, must_exist: bool) -> None:
-        """Creates a user or changes its password. Only salted hashes leave this process."""
+    async def set_user(self, name: str, credentials: list[ScramCredential], must_exist: bool) -> None:
+        """Creates a user or replaces its credentials with the result of `hash_password`."""
         check_user_name(name)
-        credentials = []
-        if password is not None or must_exist:
-            text = clients.password(password)
-            credentials = [
-                ScramCredential.from_password(one, text, secrets.token_bytes(SALT_BYTES)) for one in ScramMechanism
-            ]
         await self._change(security.ALTER_USER, security.AlterUserRequest(name, credentials, must_exist=must_exist))
 
     async def delete_user(self, name: str) -> None:
@@ -992,6 +986,12 @@ def admin_settings(config: Any, keywords: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(config, (str, list, tuple)):
         config = {"bootstrap.servers": config}
     return AdminConfig.normalize(merge(config, keywords))
+
+
+def hash_password(password: str) -> list[ScramCredential]:
+    """Returns a salted hash for each mechanism. This takes several milliseconds, so it must not run on a loop."""
+    text = clients.password(password)
+    return [ScramCredential.from_password(one, text, secrets.token_bytes(SALT_BYTES)) for one in ScramMechanism]
 
 
 def _topic_spec(topic: NewTopic) -> TopicSpec:

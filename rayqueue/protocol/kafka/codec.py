@@ -60,6 +60,8 @@ MAX_STRING_BYTES = 2**15 - 1
 MAX_ELEMENTS = 25_000
 ELEMENTS_PER_STEP = 100
 
+_FIRST_FLEXIBLE_PRODUCE = 9
+_INT16 = struct.Struct(">h")
 _FIXED_FORMATS = {
     "bool": "?",
     "int8": "b",
@@ -153,6 +155,26 @@ def load_schemas(api_key: int, version: int) -> tuple[Schema, Schema]:
     """Returns the schemas of an API's request and response. This imports modules, so it must not run on a loop."""
     index = importlib.import_module("kio.index")
     return Schema(index.load_request_schema(api_key, version)), Schema(index.load_response_schema(api_key, version))
+
+
+def read_acks(reader: Reader, version: int) -> int | None:
+    """Returns `acks` of a produce request without decoding the rest, or None if the request is malformed.
+
+    Args:
+        reader: The position after the client id in the request's header.
+        version: The version of the request. From version 3 on, only the transactional id precedes `acks`.
+    """
+    data, at = reader.data, reader.position
+    try:
+        if version >= _FIRST_FLEXIBLE_PRODUCE:
+            size_plus_one, at = _read_varint(data, _read_tagged_fields(reader, at, {}, {}))
+            at += max(0, size_plus_one - 1)
+        else:
+            at += _INT16.size + max(0, _INT16.unpack_from(data, at)[0])
+        acks: int = _INT16.unpack_from(data, at)[0]
+    except (struct.error, IndexError, ProtocolError):
+        return None
+    return acks
 
 
 def _finish(steps: Steps[T]) -> T:

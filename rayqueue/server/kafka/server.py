@@ -32,7 +32,7 @@ from rayqueue.net.scheduler import Principal
 from rayqueue.net.server import HANDLER_BYTES, ServerConnection
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
-from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas
+from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas, read_acks
 from rayqueue.security.sasl import MECHANISMS, SaslServer
 from rayqueue.server.kafka.permissions import BY_HANDLER, PERMISSIONS, Authorization
 from rayqueue.server.process import ServerProcess
@@ -111,7 +111,7 @@ class KafkaServer:
         self.actor = actor
         self.handlers: dict[int, _Route] = {}
         self.schemas: dict[tuple[int, int], tuple[Schema, Schema]] = {}
-        actor.server.open_kafka_session = lambda connection: KafkaSession(self, connection).frame_received
+        actor.server.open_kafka_session = partial(KafkaSession, self)
 
     def register(
         self, api: KafkaApi, handler: Handler, *, pipelined: bool = False, large_response: bool = False
@@ -212,6 +212,12 @@ class KafkaSession:
         # The number of elements is not known yet. An entry for a topic or a partition has at least four bytes.
         size = len(frame) + min(len(frame) // 4, MAX_ELEMENTS) * ELEMENT_BYTES
         self._connection.start_handler(self._dispatch_later(api, version, frame, steps), size)
+
+    def is_one_way(self, frame: memoryview) -> bool:
+        """Returns whether a frame is a produce request with `acks=0`."""
+        key, version, _, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
+        reader = Reader(frame, REQUEST_HEADER_END + max(0, name_length))
+        return key == apis.PRODUCE.key and read_acks(reader, version) == 0
 
     async def _dispatch_later(self, api: KafkaApi, version: int, frame: memoryview, steps: Steps[None] | None) -> None:
         """Runs the remaining steps of a long request, or all steps of a request for which the server was not ready.

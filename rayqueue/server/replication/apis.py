@@ -258,14 +258,12 @@ class ReplicaApis:
 
         async def add_remote(found: tuple[rpc.TimestampQuery, rpc.OffsetResult]) -> rpc.OffsetResult:
             query, local = found
-            try:
-                remote = await self._look_up_remote(query, query.offset, RemoteLogReader.first_record)
-            except RayQueueError as error:
-                return rpc.OffsetResult(error=error.code, message=str(error))
+            remote = await self._look_up_remote(query, query.offset, RemoteLogReader.first_record)
             return rpc.OffsetResult(*remote) if remote and not local.error else local
 
         results = await self._run_lookups(request.queries, prepare, rpc.OffsetResult)
-        return rpc.ListOffsetsResponse(await map_in_steps(add_remote, zip(request.queries, results, strict=True)))
+        found = list(zip(request.queries, results, strict=True))
+        return rpc.ListOffsetsResponse(await _run_queries(found, add_remote, rpc.OffsetResult))
 
     async def _count_skipped(self, request: rpc.CountSkippedRequest) -> rpc.CountSkippedResponse:
         def prepare(query: rpc.RangeQuery) -> Callable[[], rpc.SkippedResult]:
@@ -281,14 +279,12 @@ class ReplicaApis:
             def count(reader: RemoteLogReader, start: int, end: int) -> int:
                 return reader.count_skipped(start, max(start, min(end, query.end)))
 
-            try:
-                result.count += await self._look_up_remote(query, query.start, count) or 0
-            except RayQueueError as error:
-                return rpc.SkippedResult(error=error.code, message=str(error))
+            result.count += await self._look_up_remote(query, query.start, count) or 0
             return result
 
         results = await self._run_lookups(request.queries, prepare, rpc.SkippedResult)
-        return rpc.CountSkippedResponse(await map_in_steps(add_remote, zip(request.queries, results, strict=True)))
+        found = list(zip(request.queries, results, strict=True))
+        return rpc.CountSkippedResponse(await _run_queries(found, add_remote, rpc.SkippedResult))
 
     async def _look_up_remote(
         self,
@@ -374,8 +370,7 @@ class ReplicaApis:
                 )
             entry = partition.unified_log.producers.entries.get(query.producer_id)
             epoch = -1 if entry is None else entry.producer_epoch
-            is_deleted = 0 < end_offset <= partition.log_start_offset
-            return rpc.ProducerResult(next_sequence, deleted=is_deleted, producer_epoch=epoch)
+            return rpc.ProducerResult(next_sequence, producer_epoch=epoch)
 
         return rpc.DescribeProducersResponse(await _run_queries(request.queries, describe, rpc.ProducerResult))
 
