@@ -39,6 +39,7 @@ def random_primitive(rng: random.Random, name: str):
         "error_code": lambda: rng.choice(list(ErrorCode)),
         "timedelta_i32": lambda: datetime.timedelta(seconds=rng.randrange(10_000)),
         "timedelta_i64": lambda: datetime.timedelta(seconds=rng.randrange(10**8)),
+        "float64": lambda: rng.uniform(-1e9, 1e9),
         "datetime_i64": lambda: EPOCH + datetime.timedelta(seconds=rng.randrange(10**9)),
     }[name]()
 
