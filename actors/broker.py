@@ -247,7 +247,7 @@ class Broker(BrokerActor):
         return report
 
     async def add_metrics(self, metrics: ProcessMetrics) -> None:
-        metrics.connections["tunnel"] = self._tunnels.count
+        metrics.connections["tunnel"] = self._tunnels.slots.used
         # A hanging disk delays the response only briefly, and measurements do not pile up behind it.
         if self._measuring_disk is None or self._measuring_disk.done():
             self._measuring_disk = self.run_blocking(self._measure_disk)

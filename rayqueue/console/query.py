@@ -21,17 +21,21 @@ from rayqueue.console.query_worker import MAX_ROWS, QueryFailure, QueryRequest
 from rayqueue.console.reader import Selection
 from rayqueue.console.security import not_a_write
 from rayqueue.console.visitor import VISITOR, on_topic, requires
-from rayqueue.errors import ConfigError, from_code
+from rayqueue.errors import BrokerNotAvailable, ConfigError, from_code
+from rayqueue.net.slots import UserSlots
 from rayqueue.security.acls import Operation
 
 log = logging.getLogger(__name__)
 
 TIMEOUT_S = 30.0
 MAX_CONCURRENT_QUERIES = 2
+MAX_QUERIES_PER_USER = 1
+# The Query page cancels its running query and immediately sends the next one, while the process is still exiting.
+SLOT_WAIT_S = 2.0
 # In earlier versions, a statement can make DuckDB read any address of its process. pyproject.toml has the same bound.
 MIN_DUCKDB_MAJOR = 2
 
-_SLOTS = web.AppKey("query slots", asyncio.Semaphore)
+_SLOTS = web.AppKey("query slots", UserSlots)
 
 routes = web.RouteTableDef()
 
@@ -42,7 +46,7 @@ class _Statement(msgspec.Struct):
 
 def setup(app: web.Application) -> None:
     """Adds the routes."""
-    app[_SLOTS] = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
+    app[_SLOTS] = UserSlots("running queries", "Retry later.", MAX_CONCURRENT_QUERIES, MAX_QUERIES_PER_USER)
     app.add_routes(routes)
 
 
@@ -78,12 +82,17 @@ async def run_query(request: web.Request) -> web.Response:
     if problem := _duckdb_problem():
         raise web.HTTPNotImplemented(text=problem)
     sql, selection = (await read_body(request, _Statement)).sql, read_query(request, Selection)
-    query = QueryRequest(VISITOR.get().client_settings(), request.match_info["topic"], selection, sql, TIMEOUT_S)
-    slots = request.app[_SLOTS]
-    if slots.locked():
-        raise web.HTTPTooManyRequests(text=f"{MAX_CONCURRENT_QUERIES} queries are already running. Retry later.")
-    async with slots:
+    visitor, slots = VISITOR.get(), request.app[_SLOTS]
+    query = QueryRequest(visitor.client_settings(), request.match_info["topic"], selection, sql, TIMEOUT_S)
+    await slots.wait(visitor.user, SLOT_WAIT_S)
+    try:
+        slots.take(visitor.user)
+    except BrokerNotAvailable as error:
+        raise web.HTTPTooManyRequests(text=str(error)) from None
+    try:
         return web.Response(body=await _run_worker(query), content_type="application/json")
+    finally:
+        slots.release(visitor.user)
 
 
 async def _run_worker(query: QueryRequest) -> bytes:

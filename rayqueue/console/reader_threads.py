@@ -10,13 +10,14 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import TypeVar
 
 from aiohttp import web
 
 from rayqueue.console.reader import TopicReader
 from rayqueue.console.visitor import Visitor
-from rayqueue.errors import BrokerNotAvailable
+from rayqueue.net.slots import UserSlots
 
 log = logging.getLogger(__name__)
 
@@ -24,19 +25,18 @@ T = TypeVar("T")
 
 # Each reader buffers up to about 50 MB.
 MAX_READERS = 16
+MAX_READERS_PER_USER = 6
 # A live tail never ends, so it starts only while this many readers remain for searches and exports.
 RESERVED_READERS = 4
 
 
 class ReaderThreads:
-    """Limits the number of concurrent readers, and stops a reader when its request ends.
-
-    Attributes:
-        active: The number of readers that have not been closed yet.
-    """
+    """Limits the number of concurrent readers, and stops a reader when its request ends."""
 
     def __init__(self) -> None:
-        self.active = 0
+        self._slots = UserSlots(
+            "searches, tails and exports", "Close a tab, or retry later.", MAX_READERS, MAX_READERS_PER_USER
+        )
         self._closing: set[asyncio.Future[None]] = set()
 
     async def run(
@@ -49,26 +49,26 @@ class ReaderThreads:
         Raises:
             BrokerNotAvailable: There are too many readers.
         """
-        if self.active >= MAX_READERS - (RESERVED_READERS if is_endless else 0):
-            raise BrokerNotAvailable(
-                f"The console is already serving {self.active} readers. Close a tab, or retry later."
-            )
         loop = asyncio.get_running_loop()
-        reader = TopicReader(visitor.client_settings())
+        self._slots.take(visitor.user, RESERVED_READERS if is_endless else 0)
+        try:
+            reader = TopicReader(visitor.client_settings())
+        except BaseException:
+            self._slots.release(visitor.user)
+            raise
         steps, thread = work(reader), ThreadPoolExecutor(1, "console-reader")
 
         def close() -> None:
             with reader:
                 steps.close()
 
-        self.active += 1
         try:
             while (result := await loop.run_in_executor(thread, next, steps, None)) is not None:
                 yield result
         finally:
             reader.stop()
             closing = loop.run_in_executor(thread, close)
-            closing.add_done_callback(self._closed)
+            closing.add_done_callback(partial(self._closed, visitor.user))
             self._closing.add(closing)
             thread.shutdown(wait=False)
 
@@ -77,8 +77,8 @@ class ReaderThreads:
         if self._closing:
             await asyncio.wait(self._closing)
 
-    def _closed(self, result: asyncio.Future[None]) -> None:
-        self.active -= 1
+    def _closed(self, user: str | None, result: asyncio.Future[None]) -> None:
+        self._slots.release(user)
         self._closing.discard(result)
         if (error := result.exception()) is not None:
             log.warning("Failed to close a reader: %r", error)

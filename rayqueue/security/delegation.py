@@ -8,9 +8,12 @@ the ACLs and writes the audit log as if the user had connected from the browser'
 from __future__ import annotations
 
 import hmac
+import re
 from typing import NamedTuple
 
 _PREFIX = "rayqueue-delegation"
+# `int` raises an error for a very long number.
+_EXPIRY = re.compile(r"[0-9]{1,20}")
 
 
 class Delegation(NamedTuple):
@@ -36,7 +39,7 @@ class Delegation(NamedTuple):
 def find_delegation(user: str, password: str, member_token: str, now_s: float) -> Delegation | None:
     """Returns the delegation that a name and a password prove, or None if it is forged or has expired."""
     match password.split(" "):
-        case [prefix, kind, host, expiry, _] if prefix == _PREFIX and expiry.isdecimal():
+        case [prefix, kind, host, expiry, _] if prefix == _PREFIX and _EXPIRY.fullmatch(expiry):
             claimed = Delegation(None if kind == "superuser" else user, host, int(expiry))
             is_signed = hmac.compare_digest(password.encode(), claimed.password(member_token).encode())
             return claimed if is_signed and now_s < claimed.expiry_s else None

@@ -16,6 +16,7 @@ from rayqueue.net.connection import receive_buffer
 from rayqueue.net.framing import Buffer, set_stall_timeout
 from rayqueue.net.listener import Listener, ListenerName
 from rayqueue.net.server import Server, ServerConnection
+from rayqueue.net.slots import UserSlots
 from rayqueue.net.stream import ScheduledStream
 from rayqueue.protocol import tunnels as rpc
 from rayqueue.protocol.api import Empty
@@ -25,6 +26,8 @@ from rayqueue.server.process import ServerProcess
 
 # Each tunnel takes two sockets of the broker.
 MAX_TUNNELS = 1_000
+# The stalled tunnels of one user then hold less than a quarter of the default `queued.max.bytes`.
+MAX_TUNNELS_PER_USER = 250
 # The event loop runs the TLS handshakes of outgoing connections outside the scheduler, so only a few may overlap.
 MAX_OPENING_TUNNELS = 8
 OPEN_TIMEOUT_S = 3.0
@@ -36,11 +39,11 @@ class TunnelService:
     """Opens tunnels on a broker.
 
     Attributes:
-        count: The number of tunnels that are open or are being opened.
+        slots: Counts the tunnels that are open or are being opened, by the user of the proxy.
     """
 
     def __init__(self, broker: ServerProcess) -> None:
-        self.count = 0
+        self.slots = UserSlots("tunnels", "Close some clients of the proxy.", MAX_TUNNELS, MAX_TUNNELS_PER_USER)
         self._broker = broker
         self._opening = asyncio.Semaphore(MAX_OPENING_TUNNELS)
         broker.server.register(rpc.DESCRIBE_PROXY_PORTS, self._describe_ports)
@@ -62,15 +65,13 @@ class TunnelService:
             raise ProtocolError("The connection is already a tunnel. Connect the proxy directly to a broker.")
         if (process := self._processes().get(request.port_offset)) is None:
             raise BrokerNotAvailable(f"No process of the cluster has the port offset {request.port_offset}.")
-        if self.count >= MAX_TUNNELS:
-            raise BrokerNotAvailable(f"The broker already has {MAX_TUNNELS} tunnels. Close some clients of the proxy.")
-        self.count += 1
+        self.slots.take(proxy.user)
         proxy.callbacks[rpc.TUNNEL.key] = _reject_frame
         try:
             async with self._opening:
                 await self._connect(proxy, process, request.proxy)
         except BaseException:
-            self._closed()
+            self.slots.release(proxy.user)
             raise
         return Empty()
 
@@ -88,10 +89,8 @@ class TunnelService:
         except BaseException:
             connection.close()
             raise
-        connection.hand_over(ScheduledStream(_Tunnel(proxy, self._closed), proxy.scheduler, proxy.share))
-
-    def _closed(self) -> None:
-        self.count -= 1
+        tunnel = _Tunnel(proxy, partial(self.slots.release, proxy.user))
+        connection.hand_over(ScheduledStream(tunnel, proxy.scheduler, proxy.share))
 
 
 def _reject_frame(*_: object) -> None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import json
 import logging
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +18,7 @@ import pytest
 import rayqueue
 from rayqueue import Acl
 from rayqueue.console import query, sessions
+from rayqueue.console.reader_threads import MAX_READERS_PER_USER
 from rayqueue.errors import AuthenticationError, TopicAuthorizationFailed
 from rayqueue.net import access
 from rayqueue.testing import InProcessCluster, wait_until
@@ -72,6 +74,7 @@ def test_session_has_the_user_and_ends_with_a_logout(secure: SecureEnv, api: Api
 def test_failed_logins_look_the_same(secure: SecureEnv, api: Api) -> None:
     user = secure.user()
     attempts = [(user, "wrong"), (user, ""), (user, member_token(secure)), ("unknown", PASSWORD), ("a\0b" * 500, "x")]
+    attempts.append((user, f"rayqueue-delegation user {BROWSER} {'9' * 5000} signature"))
     responses = [api.post("/api/session", {"user": name, "password": password}) for name, password in attempts]
     assert {(one.status, one.body, one.headers["Set-Cookie"]) for one in responses} == {(401, responses[0].body, None)}
 
@@ -212,6 +215,46 @@ def test_audit_log_has_the_user_and_the_browser(secure: SecureEnv, api: Api, cap
     ):
         assert sum(all(part in entry for part in (*parts, f"address={BROWSER} ")) for entry in entries) == 1, parts
     assert not any(secret in caplog.text for secret in (PASSWORD, "a wrong", TOKEN, "rayqueue-delegation"))
+
+
+# Sharing the console
+
+
+def test_one_user_cannot_take_all_readers(secure: SecureEnv, api: Api) -> None:
+    topic = secure.topic(records=1)
+    greedy, other = (api.log_in(secure.user(f"read topic {topic}"), PASSWORD) for _ in range(2))
+    record = f"/api/topics/{topic}/messages/0/0"
+    with ExitStack() as tails:
+        for _ in range(MAX_READERS_PER_USER):
+            assert next(tails.enter_context(closing(greedy.events(f"/api/topics/{topic}/tail"))))[0] == "start"
+        assert greedy.get(record).error == (503, "BrokerNotAvailable")
+        assert other.get(record).status == 200
+    wait_until(lambda: greedy.get(record).status == 200)
+
+
+def test_one_user_cannot_take_all_queries_but_can_replace_its_own(secure: SecureEnv, api: Api, monkeypatch) -> None:
+    topic, started = secure.topic(), []
+    greedy, other = (api.log_in(secure.user(f"read topic {topic}"), PASSWORD) for _ in range(2))
+    path = f"/api/topics/{topic}/query"
+
+    async def run(request) -> bytes:
+        started.append(request.sql)
+        if request.sql == "endless":
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(0.2)  # A process takes time to exit.
+        return b"{}"
+
+    monkeypatch.setattr(query, "_run_worker", run)
+    monkeypatch.setattr(query, "SLOT_WAIT_S", 0)
+    with closing(http.client.HTTPConnection(api.url.removeprefix("http://"))) as running:
+        headers = {"Content-Type": "application/json", "Cookie": greedy.cookie}
+        running.request("POST", path, json.dumps({"sql": "endless"}), headers)
+        wait_until(lambda: started)
+        assert (greedy.post(path, {"sql": "short"}).status, other.post(path, {"sql": "short"}).status) == (429, 200)
+    monkeypatch.setattr(query, "SLOT_WAIT_S", 30)
+    assert greedy.post(path, {"sql": "short"}).status == 200
 
 
 # What a user sees

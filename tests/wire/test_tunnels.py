@@ -24,12 +24,14 @@ from rayqueue.net.addresses import parse_addresses
 from rayqueue.protocol import controller, replica, tunnels
 from rayqueue.protocol.api import Empty, encode
 from rayqueue.protocol.metrics import METRICS
+from rayqueue.security.delegation import Delegation
 from rayqueue.server import tunnels as tunnel_service
 from rayqueue.server.data_files import MEMBER_TOKEN_FILE, read_token
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import FAILURE, Cli
-from tests.acceptance.support import TIMEOUT, unique_name
+from tests.acceptance.support import TIMEOUT, take, unique_name
 from tests.raw_connection import RawConnection
+from tests.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.wire.listener_support import (
     free_first_port,
     kafka_listeners,
@@ -161,6 +163,25 @@ def test_client_of_the_proxy_has_only_the_rights_of_an_external_client(cluster, 
         broker.call(tunnels.OPEN_TUNNEL, tunnels.OpenTunnelRequest(0, ADDRESS))
 
 
+def test_only_the_internal_listener_accepts_a_delegation(cluster, forwarded, local):
+    password = Delegation(None, HOST, expiry_s=2**40).password(read_token(cluster[0].data_dir / MEMBER_TOKEN_FILE))
+    RawConnection(*parse_addresses(cluster[0].internal_bootstrap_servers)[0], password, "superuser").close()
+    for settings in (forwarded, local):
+        with pytest.raises(errors.AuthenticationError):
+            RawConnection(*first_address(settings), password, "superuser")
+
+
+def test_records_without_acknowledgements_arrive_after_their_producer_has_closed(local):
+    topic, values = unique_name("t"), [os.urandom(100_000) for _ in range(30)]
+    with rayqueue.AdminClient(local) as admin:
+        admin.create_topic(topic, 1, 1)
+    with rayqueue.Producer(local, acks=0, enable_idempotence=False) as producer:
+        for value in values:
+            producer.produce(topic, value)
+    with rayqueue.Consumer(topic, local, auto_offset_reset="earliest") as consumer:
+        assert [message.value for message in take(consumer, len(values))] == values
+
+
 def test_tunnel_leads_only_to_a_process_that_clients_use(forwarded):
     with connect(forwarded) as broker:
         ports = broker.call(tunnels.DESCRIBE_PROXY_PORTS, Empty())
@@ -174,19 +195,35 @@ def test_tunnel_leads_only_to_a_process_that_clients_use(forwarded):
         broker.call(tunnels.TUNNEL, tunnels.TunnelFrame(b"early", 0))
 
 
-def test_number_of_tunnels_is_limited(cluster, forwarded, monkeypatch):
-    wait_until(lambda: count_tunnels(cluster[0]) == 0)
-    monkeypatch.setattr(tunnel_service, "MAX_TUNNELS", 1)
+def test_tunnels_are_limited_for_each_user_and_in_total(tmp_path, monkeypatch):
+    monkeypatch.setattr(tunnel_service, "MAX_TUNNELS", 4)
+    monkeypatch.setattr(tunnel_service, "MAX_TUNNELS_PER_USER", 1)
     request = tunnels.OpenTunnelRequest(0, ADDRESS)
-    with connect(forwarded) as second:
-        with connect(forwarded) as first:
+    with (
+        InProcessCluster(tmp_path, config={**SMALL, "token": TOKEN}) as cluster,
+        closing(SecureEnv(cluster)) as env,
+    ):
+
+        def open_tunnel(user: str | None) -> RawConnection:
+            address = parse_addresses(cluster.bootstrap_servers)[0]
+            broker = env.open(closing(RawConnection(*address, PASSWORD if user else TOKEN, user)))
+            broker.call(tunnels.OPEN_TUNNEL, request)
+            return broker
+
+        greedy, other = env.user(), env.user()
+        first = open_tunnel(greedy)
+        with pytest.raises(errors.ProtocolError):
             first.call(tunnels.OPEN_TUNNEL, request)
-            with pytest.raises(errors.ProtocolError):
-                first.call(tunnels.OPEN_TUNNEL, request)
-            with pytest.raises(errors.BrokerNotAvailable):
-                second.call(tunnels.OPEN_TUNNEL, request)
-        wait_until(lambda: count_tunnels(cluster[0]) == 0)
-        second.call(tunnels.OPEN_TUNNEL, request)
+        with pytest.raises(errors.BrokerNotAvailable):
+            open_tunnel(greedy)
+        for user in (other, None, None):
+            open_tunnel(user)
+        with pytest.raises(errors.BrokerNotAvailable):
+            open_tunnel(None)
+
+        first.close()
+        wait_until(lambda: count_tunnels(cluster) == 3)
+        open_tunnel(greedy)
 
 
 def test_broker_disconnects_a_proxy_that_ignores_its_credit(cluster, forwarded):
