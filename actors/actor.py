@@ -391,11 +391,11 @@ class Actor(ABC, Generic[Options]):
         """
         config, server, external = self.config, self.server, self.options.external
         await self.load_certificates()
-        port = config.port and config.port + port_offset
+        port = config.port + port_offset if config.port else 0
         await self.open_port(server.internal, server.listen, name, port, preferred_port)
         if external is not None:
             listen = partial(server.listen, listener=server.external)
-            port = config.external_port and config.external_port + port_offset
+            port = config.external_port + port_offset if config.external_port else 0
             await self.open_port(server.external, listen, f"external-{name}", port)
 
     async def load_certificates(self) -> None:

@@ -54,7 +54,7 @@ class HttpServer:
         self._runner = runner
 
     async def listen(self, host: str, port: int) -> int:
-        """Works like `Listener.open`."""
+        """Opens the internal listener for HTTP, and returns its port. See `Listener.open`."""
         assert self._runner is not None and self._runner.server is not None
         server = self._server
         connections = HttpConnections(self._runner.server, server.scheduler, server.memory, server.internal)

@@ -91,8 +91,8 @@ def _selection_options(command: Callable[..., None]) -> Callable[..., None]:
         help="A transactional id, or * for all. Can be repeated.",
     )
     @click.option("--cluster", "on_cluster", is_flag=True, help="The cluster itself.")
-    @click.option("--prefix", is_flag=True, help="Treat the names as prefixes.")
-    @click.option("--deny", is_flag=True, help="Deny the operations instead of allowing them.")
+    @click.option("--prefix", is_flag=True, help="The names are prefixes.")
+    @click.option("--deny", is_flag=True, help="The ACLs deny the operations instead of allowing them.")
     @click.option("--host", metavar="ADDRESS", help="The IP address from which the user connects. Default: any.")
     @functools.wraps(command)
     def wrapper(
@@ -123,7 +123,7 @@ def _selection_options(command: Callable[..., None]) -> Callable[..., None]:
 
 @click.group("acl")
 def acl_commands() -> None:
-    """Create, list and delete the ACLs that say what each user may do."""
+    """Create, list and delete the ACLs that define what each user may do."""
 
 
 @acl_commands.command("create")
@@ -183,7 +183,8 @@ def list_acls(selection: _Selection, as_json: bool, connection: ConnectionOption
 def delete_acls(selection: _Selection, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """Delete the ACLs that have the given users, operations and names.
 
-    A connection that has used a permission which its user loses is closed.
+    Without --deny, the command deletes both the ACLs that allow and those that deny. Without --prefix, it deletes both
+    literal names and prefixes. A connection that has used a permission which its user loses is closed.
 
     Examples:
 

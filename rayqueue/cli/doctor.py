@@ -23,7 +23,14 @@ from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
 from rayqueue.cli.output import count_text, size_text
 from rayqueue.config.broker import default_data_dir
-from rayqueue.errors import AuthenticationError, ClusterNotRunning, ConfigError, RayQueueError, UnsupportedVersion
+from rayqueue.errors import (
+    AuthenticationError,
+    AuthorizationError,
+    ClusterNotRunning,
+    ConfigError,
+    RayQueueError,
+    UnsupportedVersion,
+)
 from rayqueue.net.addresses import is_loopback_host
 from rayqueue.server.data_files import check_data_dir
 
@@ -175,7 +182,7 @@ def _check_cluster(connection: ConnectionOptions) -> Iterator[Check]:
             cluster = admin.describe_cluster()
             size = f"{count_text(len(cluster.brokers), 'broker')}, {count_text(cluster.topics, 'topic')}"
             yield Check("cluster", OK, f"{cluster.cluster_id}, {size}")
-            yield _check_token(cluster, connection.token)
+            yield _check_login(cluster, connection)
         yield from _check_health(connection.status())
     except RayQueueError as error:
         yield _connection_failure(error, connection)
@@ -186,6 +193,14 @@ def _connection_failure(error: RayQueueError, connection: ConnectionOptions) -> 
         return Check("settings", FAIL, str(error), "Correct the option or the environment variable.")
     if isinstance(error.__cause__, ssl.SSLCertVerificationError):
         return Check("TLS", FAIL, str(error), "Set --ssl-ca-location to the CA file of the cluster.")
+    if isinstance(error, AuthorizationError):
+        return Check("permissions", FAIL, str(error), "Run the command with the token to check the whole cluster.")
+    if isinstance(error, AuthenticationError) and connection.username:
+        found = f"the cluster rejected the login of user {connection.username!r}"
+        return Check("login", FAIL, found, "Correct --username or the password.")
+    if isinstance(error, AuthenticationError) and connection.ssl_certificate_location and not connection.token:
+        advice = "Use a certificate that the listener trusts, and whose common name is the name of a user."
+        return Check("login", FAIL, str(error), advice)
     if isinstance(error, AuthenticationError):
         found = "the cluster rejected the token" if connection.token else "the cluster requires a token"
         return Check("token", FAIL, found, "Set --token or RAYQUEUE_TOKEN to the token that 'rayqueue start' prints.")
@@ -196,9 +211,13 @@ def _connection_failure(error: RayQueueError, connection: ConnectionOptions) -> 
     return Check("cluster", FAIL, str(error), f"Run '{start}' to start missing processes and print the address.")
 
 
-def _check_token(cluster: ClusterDescription, token: str | None) -> Check:
-    if token:
+def _check_login(cluster: ClusterDescription, connection: ConnectionOptions) -> Check:
+    if connection.username:
+        return Check("login", OK, f"user {connection.username!r}")
+    if connection.token:
         return Check("token", OK, "accepted")
+    if connection.ssl_certificate_location and not connection.through_ray:
+        return Check("login", OK, "with a certificate")
     if all(is_loopback_host(broker.host) for broker in cluster.brokers):
         return Check("token", OK, "the brokers accept connections only from this machine")
     return Check("token", OK, "found through Ray")

@@ -137,7 +137,7 @@ class Proxy:
 
 
 class _Tunnel(asyncio.Protocol):
-    """Is the protocol of a local client's connection, and joins it to a connection to the broker.
+    """Joins a local client's connection, whose protocol it is, to a connection to the broker.
 
     Only the driver's scheduler may use that connection, so the protocol's callbacks leave the sending to `_send`.
 

@@ -509,7 +509,7 @@ class BrokerConfig(Config, kind="broker"):
 
     @property
     def external_tls(self) -> TlsSettings | None:
-        """The same for the external listener. It inherits the settings that it does not have itself."""
+        """The TLS settings of the external listener, or None. It inherits those that it does not have itself."""
         certificate, key = self.external_ssl_certificate_location, self.external_ssl_key_location
         if certificate is None:
             certificate, key = self.ssl_certificate_location, self.ssl_key_location

@@ -230,7 +230,8 @@ class CommonConfig(Config, kind="client"):
         optional(path),
         "Path of the PEM file with the client's certificate chain, for a listener with `ssl.client.auth`. If it is not "
         "set, `bootstrap.servers` is `auto` and the cluster requires a certificate, the client uses that of its node. "
-        "Without a token or a password, the client logs in as the user whose name is the certificate's common name.",
+        "Without a token or a password, the client logs in as the user whose name is the certificate's common name. A "
+        "client that finds the cluster through Ray receives the token.",
         aliases=["ssl.certfile"],
     )
     ssl_key_location: str | None = setting(

@@ -52,7 +52,8 @@ def weakening_changes(before: BrokerConfig, after: BrokerConfig, factors: Iterab
         "flush.ms": new.flush_ms > old.flush_ms,
         "security.protocol": before.security_protocol == "SSL" and after.security_protocol != "SSL",
         "external.security.protocol": after.has_external_listener
-        and bool(before.external_tls) > bool(after.external_tls),
+        and before.external_tls is not None
+        and after.external_tls is None,
         "ssl.client.auth": _stops_requiring_certificates(before.internal_tls, after.internal_tls),
         "external.ssl.client.auth": after.has_external_listener
         and _stops_requiring_certificates(before.external_tls, after.external_tls),
@@ -62,7 +63,9 @@ def weakening_changes(before: BrokerConfig, after: BrokerConfig, factors: Iterab
 
 
 def _stops_requiring_certificates(before: TlsSettings | None, after: TlsSettings | None) -> bool:
-    return before is not None and after is not None and before.client_auth == "required" != after.client_auth
+    if before is None or after is None:
+        return False
+    return before.client_auth == "required" and after.client_auth != "required"
 
 
 def _is_lower(before: int, after: int) -> bool:

@@ -1,7 +1,7 @@
 """The sessions of users, and the verification of their passwords.
 
 The console has no credentials, so it verifies a password by logging in to a broker with it. It then keeps only a random
-key for the cookie. The sessions are in memory, because the console could not tell after a restart whether a user's
+key for the cookie. The sessions are in memory, because the console could not determine after a restart whether a user's
 password has changed in the meantime.
 """
 
@@ -95,7 +95,8 @@ class UserSessions:
     def on_metadata(self, state: ClusterState, records: list[Record], index: int, is_snapshot: bool) -> None:
         """Ends the sessions of the users that have changed. After a snapshot, that can be any user."""
         changed = [record.name for record in records if isinstance(record, UserRecord | RemoveUserRecord)]
-        self._user_changes += is_snapshot or bool(changed)
+        if is_snapshot or changed:
+            self._user_changes += 1
         for user in list(self._by_user) if is_snapshot else changed:
             for session in self._by_user.pop(user, ()):
                 del self._by_key[session.key]

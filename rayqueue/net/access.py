@@ -25,7 +25,7 @@ from rayqueue.net.listener import Listener
 from rayqueue.net.scheduler import Principal
 from rayqueue.security.acls import canonical_host
 from rayqueue.security.authorizer import Authorizer
-from rayqueue.security.caller import Action, Caller, SecurityMetadata
+from rayqueue.security.caller import GRANT_ADVICE, Action, Caller, SecurityMetadata
 from rayqueue.security.delegation import find_delegation
 from rayqueue.security.sasl import MECHANISMS, Claim, SaslServer, wrong_credentials
 from rayqueue.security.scram import ScramCredential
@@ -44,13 +44,14 @@ class Permission:
         prepare: Changes a request before its handler receives it.
         restrict: Receives the caller, the request and the response. Returns the response without the parts that the
             user may not see. It must not change the response, whose parts may be shared.
-        audit: Describes a request for the audit log, without secrets. Only an administrative change has it.
+        audit: Describes an administrative change for the audit log, without secrets. It returns None for a request
+            that is not such a change.
     """
 
     needs: Callable[[Any, Any], Iterable[Action]]
     prepare: Callable[[Caller, Any], None] | None = None
     restrict: Callable[[Caller, Any, Any], Any] | None = None
-    audit: Callable[[Any], str] | None = None
+    audit: Callable[[Any], str | None] | None = None
 
 
 class Peer(Protocol):
@@ -221,7 +222,7 @@ class AccessControl:
             raise wrong_credentials()
 
         def record_denial(error: AuthorizationError) -> None:
-            self.audit.record(AuditEvent.DENIED, user, address, str(error).partition(" An administrator")[0])
+            self.audit.record(AuditEvent.DENIED, user, address, str(error).removesuffix(f" {GRANT_ADVICE}"))
 
         return Caller(user, canonical_host(host), self.metadata, record_denial)
 

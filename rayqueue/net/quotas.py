@@ -1,7 +1,7 @@
 """`ClientQuotaManager`, which measures what the clients of a process use, and decides how long they must wait.
 
 A request is never rejected. What it uses becomes a debt, which its quota pays off at a constant rate. The next request
-of that kind waits until the debt has fallen to the allowed burst. The response tells the client this time (KIP-219).
+of that kind waits until the debt has fallen to the allowed burst. The response contains this time (KIP-219).
 A debt belongs to the quota and not to a connection, so connecting again does not avoid it.
 """
 
@@ -22,7 +22,7 @@ _Account = tuple[QuotaType, QuotaEntity]
 
 
 def to_throttle_ms(delay_s: float) -> int:
-    """Returns a delay as a response has it."""
+    """Converts a delay to the throttle time of a response, which is an int32 in milliseconds."""
     return min(math.ceil(delay_s * 1000), 2**31 - 1)
 
 
@@ -77,16 +77,19 @@ class ClientQuotas:
         """Records a number of bytes, or for `REQUEST` a time in seconds."""
         if kind in self._limits:
             entity, limit = self._limits[kind]
-            self._manager.add_debt((kind, entity), amount / (limit / 100 if kind is QuotaType.REQUEST else limit))
+            allowed_per_s = limit / 100 if kind is QuotaType.REQUEST else limit  # That limit is a percentage.
+            self._manager.add_debt((kind, entity), amount / allowed_per_s)
 
     def delay_s(self, kind: QuotaType) -> float:
         """Returns the time until the connection may use a quota again, in seconds."""
-        return self._manager.delay_s((kind, self._limits[kind][0])) if kind in self._limits else 0.0
+        if kind not in self._limits:
+            return 0.0
+        entity, _ = self._limits[kind]
+        return self._manager.delay_s((kind, entity))
 
     def fetch_limit(self, max_bytes: int) -> int:
         """Reduces the size of a fetch, so that a consumer receives records regularly instead of after long pauses."""
-        return (
-            min(max_bytes, int(self._limits[QuotaType.FETCH][1] * BURST_S))
-            if QuotaType.FETCH in self._limits
-            else max_bytes
-        )
+        if QuotaType.FETCH not in self._limits:
+            return max_bytes
+        _, bytes_per_s = self._limits[QuotaType.FETCH]
+        return min(max_bytes, int(bytes_per_s * BURST_S))

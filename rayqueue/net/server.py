@@ -229,6 +229,8 @@ class Server:
         """
         assert api.key not in self.handlers, f"API key {api.key} is already registered."
         if self._declared_permissions is not None and not api.members_only and api is not AUTHENTICATE:
+            if api not in self._declared_permissions:
+                raise KeyError(f"{api.name} has no declared permission. Add it to rayqueue/server/permissions.py.")
             permission = self.permissions[api.key] = self._declared_permissions[api]
             if permission.audit is not None:
                 self.audited[api.key] = permission
@@ -240,7 +242,7 @@ class Server:
         return self.internal.port
 
     async def listen(self, host: str, port: int, listener: Listener | None = None) -> int:
-        """Works like `Listener.open`, by default for the internal listener.
+        """Opens a listener, by default the internal one, and returns its port. See `Listener.open`.
 
         Raises:
             ConfigError: The external listener would accept clients that have not authenticated.
@@ -862,8 +864,8 @@ class ServerConnection(FramedConnection):
                 return False
             if permission.prepare is not None:
                 permission.prepare(caller, request)
-        if permission.audit is not None:
-            self.audit_change(api.name, permission.audit(request))
+        if permission.audit is not None and (description := permission.audit(request)) is not None:
+            self.audit_change(api.name, description)
         return True
 
     def audit_change(self, api_name: str, description: str) -> None:

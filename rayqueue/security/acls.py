@@ -60,16 +60,25 @@ class PermissionType(enum.StrEnum):
     DENY = "deny"
 
 
-# The operations that apply to each type of resource.
 _CONFIGS = (Operation.DESCRIBE_CONFIGS, Operation.ALTER_CONFIGS)
+# The operations that apply to each type of resource.
 OPERATIONS = {
     ResourceType.TOPIC: (
-        *(Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DELETE, Operation.ALTER, Operation.DESCRIBE),
+        Operation.READ,
+        Operation.WRITE,
+        Operation.CREATE,
+        Operation.DELETE,
+        Operation.ALTER,
+        Operation.DESCRIBE,
         *_CONFIGS,
     ),
     ResourceType.GROUP: (Operation.READ, Operation.DELETE, Operation.DESCRIBE, *_CONFIGS),
     ResourceType.CLUSTER: (
-        *(Operation.CREATE, Operation.ALTER, Operation.DESCRIBE, Operation.CLUSTER_ACTION, Operation.IDEMPOTENT_WRITE),
+        Operation.CREATE,
+        Operation.ALTER,
+        Operation.DESCRIBE,
+        Operation.CLUSTER_ACTION,
+        Operation.IDEMPOTENT_WRITE,
         *_CONFIGS,
     ),
     ResourceType.TRANSACTIONAL_ID: (Operation.WRITE, Operation.DESCRIBE),
@@ -121,9 +130,9 @@ class Acl(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unkno
 
     def covers(self, name: str) -> bool:
         """Returns whether the ACL applies to the resource of its type that has this name."""
-        return (
-            name.startswith(self.name) if self.pattern_type is PatternType.PREFIXED else self.name in (name, WILDCARD)
-        )
+        if self.pattern_type is PatternType.PREFIXED:
+            return name.startswith(self.name)
+        return self.name in (name, WILDCARD)
 
     def to_dict(self) -> dict[str, str]:
         """Returns the fields as text."""

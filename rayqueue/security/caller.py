@@ -27,6 +27,8 @@ from rayqueue.security.scram import ScramCredential
 MAX_REMEMBERED_BYTES = 128 << 10
 _PERMISSION_BYTES = 128
 
+GRANT_ADVICE = "An administrator can grant it with `rayqueue acl create`."
+
 _ERRORS: dict[ResourceType, type[AuthorizationError]] = {
     ResourceType.TOPIC: TopicAuthorizationFailed,
     ResourceType.GROUP: GroupAuthorizationFailed,
@@ -150,7 +152,4 @@ def describe_denial(user: str | None, operation: Operation, kind: ResourceType, 
     resource = "the cluster" if kind is ResourceType.CLUSTER else f"{kind.replace('_', ' ')} {name!r}"
     if operation is Operation.IDEMPOTENT_WRITE:  # This permission alone would not help the producer.
         operation, resource = Operation.WRITE, "the topic"
-    return (
-        f"{subject} lacks the permission {operation.upper()} on {resource}. An administrator can grant it with "
-        "`rayqueue acl create`."
-    )
+    return f"{subject} lacks the permission {operation.upper()} on {resource}. {GRANT_ADVICE}"

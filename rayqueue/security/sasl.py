@@ -191,10 +191,8 @@ class SaslClient:
         salt, iterations = _from_base64(challenge["salt"]), int(challenge["iterations"])
         if not MIN_ITERATIONS <= iterations <= MAX_ITERATIONS:
             raise _malformed()
-        mechanism, salted = (
-            ScramMechanism(self._credentials.mechanism),
-            self._credentials.salted_password(salt, iterations),
-        )
+        mechanism = ScramMechanism(self._credentials.mechanism)
+        salted = self._credentials.salted_password(salt, iterations)
         credential = ScramCredential.from_salted_password(mechanism, salt, iterations, salted)
         bare = f"c={_to_base64(_GS2_HEADER.encode())},r={challenge['nonce']}"
         transcript = f"{self._first},{message},{bare}".encode()

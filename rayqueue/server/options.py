@@ -175,7 +175,7 @@ class BrokerOptions(ActorOptions):
 
     @property
     def groups_port_offset(self) -> int:
-        """The same for the group coordinator."""
+        """The distance of the group coordinator's port from a listener's first port."""
         return GROUPS_PORT_OFFSET + self.broker_id
 
     @property

@@ -199,11 +199,6 @@ def _restrict_logs(caller: Caller, _: Any, response: replica.DescribeLogsRespons
     return replace(response, logs=_visible(caller, response.logs))
 
 
-def _hide_directory(caller: Caller, _: Any, response: replica.DataDirectory) -> replica.DataDirectory:
-    """Makes a user's consumer read through the connection, because a mapped file bypasses the ACLs."""
-    return replica.DataDirectory("", "")
-
-
 def _restrict_offsets(caller: Caller, _: Any, response: groups.OffsetFetchResponse) -> groups.OffsetFetchResponse:
     return groups.OffsetFetchResponse(
         _visible(caller, response.offsets),
@@ -266,6 +261,13 @@ def _setting_names(*names: str) -> Callable[[Any], str]:
     return lambda request: f"{_fields(*names, 'validate_only')(request)} settings={list(request.configs)}"
 
 
+def _offset_reset(request: groups.OffsetCommitRequest) -> str | None:
+    """Describes an admin client's reset of offsets. Returns None for the commit of a consumer."""
+    if request.member_id or request.committer_id:
+        return None
+    return f"group_id={request.group_id!r} partitions={len(request.offsets)}"
+
+
 def _deleted_records(request: replica.DeleteRecordsRequest) -> str:
     return ", ".join(f"{one.topic_id.hex()}-{one.partition} below {one.offset}" for one in request.queries)
 
@@ -302,11 +304,11 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     controller.ALTER_CONFIG: Permission(_named_topic(ALTER_CONFIGS), audit=_setting_names("name")),
     tiering.RESTORE_TOPIC: Permission(_restore_topic, audit=_fields("name")),
     # Records. A request can be for several topics, so `ReplicaManager` checks each batch, and `ConsumerSession` checks
-    # each subscription. The handler of SHARE_MEMORY offers a user no memory.
+    # each subscription. The handlers of SHARE_MEMORY and LOCATE_DATA offer a user no memory and no files.
     replica.PRODUCE: Permission(_nothing),
     replica.FETCH: Permission(_nothing),
     replica.SHARE_MEMORY: Permission(_nothing),
-    replica.LOCATE_DATA: Permission(_nothing, restrict=_hide_directory),
+    replica.LOCATE_DATA: Permission(_nothing),
     controller.INIT_PRODUCER_ID: Permission(_cluster(Operation.IDEMPOTENT_WRITE)),
     replica.DESCRIBE_LOGS: Permission(_nothing, restrict=_restrict_logs),
     replica.LIST_OFFSETS: Permission(_queried_topics(DESCRIBE)),
@@ -321,7 +323,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     # Groups
     groups.FIND_GROUP_COORDINATOR: Permission(_find_coordinator),
     groups.GROUP_HEARTBEAT: Permission(_heartbeat),
-    groups.OFFSET_COMMIT: Permission(_commit),
+    groups.OFFSET_COMMIT: Permission(_commit, audit=_offset_reset),
     groups.OFFSET_FETCH: Permission(_fetch_offsets, restrict=_restrict_offsets),
     groups.LIST_GROUPS: Permission(_nothing, restrict=_restrict_groups),
     groups.DESCRIBE_GROUP: Permission(_group(DESCRIBE), restrict=_restrict_group),

@@ -98,7 +98,7 @@ def _reject_frame(*_: object) -> None:
 
 
 class _Tunnel(asyncio.BufferedProtocol):
-    """Is the protocol of the broker's connection to a process, and joins it to the connection of a proxy.
+    """Joins the broker's connection to a process, whose protocol it is, to the connection of a proxy.
 
     The broker never stops reading from the proxy because the process is slow. The credit for the process's responses
     would wait behind the requests, and the process reads no requests while its responses wait.

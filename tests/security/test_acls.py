@@ -16,8 +16,10 @@ from rayqueue import Acl, errors
 from rayqueue.cli import output
 from rayqueue.client.network import discovery
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.data.connection import connect as connect_connector
 from rayqueue.net import server
-from rayqueue.protocol import controller
+from rayqueue.protocol import controller, replica
+from rayqueue.protocol.api import Empty
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, take, unique_name
@@ -43,9 +45,9 @@ def open_queue(**options: Any) -> Iterator[rayqueue.Queue]:
         queue.shutdown()
 
 
-def connect(env: SecureEnv, user: str) -> RawConnection:
-    """Returns a connection to the coordinator."""
-    (endpoint,) = (one.endpoint for one in env.admin.describe_health().processes if one.role == "coordinator")
+def connect(env: SecureEnv, user: str, role: str = "coordinator") -> RawConnection:
+    """Returns a connection to a process with a role."""
+    endpoint = next(one.endpoint for one in env.admin.describe_health().processes if one.role == role)
     host, port = endpoint.split(":")
     return env.open(closing(RawConnection(host, int(port), PASSWORD, user)))
 
@@ -133,6 +135,21 @@ def test_deny_ends_the_fetch_session_of_a_kafka_consumer(env: SecureEnv):
         env.admin.create_acls([Acl(user, "read", "topic", topic, permission="deny")])
         env.fill(topic, 1)
         assert kafka_error(consumer) == "TOPIC_AUTHORIZATION_FAILED"
+
+
+def test_user_is_not_offered_files_to_map(env: SecureEnv):
+    connection = connect(env, env.user("all topic *"), "replica")
+    assert connection.call(replica.LOCATE_DATA, Empty()) == replica.DataDirectory("", "")
+
+
+def test_tasks_of_a_connector_have_only_the_permissions_of_its_user(env: SecureEnv, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("RAYQUEUE_TOKEN", TOKEN)
+    allowed, forbidden = env.topic(), env.topic()
+    with connect_connector(env.login(env.user(f"write topic {allowed}"))) as (_, task_settings):
+        producer = env.open(rayqueue.Producer(**task_settings))
+    assert producer.produce(allowed, b"value").result(TIMEOUT).offset == 0
+    with pytest.raises(errors.TopicAuthorizationFailed):
+        producer.produce(forbidden, b"value").result(TIMEOUT)
 
 
 def test_consumer_needs_its_group(env: SecureEnv):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from contextlib import closing
 from pathlib import Path
@@ -190,6 +191,29 @@ def test_command_line(env: SecureEnv):
     own("topic", "produce", topic, input="two\n", status=1)
     root("user", "delete", name)
     own("topic", "list", status=1)
+
+
+def test_doctor_explains_the_problems_of_a_user(env: SecureEnv):
+    cli, user = Cli(env.cluster.bootstrap_servers), env.user()
+
+    def failed_checks(password: str) -> set[str]:
+        cli.environment |= {"RAYQUEUE_USERNAME": user, "RAYQUEUE_PASSWORD": password}
+        checks = json.loads(cli("doctor", "--json", status=1).stdout)["checks"]
+        return {check["name"] for check in checks if check["result"] == "fail"}
+
+    assert failed_checks("a wrong one") == {"login"}
+    assert failed_checks(PASSWORD) == {"permissions"}
+
+
+def test_audit_log_has_a_reset_of_offsets_but_no_commit(env: SecureEnv, caplog: pytest.LogCaptureFixture):
+    caplog.set_level(logging.INFO, "rayqueue.audit")
+    topic, group = env.topic(records=1), unique_name("g")
+    with rayqueue.Consumer(topic, group_id=group, auto_offset_reset="earliest", **env.superuser) as consumer:
+        take(consumer, 1)
+        consumer.commit()
+    assert "OffsetCommit" not in caplog.text
+    env.admin.reset_group_offsets(group, "earliest")
+    assert f"OffsetCommit: group_id={group!r}" in caplog.text
 
 
 def test_audit_log_has_changes_failed_logins_and_denials(env: SecureEnv, caplog: pytest.LogCaptureFixture):

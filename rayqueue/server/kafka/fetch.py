@@ -134,9 +134,8 @@ class FetchApi:
                     await self._read(fetch, progress, partition)
                     await asyncio.sleep(0)  # The loop may have converted the records.
             except RayQueueError as error:
-                if isinstance(
-                    error, AuthorizationError | CorruptRecord | StorageError
-                ):  # A consumer handles the others itself.
+                # A consumer handles the other errors itself.
+                if isinstance(error, AuthorizationError | CorruptRecord | StorageError):
                     fetch.request.connection.count_rejection(self._partitions.topic_name(cached.key), error)
                 # A timeout means that the disk hangs. The Java consumer would treat that code as fatal.
                 progress.error_code = StorageError.code if isinstance(error, RequestTimeout) else error_code(error.code)

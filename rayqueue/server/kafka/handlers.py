@@ -20,7 +20,7 @@ from rayqueue.server.process import ServerProcess
 
 
 def serve_kafka_clients(actor: ServerProcess, cluster: ClusterService) -> KafkaServer:
-    """Makes the listener of a broker or a replica actor accept Kafka clients, and returns the server."""
+    """Makes a broker or a replica actor accept Kafka clients, and returns the server."""
     server = KafkaServer(actor)
     MetadataApis(server, cluster)
     AdminApis(server)

@@ -80,7 +80,9 @@ class SecurityApis:
         return {"resources": [{**entries[0], "acls": entries} for entries in resources.values()]}
 
     async def _create_acls(self, request: KafkaRequest) -> Message:
-        calls, acls, results = ControllerCalls(self._server, request), list[Acl](), list[Message]()
+        calls = ControllerCalls(self._server, request)
+        acls: list[Acl] = []
+        results: list[Message] = []  # The result for a valid ACL is empty.
         async for entry in in_steps(request.body["creations"]):
             try:
                 acls.append(_to_acl(entry))
@@ -215,16 +217,16 @@ def _to_acl(entry: Message) -> Acl:
 def _to_filter(entry: Message) -> AclFilter | None:
     """Converts a filter. Returns None if no ACL can have one of its values, such as a delegation token."""
     principal, name, pattern = entry["principal_filter"], entry["resource_name_filter"], entry["pattern_type_filter"]
-    codes = (
-        entry["operation"],
-        entry["resource_type_filter"],
-        ANY if pattern == MATCH else pattern,
-        entry["permission_type"],
-    )
-    operation, kind = _find(ACL_OPERATIONS, codes[0]), _find(_RESOURCE_TYPES, codes[1])
-    pattern_type, permission = _find(_PATTERN_TYPES, codes[2]), _find(_PERMISSION_TYPES, codes[3])
-    values = operation, kind, pattern_type, permission
-    if any(value is None and code != ANY for value, code in zip(values, codes, strict=True)):
+    operation = _find(ACL_OPERATIONS, entry["operation"])
+    kind = _find(_RESOURCE_TYPES, entry["resource_type_filter"])
+    pattern_type = _find(_PATTERN_TYPES, pattern)
+    permission = _find(_PERMISSION_TYPES, entry["permission_type"])
+    if (
+        (operation is None and entry["operation"] != ANY)
+        or (kind is None and entry["resource_type_filter"] != ANY)
+        or (pattern_type is None and pattern not in (ANY, MATCH))
+        or (permission is None and entry["permission_type"] != ANY)
+    ):
         return None
     if principal is not None and not principal.startswith(USER_PREFIX):
         return None
@@ -260,7 +262,7 @@ def _to_alteration(name: str, entries: list[Message]) -> rpc.AlterUserRequest:
     for entry in entries:
         if (mechanism := _find(_MECHANISMS, entry["mechanism"])) is None:
             raise UnsupportedSaslMechanism(f"The SCRAM mechanism with the code {entry['mechanism']} is unknown.")
-        if "salt" not in entry:
+        if "salt" not in entry:  # The entry is a deletion.
             request.removed.append(mechanism)
             continue
         salt, iterations = bytes(entry["salt"]), entry["iterations"]

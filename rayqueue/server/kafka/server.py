@@ -100,7 +100,7 @@ class _Route(NamedTuple):
 
 
 class KafkaServer:
-    """Accepts Kafka clients on the listener of an actor.
+    """Accepts Kafka clients on the listeners of an actor.
 
     Attributes:
         handlers: The handler for each API key.
@@ -129,6 +129,8 @@ class KafkaServer:
         Raises:
             KeyError: The permission of the API is not declared.
         """
+        if api not in PERMISSIONS:
+            raise KeyError(f"{api.name} has no declared permission. Add it to rayqueue/server/kafka/permissions.py.")
         permission = PERMISSIONS[api]
         slots = asyncio.Semaphore(MAX_LARGE_RESPONSES) if large_response else None
         assert api.key not in self.handlers, f"{api.name} is already registered."

@@ -149,7 +149,7 @@ class ReplicaApis:
     Args:
         manager: The partitions.
         server: The server of the process.
-        data_directory: The response to `LOCATE_DATA` on the internal listener.
+        data_directory: The response to `LOCATE_DATA` for a client that may map files.
     """
 
     def __init__(self, manager: ReplicaManager, server: Server, data_directory: rpc.DataDirectory) -> None:
@@ -222,8 +222,10 @@ class ReplicaApis:
 
     # Queries
 
-    async def _locate_data(self, caller: ServerConnection, _: Empty) -> rpc.DataDirectory:
-        return self._data_directory if caller.listener.is_internal else rpc.DataDirectory("", "")
+    async def _locate_data(self, connection: ServerConnection, _: Empty) -> rpc.DataDirectory:
+        """Returns the directory for mapped reads. A user gets none, because a mapped file bypasses the ACLs."""
+        may_map_files = connection.listener.is_internal and connection.caller is None
+        return self._data_directory if may_map_files else rpc.DataDirectory("", "")
 
     async def _verify_batch(self, request: rpc.VerifyBatchRequest) -> Empty:
         await self._manager.get_partition(request.topic_id, request.partition).verify(request.offset)
