@@ -1,0 +1,53 @@
+"""The connectors for Ray, as a user who has only the permissions that docs/security.md lists for them."""
+
+from __future__ import annotations
+
+import pytest
+
+import rayqueue
+from rayqueue import Acl, errors
+from rayqueue.testing import wait_until
+from tests.acceptance.support import unique_name
+from tests.security.support import SecureEnv
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.usefixtures("ray_connection")]
+
+RECORDS = 5
+
+
+def create_user(env: SecureEnv, transactional_prefix: str, *permissions: str) -> dict[str, object]:
+    user = env.user(*permissions)
+    env.admin.create_acls([Acl(user, "write", "transactional_id", transactional_prefix, pattern_type="prefixed")])
+    return env.login(user)
+
+
+def test_read_topic_and_an_atomic_write(env: SecureEnv) -> None:
+    source, target = env.topic(RECORDS), env.topic()
+    login = create_user(env, f"write-{target}-", f"read topic {source}", f"write topic {target}")
+    dataset = rayqueue.read_topic(source, **login)
+    assert rayqueue.write_topic(dataset, target, atomic=True, **login).records == RECORDS
+    with pytest.raises(errors.AuthorizationError):
+        rayqueue.read_topic(target, **login)
+    with pytest.raises(errors.RayQueueError):
+        rayqueue.write_topic(dataset, source, **login)
+    assert env.admin.describe_topic(source).records == RECORDS
+
+
+def test_stream_that_writes_its_datasets(env: SecureEnv) -> None:
+    source, target, group = env.topic(RECORDS), env.topic(), unique_name("group")
+    permissions = f"read topic {source}", f"read group {group}", f"write topic {target}"
+    stream = rayqueue.stream_topic(source, group_id=group, **create_user(env, f"stream-{group}-", *permissions))
+    for dataset in stream:
+        assert stream.write(dataset, target).records == RECORDS
+        stream.stop()
+
+
+def test_stage(env: SecureEnv) -> None:
+    source, target, group = env.topic(RECORDS), env.topic(), unique_name("group")
+    login = create_user(env, f"stage.{group}.", f"read topic {source}", f"read group {group}", f"write topic {target}")
+    options = {"group_id": group, "batch_format": "pyarrow", "num_cpus": 0}
+    stage = rayqueue.map_topic(lambda batch: batch, source, target, **options, **login)
+    try:
+        wait_until(lambda: env.admin.describe_topic(target).records == RECORDS, 120)
+    finally:
+        stage.stop()
