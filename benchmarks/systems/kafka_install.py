@@ -63,15 +63,15 @@ def java_command(cache_dir: Path) -> list[str]:
     return [str(java_executable()), "-cp", f"{jar_directory(cache_dir)}/*", logging]
 
 
-def is_installed(cache_dir: Path) -> bool:
-    return jar_directory(cache_dir).is_dir()
+def is_installed(cache_dir: Path, artifacts: Sequence[str] = BENCHMARK_ARTIFACTS) -> bool:
+    return all((jar_directory(cache_dir) / f"{artifact}-{VERSION}.jar").exists() for artifact in artifacts)
 
 
-def missing_requirement(cache_dir: Path) -> str | None:
+def missing_requirement(cache_dir: Path, artifacts: Sequence[str] = BENCHMARK_ARTIFACTS) -> str | None:
     """Returns a sentence that names the program that is missing on this machine, or None."""
     if (java_version() or 0) < MIN_JAVA_VERSION:
         return f"Kafka requires Java {MIN_JAVA_VERSION} or newer on PATH or in JAVA_HOME."
-    if not is_installed(cache_dir) and shutil.which("mvn") is None:
+    if not is_installed(cache_dir, artifacts) and shutil.which("mvn") is None:
         return "Downloading Kafka requires Maven (mvn)."
     return None
 
@@ -88,7 +88,7 @@ def install(cache_dir: Path, artifacts: Sequence[str] = BENCHMARK_ARTIFACTS) -> 
     target.parent.mkdir(parents=True, exist_ok=True)
     with (target.parent / "lock").open("w") as lock, tempfile.TemporaryDirectory(dir=target.parent) as staging:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if is_installed(cache_dir):
+        if is_installed(cache_dir, artifacts):
             return  # Another run downloaded the files while this one waited for the lock.
         dependencies = "".join(_DEPENDENCY.format(artifact, VERSION) for artifact in artifacts)
         Path(staging, "pom.xml").write_text(_POM.format(dependencies=dependencies))
@@ -97,4 +97,6 @@ def install(cache_dir: Path, artifacts: Sequence[str] = BENCHMARK_ARTIFACTS) -> 
         maven = subprocess.run(command, cwd=staging, capture_output=True, text=True, check=False)
         if maven.returncode != 0:
             raise RuntimeError(f"Maven failed to download Kafka {VERSION}:\n{maven.stdout[-2000:]}")
+        if target.exists():  # It is from a shorter list of artifacts.
+            shutil.rmtree(target)
         Path(staging, "jars").rename(target)

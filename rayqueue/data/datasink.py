@@ -21,13 +21,14 @@ from rayqueue.client.values.coercion import CONVERSION_ERRORS, exact_array
 from rayqueue.client.values.decoding import to_declared
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import connect
+from rayqueue.data.datasource import KAFKA_COLUMNS
 from rayqueue.data.transaction import TransactionPlan, WriteTransaction
 from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
 from rayqueue.errors import CommitOutcomeUnknown, ConfigError, RayQueueError, SchemaMismatch, WriteFailed
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.column_types import PICKLED_OBJECT
 from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schemas import declared_type
+from rayqueue.format.schemas import HEADERS_TYPE, declared_type
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
@@ -49,6 +50,7 @@ def write_topic(
     key_column: str | None = None,
     *,
     atomic: bool = False,
+    keep_partitions: bool | None = None,
     producer_config: Mapping[str, Any] | None = None,
     ray_remote_args: dict[str, Any] | None = None,
     concurrency: int | None = None,
@@ -72,6 +74,9 @@ def write_topic(
         topic: The name of the topic.
         key_column: For an untyped topic, the column to use as the key instead of `key`.
         atomic: Whether all rows become visible or none.
+        keep_partitions: Whether each row goes to the partition in its `partition` column, in the order of the dataset.
+            One task at a time then writes. The default is true for a dataset that Ray knows to have the columns of
+            `ray.data.read_kafka`, unless you pass `key_column`. After `map` or `map_batches`, Ray does not know that.
         producer_config: Settings for the tasks' producers, such as `{"compression.type": "zstd"}`. For an atomic write,
             the default of `transaction.timeout.ms` is 30 seconds. It does not limit the duration of the write.
         ray_remote_args: Options for the write tasks, as in `ray.data.Dataset.write_datasink`.
@@ -91,7 +96,7 @@ def write_topic(
     """
     plan = TransactionPlan.for_thread(topic) if atomic else None
     options = {"ray_remote_args": ray_remote_args, "concurrency": concurrency}
-    return write_dataset(dataset, topic, key_column, plan, producer_config, options, settings)
+    return write_dataset(dataset, topic, key_column, plan, producer_config, options, settings, keep_partitions)
 
 
 def write_dataset(
@@ -102,6 +107,7 @@ def write_dataset(
     producer_config: Mapping[str, Any] | None,
     options: Mapping[str, Any],
     settings: Mapping[str, Any],
+    keep_partitions: bool | None = False,
 ) -> TopicWrite:
     """Implements `write_topic` and `TopicStream.write`. `options` has the arguments of `write_datasink`."""
     if not isinstance(dataset, Dataset):
@@ -114,10 +120,17 @@ def write_dataset(
             "write_topic cannot prevent duplicates when enable_ray_data_reconstruction is set. Use Ray Core's "
             "lineage reconstruction for this job."
         )
+    schema = _known_schema(dataset)
+    if keep_partitions is None:
+        keep_partitions = key_column is None and schema is not None and _is_from_kafka(schema)
+    if keep_partitions:
+        dataset, options = _in_order(dataset, options)
     with connect(settings) as (client, connection):
         info = client.topic(topic, refresh=True)
         target = WriteTarget.of(info, connection, key_column, producer_config)
-        _check_schema(dataset, info, target)
+        target = target._replace(keeps_partitions=keep_partitions)
+        if schema is not None:
+            _check_schema(schema, info, target)
         write_id = client.run(client.metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id
         starts = client.list_offsets(topic, dict.fromkeys(range(len(info.partitions)), LATEST_TIMESTAMP))
         create_sink = partial(TopicDatasink, target, _writable_fields(LogSchema(info.schema)), write_id)
@@ -163,18 +176,41 @@ def _execute(dataset: Dataset, sink: TopicDatasink, options: Mapping[str, Any]) 
         raise
 
 
-def _check_schema(dataset: Dataset, info: TopicInfo, target: WriteTarget) -> None:
-    """Raises `SchemaMismatch` if the dataset's Arrow schema is known in advance and does not match the topic.
+def _known_schema(dataset: Dataset) -> pa.Schema | None:
+    """Returns the Arrow schema of a dataset if Ray knows it without executing the dataset."""
+    schema = getattr(dataset.schema(fetch_if_missing=False), "base_schema", None)
+    return schema if isinstance(schema, pa.Schema) and schema.names else None
+
+
+def _is_from_kafka(schema: pa.Schema) -> bool:
+    """Returns whether a schema is that of `ray.data.read_kafka`. `read_topic` differs in the type of `timestamp`."""
+    return set(schema.names) == set(KAFKA_COLUMNS) and pa.types.is_integer(schema.field("timestamp").type)
+
+
+def _in_order(dataset: Dataset, options: Mapping[str, Any]) -> tuple[Dataset, Mapping[str, Any]]:
+    """Returns a dataset and options with which the blocks are written one after another.
+
+    Ray Data divides the rows of one source partition into several blocks, which concurrent tasks would interleave.
+    """
+    if options["concurrency"] not in (None, 1):
+        raise ConfigError(
+            "Concurrent tasks cannot keep the order of a partition. Omit concurrency, or pass keep_partitions=False."
+        )
+    ordered = Dataset.copy(dataset, _deep_copy=True)  # The caller's dataset keeps its execution options.
+    ordered.context.execution_options.preserve_order = True
+    return ordered, {**options, "concurrency": 1}
+
+
+def _check_schema(schema: pa.Schema, info: TopicInfo, target: WriteTarget) -> None:
+    """Raises `SchemaMismatch` if the schema of a dataset does not match the topic.
 
     `Datasink.on_write_start` cannot do this. If Ray Data fuses the write with earlier operators, that method receives
     the schema of their input.
     """
-    schema = getattr(dataset.schema(fetch_if_missing=False), "base_schema", None)
-    if isinstance(schema, pa.Schema) and schema.names:
-        topic = ProducerTopic(info, ProducerConfig.parse(target.connection))
-        topic.convert_table(
-            _restore_types(pa.Table.from_batches([], schema), _writable_fields(topic.schema)), target.key_column
-        )
+    topic = ProducerTopic(info, ProducerConfig.parse(target.connection))
+    table = _restore_types(pa.Table.from_batches([], schema), _writable_fields(topic.schema))
+    table, _ = target.split_partitions(topic, table)
+    topic.convert_table(table, target.key_column)
 
 
 def _describe_cause(error: BaseException) -> str:
@@ -260,7 +296,7 @@ def _restore_types(table: pa.Table, schema: pa.Schema) -> pa.Table:
 
     Timestamps lose their time zone and are in UTC. Integers with nulls become floats with NaN. Maps become lists of
     lists, or pickled objects if their keys and values differ in type. This function unpickles those objects, so the
-    table must come from the caller's own job.
+    table must come from the caller's own job. Headers become a struct if they were a dict, as in `read_kafka`.
 
     Args:
         table: A block of the dataset.
@@ -277,13 +313,24 @@ def _restore_types(table: pa.Table, schema: pa.Schema) -> pa.Table:
             table = table.set_column(index, name, column.cast(pa.timestamp(column.type.unit, "UTC")))
         elif pa.types.is_integer(target) and pa.types.is_floating(column.type):
             table = table.set_column(index, name, _nan_to_null(column, name))
-        elif _is_pickled(column.type) or (pa.types.is_map(target) and pa.types.is_list(column.type)):
+        elif (values := _python_values(column, target)) is not None:
             try:
-                stored = pa.chunked_array([exact_array(column.to_pylist(), kind)])
+                stored = pa.chunked_array([exact_array(values, kind)])
             except CONVERSION_ERRORS as error:
                 raise SchemaMismatch(f"Cannot convert column {name!r} to the topic's type {kind}: {error}") from error
             table = table.set_column(index, kind.field, to_declared(stored, kind))
     return table
+
+
+def _python_values(column: pa.ChunkedArray, target: pa.DataType) -> list[Any] | None:
+    """Returns the values of a column that has to be converted through Python objects, or else None."""
+    if target == HEADERS_TYPE and pa.types.is_struct(column.type):
+        # The struct has a field for each header in the block. It is null in the rows without that header.
+        rows = (row or {} for row in column.to_pylist())
+        return [[(name, value) for name, value in row.items() if value is not None] or None for row in rows]
+    if _is_pickled(column.type) or (pa.types.is_map(target) and pa.types.is_list(column.type)):
+        return list(column.to_pylist())
+    return None
 
 
 def _nan_to_null(column: pa.ChunkedArray, name: str) -> pa.ChunkedArray:

@@ -45,6 +45,7 @@ from rayqueue.errors import (
     OutOfOrderSequence,
     RayQueueError,
     RecordTooLarge,
+    SchemaMismatch,
     TooManyProducers,
     UnknownTopicOrPartition,
 )
@@ -131,8 +132,12 @@ class RowRouter:
         self._routed = np.zeros(partition_count, dtype=np.int64)
         self._written = np.array([identity.next_sequences.get(p, 0) for p in range(partition_count)], dtype=np.int64)
 
-    def route(self, batch: pa.RecordBatch) -> Iterator[RoutedRows]:
+    def route(self, batch: pa.RecordBatch, partitions: Int64Array | None = None) -> Iterator[RoutedRows]:
         """Routes the next rows, which `ProducerTopic.convert_table` has returned.
+
+        Args:
+            batch: The rows.
+            partitions: The partition of each row, or None to choose them.
 
         Raises:
             SchemaMismatch: The keys have a type that cannot be hashed.
@@ -140,8 +145,9 @@ class RowRouter:
         """
         topic = self._topic
         uses_keys = topic.partitioner.uses_keys and self._partition_count > 1
-        keys = topic.keys_of(batch) if uses_keys else None
-        yield from self._route_stripes(batch) if keys is None else self._route_keys(batch, keys)
+        if partitions is None and uses_keys and (keys := topic.keys_of(batch)) is not None:
+            partitions = self._partitions_of(keys)
+        yield from self._route_stripes(batch) if partitions is None else self._route_rows(batch, partitions)
         self._row_count += batch.num_rows
         if self._routed.max() >= SEQUENCE_MODULUS:
             raise RecordTooLarge(
@@ -166,10 +172,13 @@ class RowRouter:
                 yield RoutedRows(batch.slice(start + skipped, count - skipped), partition)
             start += count
 
-    def _route_keys(self, batch: pa.RecordBatch, keys: pa.Array) -> Iterator[RoutedRows]:
+    def _partitions_of(self, keys: pa.Array) -> Int64Array:
         partitions = partitions_of_keys(keys, self._partition_count)
         unkeyed = np.flatnonzero(partitions == UNASSIGNED)
         partitions[unkeyed] = self._stripe_partition((self._row_count + unkeyed) // STRIPE_ROWS)
+        return partitions
+
+    def _route_rows(self, batch: pa.RecordBatch, partitions: Int64Array) -> Iterator[RoutedRows]:
         counts = np.bincount(partitions, minlength=self._partition_count)
         skipped = np.clip(self._written - self._routed, 0, counts)
         self._routed += counts
@@ -196,6 +205,7 @@ class WriteTarget(NamedTuple):
         topic_id: The topic's id as 32 hexadecimal digits.
         partitions: The number of partitions. The job ignores later ones, because they would change the routing.
         key_column: For an untyped topic, the column to use as the key instead of `key`.
+        keeps_partitions: Whether each row names its partition in the metadata column `partition`.
     """
 
     connection: ConnectionSettings
@@ -203,6 +213,7 @@ class WriteTarget(NamedTuple):
     topic_id: str
     partitions: int
     key_column: str | None = None
+    keeps_partitions: bool = False
 
     @classmethod
     def of(
@@ -241,6 +252,28 @@ class WriteTarget(NamedTuple):
             raise UnknownTopicOrPartition(
                 f"Topic {self.topic!r} was deleted and recreated during the write. Write the dataset again."
             )
+
+    def split_partitions(self, topic: ProducerTopic, table: pa.Table) -> tuple[pa.Table, Int64Array | None]:
+        """Returns the other columns and the partition of each row, or the table and None without `keeps_partitions`.
+
+        Raises:
+            SchemaMismatch: The column is missing, or a row has no integer in it.
+            UnknownTopicOrPartition: The topic lacks a partition.
+        """
+        if not self.keeps_partitions:
+            return table, None
+        names = topic.schema.names
+        column = table[names.partition] if names.partition in table.column_names else None
+        if column is None or not pa.types.is_integer(column.type) or column.null_count:
+            raise SchemaMismatch(f"keep_partitions requires an integer column {names.partition!r} without nulls.")
+        partitions = column.to_numpy().astype(np.int64)
+        if len(missing := partitions[(partitions < 0) | (partitions >= self.partitions)]):
+            raise UnknownTopicOrPartition(
+                f"A row is from partition {missing[0]}, but topic {self.topic!r} has partitions 0 to "
+                f"{self.partitions - 1}. Use a topic with as many partitions as the source, or pass "
+                "keep_partitions=False to partition the rows by key."
+            )
+        return table.drop_columns([name for name in names.computed if name in table.column_names]), partitions
 
 
 class RowWriter:
@@ -369,8 +402,9 @@ class _Attempt(Producer):
         return any(isinstance(queue.last_error, TooManyProducers) for queue in queues)
 
     def _send(self, topic: ProducerTopic, router: RowRouter, table: Any) -> int:
+        table, partitions = self._target.split_partitions(topic, table)
         batch = topic.convert_table(table, self._target.key_column)
-        for rows, destination in router.route(batch):
+        for rows, destination in router.route(batch, partitions):
             self._futures.append(self._append_table(topic.name, self._core.split_table(topic, rows, destination)))
             while self._futures and self._futures[0].done():
                 self._futures.popleft().result()

@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import pickle
 import signal
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import confluent_kafka
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -23,6 +25,7 @@ from tests.acceptance.support import TIMEOUT, Env
 pytestmark = pytest.mark.timeout(180)
 
 ROWS = 4000
+START_MS = int(time.time() * 1000)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -207,3 +210,48 @@ def test_numpy_arrays_are_written_to_lists_and_tensors(env: Env) -> None:
         with env.consumer(topic, stop_at="latest") as consumer:
             last = {name: np.array(value).tolist() for name, value in list(consumer)[-1].value.items()}
         assert last == {"flat": [5.0] * 4, "square": [[5.0, 5.0], [5.0, 5.0]], "ragged": [1.0, 1.0]}
+
+
+# Copies
+
+
+@pytest.mark.slow
+def test_copy_from_kafka_keeps_the_partitions_and_their_order(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    source, target = env.topic(3), env.topic(3)
+    # librdkafka hashes keys with CRC32, so most of these keys are not in the partition that murmur2 selects.
+    producer = confluent_kafka.Producer({"bootstrap.servers": env.servers})
+    for number in range(ROWS):
+        headers = [[], [("trace", b"%d" % number)], [("user", b"")]][number % 3 if number > ROWS // 2 else 0]
+        key, value = b"key %d" % (number % 30) if number % 50 else None, b"%d" % number if number % 70 else None
+        producer.produce(source, value, key, timestamp=START_MS + number, headers=headers)
+    assert producer.flush(TIMEOUT) == 0
+
+    def contents(topic: str) -> list[tuple[Any, ...]]:
+        return sorted((m.partition, m.offset, m.key, m.value, m.headers, m.timestamp) for m in env.read(topic))
+
+    monkeypatch.setattr(DataContext.get_current(), "target_max_block_size", 1 << 20)
+    dataset = ray.data.read_kafka(source, bootstrap_servers=env.servers, override_num_blocks=24)
+    assert rayqueue.write_topic(dataset, target, bootstrap_servers=env.servers).records == ROWS
+    assert contents(target) == contents(source)
+    assert not dataset.context.execution_options.preserve_order
+
+    smaller = env.topic(2)
+    with pytest.raises(WriteFailed, match="UnknownTopicOrPartition"):
+        rayqueue.write_topic(dataset, smaller, bootstrap_servers=env.servers)
+    assert rayqueue.write_topic(dataset, smaller, keep_partitions=False, bootstrap_servers=env.servers).records == ROWS
+
+
+@pytest.mark.slow
+def test_keep_partitions_needs_its_column_and_one_task_at_a_time(env: Env) -> None:
+    topic, settings = env.topic(2), {"keep_partitions": True, "bootstrap_servers": env.servers}
+    table = pa.table({"key": [b"same"] * 3, "value": [b"a", b"b", b"c"], "partition": [1, 0, 1]})
+    with pytest.raises(SchemaMismatch):
+        rayqueue.write_topic(ray.data.from_arrow(table.drop_columns("partition")), topic, **settings)
+    with pytest.raises(ConfigError):
+        rayqueue.write_topic(ray.data.from_arrow(table), topic, concurrency=2, **settings)
+    rayqueue.write_topic(ray.data.from_arrow(table), topic, **settings)
+    assert sorted((m.partition, m.offset, m.value) for m in env.read(topic)) == [
+        (0, 0, b"b"),
+        (1, 0, b"a"),
+        (1, 1, b"c"),
+    ]

@@ -24,7 +24,15 @@ from benchmarks.systems import kafka_install
 
 CACHE_DIR = Path(os.environ.get("RAYQUEUE_COMPAT_CACHE", "~/.cache/rayqueue-compat")).expanduser()
 
-KAFKA_ARTIFACTS = ("kafka_2.13", "kafka-tools", "kafka-streams", "connect-runtime", "connect-file", "connect-json")
+KAFKA_ARTIFACTS = (
+    "kafka_2.13",
+    "kafka-tools",
+    "kafka-streams",
+    "connect-runtime",
+    "connect-file",
+    "connect-json",
+    "connect-mirror",
+)
 KAFKA_PYTHON = "kafka-python==3.0.13"
 PYTHON_PACKAGES = (
     "aiokafka==0.15.0",
@@ -50,9 +58,9 @@ report_progress: Callable[[str], None] = print
 @functools.cache
 def java() -> list[str]:
     """Returns the command that starts a JVM with Kafka's tools, Streams and Connect on its class path."""
-    if problem := kafka_install.missing_requirement(CACHE_DIR):
+    if problem := kafka_install.missing_requirement(CACHE_DIR, KAFKA_ARTIFACTS):
         pytest.fail(f"{problem} On Debian or Ubuntu, run: sudo apt install default-jdk-headless maven", pytrace=False)
-    if not kafka_install.is_installed(CACHE_DIR):
+    if not kafka_install.is_installed(CACHE_DIR, KAFKA_ARTIFACTS):
         report_progress(f"Installing Kafka {kafka_install.VERSION} in {CACHE_DIR}")
         kafka_install.install(CACHE_DIR, KAFKA_ARTIFACTS)
     return [

@@ -9,23 +9,13 @@ from typing import Any
 
 import pytest
 
-from benchmarks.systems.kafka_cluster import local_kafka
 from rayqueue.protocol.kafka import apis
-from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import TIMEOUT
-from tests.compat import install
+from rayqueue.testing import InProcessCluster
+from tests.compat.apache_kafka import SETTINGS, Address, running_kafka, wait_for_coordinators
 from tests.compat.peer import Peer
 from tests.compat.probes import PROBES
 
 pytestmark = pytest.mark.compat
-
-Address = tuple[str, int]
-
-SETTINGS = {
-    "auto.create.topics.enable": "false",
-    "group.initial.rebalance.delay.ms": 0,
-    "offsets.topic.num.partitions": 1,
-}
 
 ACCEPTED = "rayqueue serves a request that Kafka rejects."
 EMPTY_GROUP = "A group without members and offsets is removed immediately, and its former members can rejoin."
@@ -66,32 +56,10 @@ DIFFERENCES = {
 }
 
 
-def wait_for_coordinators(address: Address) -> Address:
-    """Waits until a server can manage groups and transactions and allocate producer ids, and returns its address."""
-    with closing(Peer(*address, "")) as peer:
-
-        def is_ready() -> bool:
-            responses = [
-                peer.call(apis.FIND_COORDINATOR, 0, key="a"),
-                peer.call(apis.OFFSET_FETCH, 7, group_id="a", topics=None),
-                peer.call(apis.INIT_PRODUCER_ID, transactional_id=None),
-                peer.call(apis.FIND_COORDINATOR, 1, key="a", key_type=1),
-                peer.call(apis.INIT_PRODUCER_ID, transactional_id="a", transaction_timeout=1000),
-            ]
-            return not any(response["error_code"] for response in responses)
-
-        wait_until(is_ready, TIMEOUT, "the coordinators")
-    return address
-
-
 @pytest.fixture(scope="module")
 def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Address]:
-    install.java()
-    settings = {**SETTINGS, "offsets.topic.replication.factor": 1}
-    settings |= {f"transaction.state.log.{name}": 1 for name in ("num.partitions", "replication.factor", "min.isr")}
-    settings["transaction.abort.timed.out.transaction.cleanup.interval.ms"] = 100
-    with local_kafka(tmp_path_factory.mktemp("kafka") / "broker", install.CACHE_DIR, settings) as port:
-        yield wait_for_coordinators(("127.0.0.1", port))
+    with running_kafka(tmp_path_factory.mktemp("kafka")) as address:
+        yield address
 
 
 @pytest.fixture(scope="module")
