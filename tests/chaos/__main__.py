@@ -9,6 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.chaos.features import TOKEN
 from tests.chaos.interruption import INTERRUPTED_STATUS, Interrupted, Interruption
 from tests.chaos.nemesis import FAULTS, STORE_FAULTS
 from tests.chaos.run import WORKLOADS, run
@@ -43,6 +44,11 @@ def build_parser() -> argparse.ArgumentParser:
         default="native",
         help="With kafka, confluent-kafka produces, and consumes in classic and KIP-848 groups. Default: native.",
     )
+    add(
+        "--all-features",
+        action="store_true",
+        help="Also log in as a user with ACLs and quotas, tier the topic, run the console and register schemas.",
+    )
     add("--partitions", type=int, default=4, help="Number of partitions of the topic. Default: 4.")
     add("--rate", type=float, default=80.0, help="Values that each producer sends per second. Default: 80.")
     add("--faults", default="", help=f"Comma-separated faults to inject. Default: all of {', '.join(FAULTS)}.")
@@ -58,7 +64,7 @@ def build_parser() -> argparse.ArgumentParser:
 def default_faults(args: argparse.Namespace) -> tuple[str, ...]:
     """Returns all faults that a run with these options can inject."""
     faults = [name for name in FAULTS if name not in STORE_FAULTS]
-    if WORKLOADS[args.workload].needs_store:
+    if WORKLOADS[args.workload].needs_store or args.all_features:
         faults += [*STORE_FAULTS] * STORE_FAULT_REPEATS
     if args.direct:
         faults = [name for name in faults if not name.startswith("cut-")]
@@ -94,8 +100,11 @@ def main() -> int:
         planted=args.planted,
         standbys=args.standbys,
         clients=args.clients,
+        all_features=args.all_features,
     )
     os.environ["RAYQUEUE_VALIDATE"] = "1"  # Ray's processes and the clients inherit this variable.
+    if settings.all_features:
+        os.environ["RAYQUEUE_TOKEN"] = TOKEN
     directory = args.out or Path(tempfile.mkdtemp(prefix="rayqueue-chaos-"))
     directory.mkdir(parents=True, exist_ok=True)
     try:

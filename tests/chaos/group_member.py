@@ -15,6 +15,7 @@ import time
 import rayqueue
 from rayqueue.errors import RayQueueError
 from rayqueue.types import TopicPartition
+from tests.chaos.features import connection
 from tests.chaos.history import Recorder
 from tests.chaos.kafka_clients import KafkaConsumer
 from tests.chaos.log_clients import (
@@ -54,7 +55,7 @@ class Member:
         self._random = random.Random(args.seed)
         self._uncommitted: dict[int, int] = {}  # The next offset of each owned partition with uncommitted records.
         settings = {
-            "bootstrap.servers": args.servers,
+            **connection(args, kafka=args.group in KAFKA_GROUPS),
             "group.id": args.group,
             "auto.offset.reset": "earliest",
             "enable.auto.commit": False,

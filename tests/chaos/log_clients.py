@@ -19,6 +19,7 @@ import pyarrow as pa
 
 import rayqueue
 from rayqueue.errors import DeliveryTimeout, RayQueueError
+from tests.chaos.features import connection
 from tests.chaos.history import Recorder
 from tests.chaos.kafka_clients import KafkaClientError, KafkaConsumer, KafkaProducer
 
@@ -41,9 +42,7 @@ ERROR_BACKOFF_S = 0.5
 
 
 def _native_producer(args: argparse.Namespace) -> rayqueue.Producer:
-    return rayqueue.Producer(
-        bootstrap_servers=args.servers, acks=args.acks, delivery_timeout_ms=DELIVERY_TIMEOUT_MS, linger_ms=2
-    )
+    return rayqueue.Producer(connection(args), acks=args.acks, delivery_timeout_ms=DELIVERY_TIMEOUT_MS, linger_ms=2)
 
 
 def _kafka_producer(args: argparse.Namespace) -> KafkaProducer:
@@ -53,7 +52,7 @@ def _kafka_producer(args: argparse.Namespace) -> KafkaProducer:
     broker can detect those duplicates. The producer therefore has no delivery timeout, and checks the sizes itself.
     """
     settings = {
-        "bootstrap.servers": args.servers,
+        **connection(args, kafka=True),
         "acks": args.acks,
         "enable.idempotence": args.acks == "all",
         "linger.ms": 2,
@@ -200,11 +199,9 @@ class Consumer:
         if args.kafka:
             # confluent-kafka requires a group id, but this consumer neither joins the group nor commits.
             settings = {"group.id": "unused", "enable.auto.commit": False, "auto.offset.reset": "error"}
-            self._consumer = KafkaConsumer({"bootstrap.servers": args.servers, **settings})
+            self._consumer = KafkaConsumer(connection(args, kafka=True) | settings)
         else:
-            self._consumer = rayqueue.Consumer(
-                bootstrap_servers=args.servers, auto_offset_reset="none", mapped_reads=args.mapped
-            )
+            self._consumer = rayqueue.Consumer(connection(args), auto_offset_reset="none", mapped_reads=args.mapped)
 
     def run(self, stop: threading.Event) -> int:
         """Reads until `stop` is set, and then to the current end of the topic. Returns the exit status."""
@@ -322,6 +319,7 @@ def client_parser(module: str, description: str | None) -> argparse.ArgumentPars
     parser.add_argument("--name", required=True, help="The name of the client in its history.")
     parser.add_argument("--history", required=True, type=Path, help="The file for the history.")
     parser.add_argument("--servers", required=True, help="The bootstrap servers.")
+    parser.add_argument("--log-in", action="store_true", help="Log in as the user of the run.")
     parser.add_argument("--topic", required=True)
     parser.add_argument("--partitions", required=True, type=int)
     parser.add_argument("--seed", type=int, default=0)

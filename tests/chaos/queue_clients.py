@@ -25,6 +25,7 @@ from ray.util.queue import Empty, Full
 import rayqueue
 from rayqueue.client.network.client import NodeConnection
 from rayqueue.errors import DeliveryTimeout, InvalidRecordState, RayQueueError
+from tests.chaos.features import connection
 from tests.chaos.history import Recorder, load_directory
 from tests.chaos.log_clients import (
     ERROR_BACKOFF_S,
@@ -56,7 +57,7 @@ PUT_TIMEOUT_S = 2.0
 
 
 def open_queue(args: argparse.Namespace) -> rayqueue.Queue:
-    return rayqueue.Queue(name=QUEUE, format="json", bootstrap_servers=args.servers)
+    return rayqueue.Queue(name=QUEUE, format="json", **connection(args))
 
 
 class QueueProducer:
@@ -237,8 +238,8 @@ class ShareWorker(Worker):
 
     def __init__(self, args: argparse.Namespace, history: Recorder) -> None:
         super().__init__(args, history)
-        self._servers = args.servers
-        self._consumer = rayqueue.ShareConsumer(args.topic, group_id=SHARE_GROUP, bootstrap_servers=args.servers)
+        self._connection = connection(args)
+        self._consumer = rayqueue.ShareConsumer(args.topic, self._connection, group_id=SHARE_GROUP)
         self._dead_letters: rayqueue.Consumer | None = None
 
     def _work(self) -> bool:
@@ -279,9 +280,7 @@ class ShareWorker(Worker):
 
     def _read_dead_letters(self) -> list[str]:
         if self._dead_letters is None:
-            self._dead_letters = rayqueue.Consumer(
-                DEAD_LETTER_TOPIC, bootstrap_servers=self._servers, auto_offset_reset="earliest"
-            )
+            self._dead_letters = rayqueue.Consumer(DEAD_LETTER_TOPIC, self._connection, auto_offset_reset="earliest")
         return _values(self._dead_letters.consume(timeout=POLL_TIMEOUT_S))
 
     def _close(self) -> None:

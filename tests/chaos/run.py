@@ -17,7 +17,7 @@ from random import Random
 import rayqueue
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import RayQueueError
-from tests.chaos import nemesis
+from tests.chaos import features, nemesis
 from tests.chaos.context import FaultContext
 from tests.chaos.group_member import SESSION_TIMEOUT_MS
 from tests.chaos.log_workload import LogWorkload
@@ -27,7 +27,7 @@ from tests.chaos.ray_cluster import running_cluster
 from tests.chaos.report import Report
 from tests.chaos.s3_server import S3Server
 from tests.chaos.settings import Settings
-from tests.chaos.tiering_workload import TieringWorkload
+from tests.chaos.tiering_workload import TIERED_CONFIG, TieringWorkload
 from tests.chaos.transaction_workload import TransactionWorkload
 from tests.chaos.waiting import WaitTimeout, pause, wait_for
 from tests.chaos.workload import Workload
@@ -66,6 +66,8 @@ def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_
         "num.standby.replica.actors": settings.standbys,
         "group.consumer.session.timeout.ms": SESSION_TIMEOUT_MS,
     }
+    if settings.all_features:
+        config.update(features.CLUSTER_CONFIG)
     disk_bytes = [settings.disk_bytes] if settings.disk_bytes else []
     log("Starting rayqueue on three Ray nodes.")
     with contextlib.ExitStack() as stack:
@@ -73,7 +75,7 @@ def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_
         if settings.use_proxy:
             proxy = stack.enter_context(contextlib.closing(Proxy()))
             config.update(proxy.cluster_config)
-        if workload_type.needs_store:
+        if workload_type.needs_store or settings.all_features:
             store = stack.enter_context(contextlib.closing(S3Server(settings.seed)))
             config["remote.storage.uri"] = store.uri
             environment.update(store.environment)
@@ -86,6 +88,11 @@ def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_
         workload = workload_type(settings, directory / "histories", cluster.bootstrap_servers, store)
         stack.callback(workload.close)
         workload.create_topics(admin)
+        registrar = None
+        if settings.all_features:
+            features.create_user(admin)
+            admin.alter_topic_config(workload.topic, TIERED_CONFIG)
+            registrar = stack.enter_context(contextlib.closing(features.SchemaRegistrar(cluster.bootstrap_servers)))
         workload.start()
         context = FaultContext(cluster, workload, admin, Random(settings.seed), proxy)
         _wait_for_clients(context)
@@ -101,6 +108,8 @@ def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_
 
         log("Reading all that remains.")
         report.problems += workload.final_read(FINAL_READ_TIMEOUT_S)
+        if registrar is not None:
+            report.problems += registrar.check(admin)
         _inspect_cluster(context, report)
     events = workload.events()
     report.add_histories(events, workload.check(events))

@@ -20,6 +20,7 @@ class Settings:
         planted: A key of the workload's `planted_bugs`, or "" for none.
         standbys: The number of standby replica actors of each broker.
         clients: One of the workload's `client_libraries`.
+        all_features: Whether the run has what `features` describes.
     """
 
     seed: int
@@ -34,3 +35,4 @@ class Settings:
     planted: str = ""
     standbys: int = 0
     clients: str = "native"
+    all_features: bool = False

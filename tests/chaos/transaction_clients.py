@@ -28,6 +28,7 @@ from rayqueue.errors import (
     TransactionAbortable,
 )
 from rayqueue.types import OFFSET_BEGINNING, TopicPartition
+from tests.chaos.features import connection
 from tests.chaos.group_member import KAFKA_GROUPS, SESSION_TIMEOUT_MS
 from tests.chaos.history import Recorder
 from tests.chaos.kafka_clients import ClientDefect, KafkaConsumer, KafkaProducer
@@ -107,7 +108,7 @@ class Instance:
         self._history = history
         self._random = random.Random(args.seed)
         settings = {
-            "bootstrap.servers": args.servers,
+            **connection(args, kafka=args.kafka),
             "transactional.id": args.transactional_id,
             "transaction.timeout.ms": round(TRANSACTION_TIMEOUT_S * 1000),
             "request.timeout.ms": REQUEST_TIMEOUT_MS,
@@ -323,7 +324,7 @@ class StageMember(Writer):
     def __init__(self, args: argparse.Namespace, history: Recorder) -> None:
         super().__init__(args, history)
         self._settings = {
-            "bootstrap.servers": args.servers,
+            **connection(args, kafka=args.kafka),
             "group.id": STAGE_GROUP,
             "auto.offset.reset": "earliest",
             "enable.auto.commit": False,
@@ -360,7 +361,7 @@ class StageMember(Writer):
 
     def _group_is_at_end(self) -> bool:
         """Returns whether only markers and aborted records follow the group's offsets."""
-        with rayqueue.AdminClient(bootstrap_servers=self._args.servers) as admin:
+        with rayqueue.AdminClient(connection(self._args)) as admin:
             ends = high_watermarks(admin, [PLAIN_TOPIC])
         with rayqueue.Consumer(self._settings) as probe:
             probe.assign(list(ends))
@@ -376,7 +377,7 @@ class Reader:
         self._partitions = [TopicPartition(t, p, OFFSET_BEGINNING) for t in TOPICS for p in range(args.partitions)]
         self._read_since_rewind: set[tuple[str, int]] = set()
         settings = {
-            "bootstrap.servers": args.servers,
+            **connection(args, kafka=args.kafka),
             "auto.offset.reset": "earliest",
             "isolation.level": "read_committed",
         }
@@ -388,7 +389,7 @@ class Reader:
 
     def run(self, stop: threading.Event) -> int:
         """Reads until `stop` is set, and then to the high watermarks. Returns the exit status."""
-        with self._consumer, rayqueue.AdminClient(bootstrap_servers=self._args.servers) as admin:
+        with self._consumer, rayqueue.AdminClient(connection(self._args)) as admin:
             repeat_while_retriable(partial(self._consumer.assign, self._partitions))
             rewind_at = time.monotonic() + REWIND_INTERVAL_S
             while not stop.is_set() and not self._args.final:

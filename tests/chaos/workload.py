@@ -80,7 +80,7 @@ class Workload(ABC):
         settings: The options of the run.
         directory: The directory for the histories and the standard error of the clients.
         bootstrap_servers: The addresses of the cluster.
-        store: The cluster's object store, if `needs_store` is set.
+        store: The cluster's object store, or None if it has none.
 
     Attributes:
         anomaly_kinds: The meaning of each kind of anomaly that `check` can return.
@@ -168,6 +168,7 @@ class Workload(ABC):
             f"--topic={self.topic}",
             f"--partitions={self.settings.partitions}",
             f"--seed={self.settings.seed}{incarnation}",
+            *(["--log-in"] if self.settings.all_features else []),
             *options,
         ]
         environment = {**os.environ, **python_environment()}
