@@ -14,6 +14,7 @@ from rayqueue.console import (
     prometheus,
     query,
     rescued,
+    resend,
     sampler,
     schemas,
     security,
@@ -40,6 +41,7 @@ def create_app(context: ConsoleContext) -> web.Application:
     sampler.setup(app)
     prometheus.setup(app)
     messages.setup(app)
+    resend.setup(app)
     export.setup(app)
     query.setup(app)
     schemas.setup(app)

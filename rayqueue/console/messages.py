@@ -326,8 +326,7 @@ async def produce(request: web.Request) -> web.Response:
     headers = [(header.name, _encode(header.value)) for header in message.headers]
     record = InputRecord(_encode(message.value), _encode(message.key), headers)
     table = await asyncio.to_thread(_to_table, schema, record) if schema.typed else None
-    timeouts = {"delivery.timeout.ms": PRODUCE_TIMEOUT_MS, "max.block.ms": PRODUCE_TIMEOUT_MS}
-    async with aio.Producer(VISITOR.get().client_settings() | timeouts) as producer:
+    async with create_producer() as producer:
         if table is None:
             _, partition, offset, _ = await producer.send_and_wait(
                 name, record.value, record.key, message.partition, headers
@@ -335,6 +334,12 @@ async def produce(request: web.Request) -> web.Response:
         else:
             ((partition, offset, _),) = await (await producer.produce_batch(name, table, partition=message.partition))
     return json_response({"partition": partition, "offset": offset})
+
+
+def create_producer() -> aio.Producer:
+    """Returns a producer that has the visitor's permissions, and that fails before a browser stops waiting."""
+    timeouts = {"delivery.timeout.ms": PRODUCE_TIMEOUT_MS, "max.block.ms": PRODUCE_TIMEOUT_MS}
+    return aio.Producer(VISITOR.get().client_settings() | timeouts)
 
 
 def _encode(text: str | None) -> bytes | None:

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from rayqueue.client.values.printed_records import Record, table_records
+from rayqueue.client.values.printed_records import Record, format_json, table_records
 from rayqueue.client.values.record_layout import USER_COLUMNS, RecordLayout
 from rayqueue.errors import RecordTooLarge
 from rayqueue.format.column_types import ColumnType
@@ -113,7 +113,10 @@ def _with_safe_integers(value: Any) -> Any:
 
 
 def _describe_record(record: Record, typed: bool, whole: bool) -> dict[str, Any]:
-    """Describes the value of a typed topic as `row`, and any other as `value`. Both are null for a tombstone."""
+    """Describes the value of a typed topic as `row`, and any other as `value`. Both are null for a tombstone.
+
+    A whole record also has `json`, its line in the output of `rayqueue topic consume --json`.
+    """
     pairs: Sequence[tuple[str, bytes | None]] = record.headers or []
     shown = pairs if whole else [(name[:PREVIEW_BYTES], value) for name, value in pairs[:PREVIEW_HEADERS]]
     headers: list[dict[str, Any]] = [{"name": name, "value": describe_bytes(data, whole)} for name, data in shown]
@@ -133,6 +136,8 @@ def _describe_record(record: Record, typed: bool, whole: bool) -> dict[str, Any]
             cells = {name: preview_cell(value) for name, value in record.value.items()}
             described["row"] = {name: cell for name, (cell, _) in cells.items()}
             truncated = truncated or any(cut for _, cut in cells.values())
+    if whole:
+        described["json"] = format_json(record).decode()
     position = {"partition": record.partition, "offset": record.offset, "timestamp": record.timestamp}
     return {**position, **described, "headers": headers, "truncated": truncated}
 

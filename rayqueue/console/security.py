@@ -37,7 +37,7 @@ from rayqueue.console.sessions import Session, UserSessions
 from rayqueue.console.visitor import VISITOR, Needs, Visitor, needs_of, public, requires
 from rayqueue.errors import AuthenticationError, AuthorizationError
 from rayqueue.net.audit import AuditEvent
-from rayqueue.security.acls import MAX_USER_CHARACTERS, OPERATIONS, ResourceType, canonical_host
+from rayqueue.security.acls import MAX_USER_CHARACTERS, ResourceType, canonical_host
 from rayqueue.server.coordination.metadata import ClusterState, Record
 from rayqueue.server.options import BrokerOptions
 
@@ -358,10 +358,11 @@ async def describe_session(request: web.Request) -> web.Response:
     is_authenticated = session is not None or authenticator.is_superuser(request)
     result: dict[str, object] = {"token_required": options.token is not None, "authenticated": is_authenticated}
     if is_authenticated:
-        visitor, cluster = _visitor(request, session), ResourceType.CLUSTER
+        visitor = _visitor(request, session)
         result |= {
             "user": visitor.user,
-            "cluster_operations": [operation for operation in OPERATIONS[cluster] if visitor.may(operation, cluster)],
+            "cluster_operations": visitor.operations(ResourceType.CLUSTER),
+            "may_create_topics": visitor.may_create_topics(),
             "read_only": options.config.console_read_only,
             "cluster": options.name,
             "cluster_id": options.cluster_id,

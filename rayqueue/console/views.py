@@ -216,12 +216,17 @@ async def list_topics(request: web.Request) -> web.Response:
     return json_response(page_of(sort_rows(topics, listing, _TOPIC_COLUMNS), listing, _summarize_topic))
 
 
+class _NameFilter(msgspec.Struct):
+    operation: Operation = Operation.DESCRIBE
+
+
 @routes.get("/api/topic-names")
 @requires()
 async def list_topic_names(request: web.Request) -> web.Response:
-    """Returns the number of partitions of each topic that is not internal."""
-    topics = (await visible_sample(request)).topics
-    return json_response({name: len(topic.status.partitions) for name, topic in topics.items() if not topic.internal})
+    """Returns the number of partitions of each topic that is not internal, and that allows the given `operation`."""
+    operation, topics = read_query(request, _NameFilter).operation, (await visible_sample(request)).topics
+    names = [name for name, one in topics.items() if not one.internal and VISITOR.get().may(operation, TOPIC, name)]
+    return json_response({name: len(topics[name].status.partitions) for name in names})
 
 
 @routes.get("/api/topics/{topic}")
@@ -244,6 +249,7 @@ async def describe_topic(request: web.Request) -> web.Response:
     return json_response(
         {
             **_summarize_topic(topic),
+            "operations": VISITOR.get().operations(TOPIC, name),
             "has_queue_page": name in sample.queues,
             "tiered": topic.tiering is not None,
             "remote_size": topic.tiering and topic.tiering.remote_size,
@@ -372,6 +378,7 @@ async def describe_group(request: web.Request) -> web.Response:
     return json_response(
         {
             **_summarize_group(group),
+            "operations": VISITOR.get().operations(GROUP, group_id),
             "waiting": description.waiting,
             "in_flight": description.in_flight,
             "dead": description.dead,
@@ -498,6 +505,8 @@ async def describe_queue(request: web.Request) -> web.Response:
     return json_response(
         {
             **queue.to_dict(),
+            "operations": visitor.operations(TOPIC, name),
+            "dead_letter_operations": visitor.operations(TOPIC, dead_letter_queue_name(name)),
             "has_dead_letters": _shows_dead_letters(request, name),
             "settings": list(settings.values()) if visitor.may(Operation.DESCRIBE_CONFIGS, GROUP, name) else None,
             "history": history if sees_dead_letters else without_figure(history, "dead_letters"),
@@ -518,12 +527,15 @@ async def delete_queue(request: web.Request) -> web.Response:
 async def list_dead_letters(request: web.Request) -> web.Response:
     """Returns the first dead letters of a queue or a share group that have not been resent, with truncated values."""
     group_id = read_id(request)
+    may_resend = all(VISITOR.get().may(*action) for action in await _resend_needs(request))
 
     def read(reader: TopicReader) -> Generator[web.Response]:
         backlog = reader.locate_dead_letters(group_id)
         rows = list(map(_describe_dead_letter, islice(read_dead_letters(reader, backlog), MAX_DEAD_LETTERS + 1)))
         more = len(rows) > MAX_DEAD_LETTERS
-        yield json_response({"topic": backlog.topic.name, "rows": rows[:MAX_DEAD_LETTERS], "more": more})
+        yield json_response(
+            {"topic": backlog.topic.name, "rows": rows[:MAX_DEAD_LETTERS], "more": more, "may_resend": may_resend}
+        )
 
     async with aclosing(request.app[READERS].run(VISITOR.get(), read)) as responses:
         return await anext(responses)
@@ -581,6 +593,7 @@ def _summarize_transaction(transaction: TransactionDescription) -> Json:
         **{name: value(transaction) for name, value in _TRANSACTION_COLUMNS.items()},
         "is_long": (transaction.age_s or 0) >= LONG_TRANSACTION_S,
         "is_abortable": transaction.is_abortable,
+        "operations": VISITOR.get().operations(ResourceType.TRANSACTIONAL_ID, transaction.transactional_id),
         "groups": transaction.groups,
         "topics": [
             {"name": name, "partitions": number_spans([one.partition for one in partitions])}

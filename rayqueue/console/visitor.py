@@ -17,7 +17,7 @@ from aiohttp.typedefs import Handler
 from rayqueue import aio
 from rayqueue.console.context import ConsoleContext
 from rayqueue.console.http import read_id
-from rayqueue.security.acls import CLUSTER_NAME, Operation, ResourceType
+from rayqueue.security.acls import CLUSTER_NAME, OPERATIONS, Operation, ResourceType
 from rayqueue.security.caller import Action
 from rayqueue.security.delegation import Delegation
 
@@ -48,6 +48,16 @@ class Visitor:
     def may(self, operation: Operation, kind: ResourceType, name: str | bytes = CLUSTER_NAME) -> bool:
         """Returns whether the visitor may perform an operation. Use it to filter a response."""
         return self._caller is None or self._caller.may(operation, kind, name)
+
+    def operations(self, kind: ResourceType, name: str = CLUSTER_NAME) -> list[Operation]:
+        """Returns the operations that the visitor may perform on a resource. A page offers only their actions."""
+        return [operation for operation in OPERATIONS[kind] if self.may(operation, kind, name)]
+
+    def may_create_topics(self) -> bool:
+        """Returns whether the visitor may create a topic with at least one name."""
+        if self.user is None or self.may(Operation.CREATE, ResourceType.CLUSTER):
+            return True
+        return self._context.state.authorizer.authorize_any_topic(self.user, self.host, Operation.CREATE)
 
     def require(self, actions: Iterable[Action]) -> None:
         """Raises `AuthorizationError` and adds an entry to the audit log, unless the current ACLs allow all actions."""

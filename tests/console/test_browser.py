@@ -23,7 +23,9 @@ from tests.security.support import PASSWORD, TOKEN
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Install Chromium to run these tests.")]
 
-CONFIG = {"offsets.topic.num.partitions": 2}
+# The browser resolves this name to the loopback address, but treats its pages as those of another machine.
+REMOTE_HOST = "console.test"
+CONFIG = {"offsets.topic.num.partitions": 2, "console.allowed.hosts": REMOTE_HOST}
 RIDES = pa.table({"city": ["Oslo", "Rome"] * 60, "km": range(120), "id": [2**60 + row for row in range(120)]})
 HOSTILE = "<img src=x onerror='window.attacked=1'><script>window.attacked=1</script>\"'&amp;"
 
@@ -31,7 +33,14 @@ HOSTILE = "<img src=x onerror='window.attacked=1'><script>window.attacked=1</scr
 @pytest.fixture(scope="module")
 def browser():
     expect.set_options(timeout=TIMEOUT * 1000)
-    with sync_playwright() as playwright, closing(playwright.chromium.launch(executable_path=CHROMIUM)) as chromium:
+    with (
+        sync_playwright() as playwright,
+        closing(
+            playwright.chromium.launch(
+                executable_path=CHROMIUM, args=[f"--host-resolver-rules=MAP {REMOTE_HOST} 127.0.0.1"]
+            )
+        ) as chromium,
+    ):
         yield chromium
 
 
@@ -186,6 +195,42 @@ def test_test_message_is_produced_and_new_ones_are_tailed(env, page):
     expect(page.get_by_text("Waiting for new messages")).to_be_visible()
     env.default_producer.produce(topic, b"fresh").result(TIMEOUT)
     expect(page.locator("tbody tr")).to_contain_text(["fresh"])
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", REMOTE_HOST])
+def test_record_is_copied_with_and_without_the_clipboard_api(env, open_page, host):
+    topic, value = env.topic(), '{"id":\r\n9007199254740993}'
+    env.default_producer.produce(topic, value.encode(), b"\xff", headers={"host": host}).result(TIMEOUT)
+    page = open_page(env.cluster)
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"], origin=env.cluster.console_url)
+
+    def copy(button) -> str:
+        page.goto(f"{env.cluster.console_url.replace('127.0.0.1', host)}/messages?topic={topic}&record=0/0")
+        assert page.evaluate("'clipboard' in navigator") == (host != REMOTE_HOST)
+        button.click()
+        expect(page.get_by_role("button", name="Copied")).to_be_visible()
+        page.goto("/missing")
+        return page.evaluate("navigator.clipboard.readText()")
+
+    assert copy(page.get_by_role("button", name="Copy", exact=True).nth(1)) == value
+    line = copy(page.get_by_role("button", name="Copy as JSON"))
+    assert line == page.request.get(f"/api/topics/{topic}/export?format=jsonl").text()
+
+
+def test_record_is_resent_to_another_topic(env, page):
+    source, target = env.topic(), env.topic()
+    env.default_producer.produce(source, b"\xff\x00", b"key").result(TIMEOUT)
+    page.goto("/topics")
+    expect(page.get_by_role("link", name=target)).to_be_visible()
+    page.goto(f"/messages?topic={source}&record=0/0")
+    click(page, "Resend")
+    topics = page.get_by_role("dialog", name="Resend").get_by_role("combobox")
+    expect(topics).to_have_value(source)
+    topics.select_option(target)
+    click(page, "Resend record")
+    page.get_by_role("link", name=f"{target}-0").click()
+    expect(page.get_by_role("dialog", name=f"{target}-0, offset 0")).to_contain_text("ff00")
+    assert [(one.key, one.value) for one in env.read(target)] == [(b"key", b"\xff\x00")]
 
 
 def test_schema_is_changed_after_a_preview_while_a_tail_runs(env, page, open_page):
@@ -395,6 +440,48 @@ def test_administrator_creates_a_user_who_sees_only_one_topic(open_page, secure)
     expect(own.get_by_label("User name")).to_be_visible()
 
 
+def test_user_is_offered_only_the_permitted_actions(open_page, secure):
+    topic, queue = secure.topic(schema=RIDES.schema), rayqueue.Queue(name=unique_name("jobs"), **secure.superuser)
+    queue.put("a")
+    reject(queue, 1)
+    commit_stage_progress(secure.superuser, topic, topic, 0, target=topic)
+    producer = secure.open(rayqueue.Producer(transactional_id=topic, **secure.superuser))
+    producer.init_transactions()
+    producer.begin_transaction()
+    producer.produce(topic, {"km": 1}).result(TIMEOUT)
+    user = secure.user(
+        *("read topic *", "describe_configs topic *", "describe group *", "describe_configs group *"),
+        "describe transactional_id *",
+    )
+    # For each page, a text that shows that it has loaded, and its actions.
+    pages = {
+        f"/topics?search={topic}": (topic, ["Create topic"]),
+        f"/topics/{topic}?tab=schema": ("Version 1 of 1", ["Add partitions", "Delete", "Change schema"]),
+        f"/topics/{topic}?tab=settings": ("cleanup.policy", ["Edit cleanup.policy"]),
+        f"/messages?topic={queue.name}": ("Export CSV", ["Produce message"]),
+        f"/messages?topic=dlq.{queue.name}&record=0/0": ("Copy as JSON", ["Resend"]),
+        f"/groups?id={topic}": ("Time to catch up", ["Reset offsets", "Delete"]),
+        f"/queues/{queue.name}": ("1 dead letter", ["Resend", "Delete"]),
+        f"/transactions?search={topic}": (f"{topic} [0]", ["Abort"]),
+    }
+    page = open_page(secure.cluster)
+    page.goto("/")
+    log_in(page, user, PASSWORD)
+    expect(page.locator("aside")).to_contain_text(user)
+
+    def expect_actions(count: int) -> None:
+        for path, (text, actions) in pages.items():
+            page.goto(path)
+            expect(page.get_by_text(text).first).to_be_visible()
+            for action in actions:
+                expect(page.get_by_role("button", name=action, exact=True)).to_have_count(count)
+
+    expect_actions(0)
+    secure.allow(user, "all topic *", "all group *", "all transactional_id *")
+    expect_actions(1)
+    queue.shutdown()
+
+
 def test_cluster_setting_that_deletes_records_asks_first(open_page, secure):
     topic = secure.topic(records=1)
     page = open_page(secure.cluster)
@@ -439,6 +526,18 @@ def test_filter_has_room_for_text_on_a_phone(open_page, env, rides):
     page.wait_for_selector("option:has-text('city')", state="attached")
     box = page.get_by_label("Filter value").bounding_box()
     assert box["width"] >= 100 and box["x"] + box["width"] <= 390
+
+
+@pytest.mark.parametrize("width", [375, 1280])
+def test_long_names_leave_all_columns_in_view(open_page, env, width):
+    name = env.topic(prefix="long_name." * 9)
+    commit_stage_progress({"bootstrap_servers": env.servers}, name, name, 0, target="vectors")
+    page = open_page(env.cluster, viewport={"width": width, "height": 800})
+    for path in (f"/topics?search={name}", f"/groups?id={name}", f"/groups?search={name}", f"/stages?search={name}"):
+        page.goto(path)
+        expect(page.locator("tbody").get_by_text(name).first).to_be_visible()
+        overflows = page.locator("html, .table").evaluate_all("all => all.map(e => e.scrollWidth - e.clientWidth)")
+        assert not any(overflows), path
 
 
 def test_rejected_requests_are_shown(page, env):

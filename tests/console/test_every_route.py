@@ -110,6 +110,9 @@ CASES = {
     "POST /api/topics/{topic}/query": READ._replace(body={"sql": "SELECT value FROM records"}),
     "GET /api/topics/{topic}/rescued": Case(["read topic NAME"], typed_topic),
     "POST /api/topics/{topic}/messages": Case(["write topic NAME"], topic, {"value": "new"}),
+    "POST /api/topics/{topic}/messages/{partition}/{offset}/resend": Case(
+        ["read topic NAME", "write topic NAME"], topic, {"topic": "NAME"}
+    ),
     "GET /api/topics/{topic}/schema": Case(["describe topic NAME"], typed_topic),
     "POST /api/topics/{topic}/schema/preview": Case(["alter topic NAME"], typed_topic, NEW_FIELD),
     "POST /api/topics/{topic}/schema": Case(["alter topic NAME"], typed_topic, {"change": NEW_FIELD, "version": 2}),

@@ -256,6 +256,7 @@ def test_extension_types_are_never_resolved(api: Api, admin: rayqueue.AdminClien
     assert api.post("/api/topics/extension/messages", {"value": '{"x": 3}'}).status == 200
     assert page(api, "extension")[0][0]["row"] == {"x": 3}
     assert api.get("/api/topics/extension/export").status == 200
+    assert api.post("/api/topics/extension/messages/0/0/resend", {"topic": "extension"}).status == 200
     assert not calls
 
 
@@ -267,6 +268,7 @@ def test_every_column_type_can_be_shown_searched_exported_and_queried(tmp_path: 
     with InProcessCluster(tmp_path, console=True) as cluster:
         with rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
             admin.create_topic("all", schema=table.schema)
+            admin.create_topic("copy", schema=table.schema)
         with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
             producer.produce_batch("all", table)
         api = Api(cluster.console_url)
@@ -276,6 +278,8 @@ def test_every_column_type_can_be_shown_searched_exported_and_queried(tmp_path: 
         record = api.get("/api/topics/all/messages/0/0").json()
         assert api.post("/api/topics/all/messages", {"value": record["pretty"]}).json()["offset"] == table.num_rows
         assert api.get(f"/api/topics/all/messages/0/{table.num_rows}").json()["row"] == record["row"]
+        assert api.post("/api/topics/all/messages/0/0/resend", {"topic": "copy"}).status == 200
+        assert api.get("/api/topics/copy/messages/0/0").json()["row"] == record["row"]
         for kind in ("csv", "jsonl"):
             assert api.get("/api/topics/all/export", format=kind).status == 200
         response = api.post("/api/topics/all/query", {"sql": "SELECT * FROM records"})

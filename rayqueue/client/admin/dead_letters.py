@@ -24,7 +24,7 @@ from rayqueue.client.arguments import as_int64
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.share.queue_core import QueueCore, encode_items
-from rayqueue.client.values.decoding import to_declared
+from rayqueue.client.values.decoding import with_declared_types
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.group import MAX_DELIVERY_COUNT
 from rayqueue.config.names import is_topic_name
@@ -276,9 +276,7 @@ def _typed_tables(topic: TopicInfo, letters: Mapping[int, DeadLetter], obstacles
                 return convert(indexes[: len(indexes) // 2]) + convert(indexes[len(indexes) // 2 :])
             obstacles[indexes[0]] = f"The record does not fit topic {topic.name!r}. {error}"
             return []
-        for position, kind in enumerate(schema.declared.values()):
-            table = table.set_column(position, kind.field.with_nullable(True), to_declared(table[position], kind))
-        return [table]
+        return [with_declared_types(table, schema.declared)]
 
     return convert(list(letters))
 

@@ -11,7 +11,7 @@ import logging
 import pickle
 import pickletools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any
 
@@ -86,6 +86,14 @@ def to_declared(stored: pa.ChunkedArray, column: ColumnType) -> pa.ChunkedArray:
     else:
         chunks = [_to_declared(chunk, column) for chunk in stored.chunks]
     return pa.chunked_array(chunks, column.field.type)
+
+
+def with_declared_types(table: pa.Table, columns: Mapping[str, ColumnType]) -> pa.Table:
+    """Applies `to_declared` to the named columns of a table. They become nullable, because a tombstone lacks them."""
+    for name, column in columns.items():
+        position = table.schema.get_field_index(name)
+        table = table.set_column(position, column.field.with_nullable(True), to_declared(table[position], column))
+    return table
 
 
 def _to_declared(array: pa.Array, column: ColumnType) -> pa.Array:

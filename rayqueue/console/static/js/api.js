@@ -8,6 +8,9 @@ export const session = {};
 /** Returns whether the visitor may perform an operation on the cluster, such as "describe". */
 export const mayOnCluster = (operation) => session.cluster_operations.includes(operation);
 
+/** Returns whether the visitor may perform an operation on a resource from the API, such as a topic or a group. */
+export const may = (operation, resource) => resource.operations.includes(operation);
+
 export class ApiError extends Error {
   constructor({ type, message, retriable }, status) {
     super(message);

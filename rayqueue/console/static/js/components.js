@@ -105,7 +105,7 @@ export const figure = (title, name, formatValue) => ({
 export const tableRow = (columns, row) =>
   h(
     "tr",
-    columns.map((column) => h(column.numeric ? "td.numeric" : "td", {}, column.cell(row))),
+    columns.map((column) => h(column.numeric ? "td.numeric" : "td", { "data-title": column.title }, column.cell(row))),
   );
 
 function heading({ title, numeric, sort }) {

@@ -47,12 +47,13 @@ export function deadLettersCard(id, isQueue, signal) {
     }
   }
 
-  function content({ topic, rows, more }) {
+  function content({ topic, rows, more, may_resend }) {
     if (!rows.length) return empty("No dead letters", "A record arrives here if it is rejected or fails too often.");
     const count = format.count(rows.length, "dead letter");
+    const action = may_resend && writeButton("Resend", resend, "primary");
     return [
       table(columns(topic), rows),
-      h("div.table-footer", h("span", more ? `The first ${count}` : count), writeButton("Resend", resend, "primary")),
+      h("div.table-footer", h("span", more ? `The first ${count}` : count), action),
     ];
   }
 

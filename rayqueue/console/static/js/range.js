@@ -1,13 +1,13 @@
 // The fields that select a topic and a range of its records. The Messages and Query pages share them.
 
-import { get, url } from "./api.js";
+import { get, session, url } from "./api.js";
 import { empty, field, input, link, select } from "./components.js";
 import * as format from "./format.js";
 import { currentPath, navigate, parameters } from "./router.js";
 
 /** Returns the topic of the current URL or else the first one, with the fields for it. Returns null without topics. */
 export async function loadRangeFields(signal) {
-  const partitionCounts = new Map(Object.entries(await get("/api/topic-names", {}, signal)));
+  const partitionCounts = new Map(Object.entries(await get("/api/topic-names", { operation: "read" }, signal)));
   const current = parameters();
   const topic = current.topic ?? partitionCounts.keys().next().value;
   if (topic === undefined) return null;
@@ -47,4 +47,7 @@ export const rangeOf = ({ partition, start_offset, end_offset, start_ms, end_ms 
   end_ms,
 });
 
-export const noTopics = () => empty("No topics yet", link("/topics", "Create a topic"), " first.");
+export const noTopics = () =>
+  session.user === null
+    ? empty("No topics yet", link("/topics", "Create a topic"), " first.")
+    : empty("No topics to read", "You need the permission READ on a topic.");

@@ -1,6 +1,6 @@
 // The list of consumer groups and share groups, and the page of one group.
 
-import { request, session, url } from "../api.js";
+import { may, request, session, url } from "../api.js";
 import { chartRow, historyChart } from "../chart.js";
 import {
   badge,
@@ -84,12 +84,15 @@ export function groupPage(id, signal) {
   function render(group) {
     const action = (selector, text, onclick) =>
       h(selector, { type: "button", disabled: group.members > 0, onclick }, text);
+    const buttons = [
+      may("read", group) && action("button.secondary", "Reset offsets", () => chooseReset(group)),
+      may("delete", group) && action("button.danger", "Delete", () => deleteGroup(id, group.type)),
+    ];
     patch(
       actions,
       !session.read_only && [
-        group.members > 0 && h("small", "Stop the members to reset or delete the group."),
-        action("button.secondary", "Reset offsets", () => chooseReset(group)),
-        action("button.danger", "Delete", () => deleteGroup(id, group.type)),
+        group.members > 0 && buttons.some(Boolean) && h("small", "Stop the members to reset or delete the group."),
+        buttons,
       ],
     );
     patch(

@@ -1,6 +1,6 @@
 // The Messages page: browsing, filtering, the live tail, exports and test messages.
 
-import { get, request, stream, topicPath, url } from "../api.js";
+import { get, may, request, stream, topicPath, url } from "../api.js";
 import {
   badge,
   button,
@@ -26,6 +26,7 @@ import {
 import { fill, h } from "../dom.js";
 import * as format from "../format.js";
 import { loadRangeFields, noTopics, rangeOf, rangeOfForm } from "../range.js";
+import { copyButton, recordActions, showWritten } from "../record-actions.js";
 import { navigate, parameters, update, withParameters } from "../router.js";
 
 const MAX_TAIL_ROWS = 200;
@@ -65,7 +66,12 @@ export async function messagesPage(signal) {
       `Export ${label}`,
     ),
   );
-  const produceButton = !topic.internal && writeButton("Produce message", () => produce(topic), "primary");
+  const produceButton =
+    !topic.internal && may("write", topic) && writeButton("Produce message", () => produce(topic), "primary");
+  if (!may("read", topic)) {
+    const hint = empty("The messages are hidden", `You need the permission READ on the topic ${topic.name}.`);
+    return [pageHeader("Messages", { actions: produceButton }), card(null, hint)];
+  }
   if (current.record) queueMicrotask(() => showRecord(topic, current.record));
   return [
     pageHeader("Messages", { actions: [tailButton, exports, produceButton] }),
@@ -150,7 +156,7 @@ function recordColumns(topic, layout) {
   const open = ({ partition, offset }) =>
     button(String(offset), () => showRecord(topic, `${partition}/${offset}`), "link");
   const marks = (record) => [
-    record.row === null && badge("tombstone"),
+    (record.row === null || record.value === null) && badge("tombstone"),
     record.rescued_error != null && h("span", { title: record.rescued_error }, badge("rescued", "warning")),
   ];
   const position = [
@@ -324,19 +330,21 @@ function tail(topic, { partition, filter }, signal) {
 async function showRecord(topic, position) {
   const [partition, offset] = position.split("/").map(Number);
   const content = h("div.stack", h("p.loading", "Loading…"));
-  const dialog = openDialog(
-    `${topic.name}-${partition}, offset ${offset}`,
-    content,
-    h("div.actions", closeButton("Close")),
-  );
+  const actions = h("div.actions", closeButton("Close"));
+  const dialog = openDialog(`${topic.name}-${partition}, offset ${offset}`, content, actions);
   dialog.classList.add("wide");
   update({ topic: topic.name, record: position });
-  dialog.addEventListener("close", () => parameters().record === position && update({ record: "" }));
+  const isInUrl = () => parameters().topic === topic.name && parameters().record === position;
+  dialog.addEventListener("close", () => isInUrl() && update({ record: "" }));
 
   const part = (title, data) =>
     h(
       "div.field",
-      h("span", title, data?.size != null && h("small", ` ${data.format}, ${format.bytes(data.size)}`)),
+      h(
+        "span.part-title",
+        h("span", title, data?.size != null && h("small", ` ${data.format}, ${format.bytes(data.size)}`)),
+        data !== null && copyButton("Copy", data.text ?? data.pretty, "link"),
+      ),
       h("pre.code", { tabindex: 0 }, data === null ? nullCell() : (data.pretty ?? data.text)),
     );
   try {
@@ -350,6 +358,7 @@ async function showRecord(topic, position) {
       record.headers.map(({ name, value }) => part(`Header ${name}`, value)),
     ];
     fill(content, h("p", format.timestamp(record.timestamp)), parts);
+    actions.prepend(...(await recordActions(topic, record)).filter(Boolean));
   } catch (error) {
     fill(content, errorBox(error));
   }
@@ -377,6 +386,7 @@ function produce(topic) {
         headers: pairs(values.headers).map(([name, text]) => ({ name, value: text })),
         partition: values.partition ? Number(values.partition) : null,
       });
+      if (!may("read", topic)) return showWritten(topic.name, written);
       navigate(url("/messages", { topic: topic.name, record: `${written.partition}/${written.offset}` }));
     },
   });

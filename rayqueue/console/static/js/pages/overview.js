@@ -73,7 +73,7 @@ function broker(data) {
   const topic = ({ name, replicas, more_replicas }) =>
     h(
       "div.replicas",
-      link(topicUrl(name), name),
+      h("a", { href: topicUrl(name), title: name }, name),
       h("div.chips", replicas.map(chip(name)), more_replicas > 0 && h("small", `+${format.number(more_replicas)}`)),
     );
   return h(

@@ -1,6 +1,6 @@
 // The list of queues, and the page of one queue.
 
-import { request, url } from "../api.js";
+import { may, request, url } from "../api.js";
 import { chartRow, historyChart } from "../chart.js";
 import {
   badge,
@@ -62,7 +62,7 @@ const SETTING_COLUMNS = [
 ];
 
 export function queuePage(name, signal) {
-  const [warning, summary, settings] = [h("div.status"), h("dl.stats"), h("div")];
+  const [warning, summary, settings, actions] = [h("div.status"), h("dl.stats"), h("div"), h("div.actions")];
   const letters = deadLettersCard(name, true, signal);
   const series = (key, label, color) => ({ name: key, label, color });
   const items = [series("waiting", "Waiting", "series-1"), series("in_flight", "In flight", "series-2")];
@@ -73,6 +73,13 @@ export function queuePage(name, signal) {
   ]);
 
   function render(queue) {
+    const messages = url("/messages", { topic: name, order: "oldest" });
+    const mayDelete = may("delete", queue) && queue.dead_letter_operations.includes("delete");
+    patch(
+      actions,
+      may("read", queue) && h("a.button.secondary", { href: messages }, "Messages"),
+      mayDelete && writeButton("Delete", () => deleteQueue(name), "danger"),
+    );
     patch(warning, queue.error && h("div.notice.warning", queue.error));
     patch(
       summary,
@@ -92,10 +99,6 @@ export function queuePage(name, signal) {
     charts.draw(queue.history);
   }
 
-  const actions = [
-    h("a.button.secondary", { href: url("/messages", { topic: name, order: "oldest" }) }, "Messages"),
-    writeButton("Delete", () => deleteQueue(name), "danger"),
-  ];
   const content = [warning, summary, charts.element, letters.element, card("Settings", settings)];
   return [
     pageHeader(name, { parent: link("/queues", "Queues"), actions }),

@@ -1,6 +1,6 @@
 // The tabs of a typed topic: its schema with the history, and its rescued records.
 
-import { get, request, session, topicPath, url } from "../api.js";
+import { get, may, request, topicPath, url } from "../api.js";
 import {
   badge,
   button,
@@ -50,6 +50,7 @@ export async function schemaTab(topic, signal) {
   if (!topic.typed) return empty("This topic has no schema", "It stores the key, the value and the headers as bytes.");
   const schema = await get(topicPath(topic.name, "/schema"), { version: parameters().version }, signal);
   const latest = schema.history[0].version;
+  const isEditable = !topic.internal && schema.version === latest && may("alter", topic);
   const versionCell = ({ version }) => [
     button(`Version ${version}`, () => update({ version: version === latest ? "" : version }), "link"),
     version === latest && badge("current", "good"),
@@ -57,7 +58,7 @@ export async function schemaTab(topic, signal) {
   return [
     section(
       `Version ${schema.version} of ${latest}`,
-      !topic.internal && schema.version === latest && writeButton("Change schema", () => editSchema(topic)),
+      isEditable && writeButton("Change schema", () => editSchema(topic)),
     ),
     columnTable(schema),
     section("History"),
@@ -180,7 +181,7 @@ function proposedFields(topic, found) {
   return [
     section(
       "Fields that the schema lacks",
-      !session.read_only && button("Add fields", () => addFields(topic, found), "primary"),
+      may("alter", topic) && writeButton("Add fields", () => addFields(topic, found), "primary"),
     ),
     table(
       [

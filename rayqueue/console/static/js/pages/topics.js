@@ -1,6 +1,6 @@
 // The list of topics, and the page of one topic.
 
-import { request, session, topicPath, url } from "../api.js";
+import { may, request, session, topicPath, url } from "../api.js";
 import { trafficCharts } from "../chart.js";
 import {
   badge,
@@ -62,11 +62,12 @@ export function topicsPage(signal) {
   function render(listing) {
     if (listing.total) patch(list, pagedTable(TOPIC_COLUMNS, listing));
     else if (parameters().search) patch(list, empty("No topic matches your search"));
+    else if (!session.may_create_topics) patch(list, empty("No topics", "You see only those that your ACLs allow."));
     else patch(list, empty("No topics yet", "Create one here, or run ", h("code", "rayqueue topic create NAME"), "."));
   }
 
   return [
-    pageHeader("Topics", { actions: writeButton("Create topic", createTopic, "primary") }),
+    pageHeader("Topics", { actions: session.may_create_topics && writeButton("Create topic", createTopic, "primary") }),
     h("div.toolbar", searchField("Search topics"), internal),
     live("/api/topics", render, card(null, list), signal),
   ];
@@ -112,7 +113,7 @@ const TABS = {
   tiering: { title: "Tiered storage", render: tiering, applies: (topic) => topic.tiered },
   groups: { title: "Consumer groups", render: groups },
   schema: { title: "Schema", load: schemaTab },
-  rescued: { title: "Rescued records", load: rescuedTab, applies: (topic) => topic.lenient },
+  rescued: { title: "Rescued records", load: rescuedTab, applies: (topic) => topic.lenient && may("read", topic) },
   settings: { title: "Settings", render: settings },
 };
 
@@ -153,10 +154,11 @@ export function topicPage(name, signal) {
     patch(
       actions,
       topic.has_queue_page && h("a.button.secondary", { href: queueUrl(name) }, "Queue"),
-      h("a.button.secondary", { href: url("/messages", { topic: name }) }, "Messages"),
-      h("a.button.secondary", { href: url("/query", { topic: name }) }, "Query"),
-      !topic.internal && !topic.queue && writeButton("Add partitions", () => addPartitions(topic)),
-      !topic.internal && writeButton("Delete", () => deleteTopic(name), "danger"),
+      (may("read", topic) || may("write", topic)) &&
+        h("a.button.secondary", { href: url("/messages", { topic: name }) }, "Messages"),
+      may("read", topic) && h("a.button.secondary", { href: url("/query", { topic: name }) }, "Query"),
+      !topic.internal && !topic.queue && may("alter", topic) && writeButton("Add partitions", () => addPartitions(topic)),
+      !topic.internal && may("delete", topic) && writeButton("Delete", () => deleteTopic(name), "danger"),
     );
     patch(
       summary,
@@ -196,7 +198,8 @@ function partitions(topic) {
     partition.adding.length + partition.removing.length > 0 && badge("reassigning"),
     partition.last_stable_offset < partition.end_offset && [" ", blockedBadge(partition.last_stable_offset)],
   ];
-  const browse = (partition) => link(url("/messages", { topic: topic.name, partition }), partition);
+  const browse = (partition) =>
+    may("read", topic) ? link(url("/messages", { topic: topic.name, partition }), partition) : partition;
   return pagedTable(
     [
       { title: "Partition", cell: (partition) => [browse(partition.partition), state(partition)] },
@@ -240,7 +243,7 @@ function groups(topic) {
 function settings(topic) {
   if (!topic.settings)
     return empty("The settings are hidden", "You need the permission DESCRIBE_CONFIGS on this topic.");
-  return settingsTable(topic.settings, "topic", !session.read_only && topicPath(topic.name));
+  return settingsTable(topic.settings, "topic", !session.read_only && may("alter_configs", topic) && topicPath(topic.name));
 }
 
 function addPartitions({ name, partitions }) {

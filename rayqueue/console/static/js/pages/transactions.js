@@ -1,6 +1,6 @@
 // The open transactions, and the partitions that they block.
 
-import { request, url } from "../api.js";
+import { may, request, url } from "../api.js";
 import {
   badge,
   card,
@@ -30,7 +30,7 @@ const COLUMNS = [
   {
     title: "Transactional id",
     sort: "transactional_id",
-    cell: ({ transactional_id, is_long }) => [transactional_id, is_long && badge("long", "warning")],
+    cell: ({ transactional_id, is_long }) => [transactional_id, is_long && [" ", badge("long", "warning")]],
   },
   { title: "State", sort: "state", cell: ({ state }) => badge(state) },
   figure("Age", "age_s", format.duration),
@@ -39,7 +39,8 @@ const COLUMNS = [
   { title: "Groups", cell: ({ groups }) => lines(groups.map((id) => link(groupUrl(id), id)), "None") },
   {
     title: "Actions",
-    cell: (transaction) => transaction.is_abortable && writeButton("Abort", () => abort(transaction), "danger"),
+    cell: (transaction) =>
+      transaction.is_abortable && may("write", transaction) && writeButton("Abort", () => abort(transaction), "danger"),
   },
 ];
 

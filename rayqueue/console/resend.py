@@ -1,0 +1,124 @@
+"""Appends a stored record to its own topic or to another one.
+
+The record goes from the log to the producer as Arrow data. It never passes through the browser or through its displayed
+form, so binary values, large numbers and repeated headers remain as they are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import aclosing
+
+import msgspec
+import pyarrow as pa
+from aiohttp import web
+
+from rayqueue._internal.clock import wall_ms
+from rayqueue.client.values.decoding import with_declared_types
+from rayqueue.client.values.record_layout import HEADERS, RESCUED_ERROR, RESCUED_VALUE, TOMBSTONE
+from rayqueue.config.topic import TopicConfig
+from rayqueue.console.context import CONTEXT
+from rayqueue.console.http import json_response, read_body
+from rayqueue.console.messages import create_producer
+from rayqueue.console.reader import NonNegative, TopicReader
+from rayqueue.console.reader_threads import READERS
+from rayqueue.console.records import StorageLayout
+from rayqueue.console.visitor import VISITOR, on_topic, requires
+from rayqueue.data.topic_range import TopicRange
+from rayqueue.errors import OffsetOutOfRange, SchemaMismatch
+from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
+from rayqueue.protocol.replica import LATEST_TIMESTAMP
+from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.caller import Action
+from rayqueue.server.coordination.metadata import describe_topic
+
+routes = web.RouteTableDef()
+
+
+def setup(app: web.Application) -> None:
+    """Adds the route."""
+    app.add_routes(routes)
+
+
+class _Target(msgspec.Struct, forbid_unknown_fields=True):
+    """Without a partition, a record keeps its partition in its own topic. In another one, the partitioner chooses."""
+
+    topic: str
+    partition: NonNegative | None = None
+
+
+async def _target_needs(request: web.Request) -> list[Action]:
+    topic = (await read_body(request, _Target)).topic
+    return [Action(operation, ResourceType.TOPIC, topic) for operation in (Operation.WRITE, Operation.DESCRIBE)]
+
+
+@routes.post(r"/api/topics/{topic}/messages/{partition:[0-9]{1,9}}/{offset:[0-9]{1,18}}/resend")
+@requires(on_topic(Operation.READ), _target_needs)
+async def resend(request: web.Request) -> web.Response:
+    """Appends a record with a new timestamp, and returns its new position."""
+    context, topic, target = request.app[CONTEXT], request.match_info["topic"], await read_body(request, _Target)
+    partition, offset = int(request.match_info["partition"]), int(request.match_info["offset"])
+    await context.wait_for_topic(topic)
+    await context.wait_for_topic(target.topic)
+    target_info = describe_topic(context.state, context.state.topics[target.topic])
+
+    def read(reader: TopicReader) -> Generator[pa.Table]:
+        record = _read_record(reader, topic, partition, offset)
+        layout = reader.layout_of(record)
+        yield _convert_row(record, layout, target_info) if layout.typed else _convert_bytes(record, target_info)
+
+    async with aclosing(request.app[READERS].run(VISITOR.get(), read)) as tables:
+        table = await anext(tables)
+    # The original producer may have had another partitioner, and all records with one key belong in one partition.
+    chosen = partition if target.partition is None and target.topic == topic else target.partition
+    async with create_producer() as producer:
+        ((new_partition, new_offset, _),) = await (await producer.produce_batch(target.topic, table, partition=chosen))
+    return json_response({"partition": new_partition, "offset": new_offset})
+
+
+def _read_record(reader: TopicReader, topic: str, partition: int, offset: int) -> pa.Table:
+    """Returns a record as it is stored, whichever way the Messages page shows it."""
+    (end,) = reader.offsets_at(topic, [partition], LATEST_TIMESTAMP)
+    if offset < end and (tables := list(reader.read(TopicRange(topic, {partition: [(offset, offset + 1)]})))):
+        return tables[0]
+    raise OffsetOutOfRange(f"{topic}-{partition} has no record at offset {offset}. It may have been deleted.")
+
+
+def _convert_bytes(record: pa.Table, target: TopicInfo) -> pa.Table:
+    """Prepares a record of an untyped topic. A typed topic receives it as if a Kafka client had produced it."""
+    table = record.select(["key", "value", "headers"])
+    if not target.typed:
+        return table
+    schema, now = LogSchema(target.schema), pa.array([wall_ms()], TIMESTAMP_TYPE)
+    (batch,) = pa.table([*table.columns, now], schema=DEFAULT_SCHEMA).to_batches()
+    try:
+        converted = JsonCodec(schema).to_batch(batch, TopicConfig.parse(target.configs))
+    except InvalidJsonRecord as error:
+        raise SchemaMismatch(f"The record does not fit topic {target.name!r}. {error}") from None
+    return with_declared_types(pa.Table.from_batches([converted]), schema.declared)
+
+
+def _convert_row(record: pa.Table, source: StorageLayout, target: TopicInfo) -> pa.Table:
+    """Prepares a record of a typed topic. The names of its system columns depend on the target's own columns."""
+    schema = LogSchema(target.schema)
+    # The producer would take a column such as `offset` or `key` for metadata if the target lacks it.
+    if missing := [name for name in source.declared if not (schema.typed and name in schema.declared)]:
+        raise SchemaMismatch(
+            f"Topic {target.name!r} has no typed column {missing[0]!r}. Choose a topic that has the columns of "
+            f"{source.topic!r}."
+        )
+    table, names = with_declared_types(record.select(source.value_columns), source.declared), schema.names
+    system_columns = {
+        names.key: source.schema.record_keys(record.to_batches()[0]),
+        names.headers: record.column(HEADERS),
+        names.tombstone: record.column(TOMBSTONE),
+        names.rescued_value: record.column(RESCUED_VALUE),
+        names.rescued_error: record.column(RESCUED_ERROR),
+    }
+    for name, column in system_columns.items():
+        if column[0].as_py() not in (None, False):
+            table = table.append_column(name, column)
+    return table
