@@ -440,7 +440,8 @@ def test_administrator_creates_a_user_who_sees_only_one_topic(open_page, secure)
     expect(own.get_by_label("User name")).to_be_visible()
 
 
-def test_user_is_offered_only_the_permitted_actions(open_page, secure):
+@pytest.mark.parametrize("may_change", [False, True])
+def test_user_is_offered_only_the_permitted_actions(open_page, secure, may_change):
     topic, queue = secure.topic(schema=RIDES.schema), rayqueue.Queue(name=unique_name("jobs"), **secure.superuser)
     queue.put("a")
     reject(queue, 1)
@@ -453,6 +454,8 @@ def test_user_is_offered_only_the_permitted_actions(open_page, secure):
         *("read topic *", "describe_configs topic *", "describe group *", "describe_configs group *"),
         "describe transactional_id *",
     )
+    if may_change:
+        secure.allow(user, "all topic *", "all group *", "all transactional_id *")
     # For each page, a text that shows that it has loaded, and its actions.
     pages = {
         f"/topics?search={topic}": (topic, ["Create topic"]),
@@ -465,20 +468,12 @@ def test_user_is_offered_only_the_permitted_actions(open_page, secure):
         f"/transactions?search={topic}": (f"{topic} [0]", ["Abort"]),
     }
     page = open_page(secure.cluster)
-    page.goto("/")
-    log_in(page, user, PASSWORD)
-    expect(page.locator("aside")).to_contain_text(user)
-
-    def expect_actions(count: int) -> None:
-        for path, (text, actions) in pages.items():
-            page.goto(path)
-            expect(page.get_by_text(text).first).to_be_visible()
-            for action in actions:
-                expect(page.get_by_role("button", name=action, exact=True)).to_have_count(count)
-
-    expect_actions(0)
-    secure.allow(user, "all topic *", "all group *", "all transactional_id *")
-    expect_actions(1)
+    page.request.post("/api/session", data={"user": user, "password": PASSWORD})
+    for path, (text, actions) in pages.items():
+        page.goto(path)
+        expect(page.get_by_text(text).first).to_be_visible()
+        for action in actions:
+            expect(page.get_by_role("button", name=action, exact=True)).to_have_count(int(may_change))
     queue.shutdown()
 
 

@@ -155,7 +155,7 @@ function showLogin() {
   const user = input("user", { required: true, autocomplete: "username" });
   const password = input("password", { type: "password", required: true, autocomplete: "current-password" });
   const token = input("token", { type: "password", required: true });
-  const hint = "The command `rayqueue start` prints the token, and `rayqueue console` logs you in automatically.";
+  const hint = [h("code", "rayqueue start"), " prints the token, and ", h("code", "rayqueue console"), " logs you in."];
   const asUser = [field("User name", user), field("Password", password), h("button.primary", "Log in")];
   const withToken = [field("Access token", token, hint), h("button.secondary", "Log in with the token")];
   const forms = [form("form.stack", logIn, asUser), form("form.stack", logIn, withToken)];
