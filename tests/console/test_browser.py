@@ -515,14 +515,6 @@ def test_console_works_under_a_sub_path(open_page, secure):
     assert [url for url in requested if not url.startswith(f"{root}/")] == []
 
 
-def test_filter_has_room_for_text_on_a_phone(open_page, env, rides):
-    page = open_page(env.cluster, viewport={"width": 390, "height": 844})
-    page.goto(f"/messages?topic={rides}")
-    page.wait_for_selector("option:has-text('city')", state="attached")
-    box = page.get_by_label("Filter value").bounding_box()
-    assert box["width"] >= 100 and box["x"] + box["width"] <= 390
-
-
 @pytest.mark.parametrize("width", [375, 1280])
 def test_long_names_leave_all_columns_in_view(open_page, env, width):
     name = env.topic(prefix="long_name." * 9)
@@ -533,6 +525,14 @@ def test_long_names_leave_all_columns_in_view(open_page, env, width):
         expect(page.locator("tbody").get_by_text(name).first).to_be_visible()
         overflows = page.locator("html, .table").evaluate_all("all => all.map(e => e.scrollWidth - e.clientWidth)")
         assert not any(overflows), path
+
+
+def test_filter_has_room_for_text_on_a_phone(open_page, env, rides):
+    page = open_page(env.cluster, viewport={"width": 390, "height": 844})
+    page.goto(f"/messages?topic={rides}")
+    page.wait_for_selector("option:has-text('city')", state="attached")
+    box = page.get_by_label("Filter value").bounding_box()
+    assert box["width"] >= 100 and box["x"] + box["width"] <= 390
 
 
 def test_rejected_requests_are_shown(page, env):
