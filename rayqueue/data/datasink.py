@@ -21,13 +21,12 @@ from rayqueue.client.values.coercion import CONVERSION_ERRORS, exact_array
 from rayqueue.client.values.decoding import to_declared
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import connect
-from rayqueue.data.datasource import KAFKA_COLUMNS
 from rayqueue.data.transaction import TransactionPlan, WriteTransaction
 from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
 from rayqueue.errors import CommitOutcomeUnknown, ConfigError, RayQueueError, SchemaMismatch, WriteFailed
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.column_types import PICKLED_OBJECT
-from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.log_schema import KAFKA_COLUMNS, LogSchema
 from rayqueue.format.schemas import HEADERS_TYPE, declared_type
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo

@@ -60,15 +60,13 @@ from rayqueue.data.topic_range import (
 from rayqueue.errors import ConfigError, RangeChanged
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.column_types import ColumnType, normalize
-from rayqueue.format.log_schema import MetadataColumns
+from rayqueue.format.log_schema import KAFKA_COLUMNS, MetadataColumns
 from rayqueue.format.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
 
 log = logging.getLogger("rayqueue.data")
 
-# The default columns of an untyped topic are those of `ray.data.read_kafka`.
-KAFKA_COLUMNS = ("offset", "key", "value", "topic", "partition", "timestamp", "timestamp_type", "headers")
 # The key for intervals that can be read on any node.
 ANY_NODE = ""
 # The number of split points for a whole range, which limits how evenly the range can be divided.

@@ -76,6 +76,10 @@ T = TypeVar("T")
 Flags = npt.NDArray[np.bool_]
 
 
+# The default columns of an untyped topic are those of `ray.data.read_kafka`.
+KAFKA_COLUMNS = ("offset", "key", "value", "topic", "partition", "timestamp", "timestamp_type", "headers")
+
+
 class MetadataColumns(NamedTuple):
     """The names of the columns that a reader can select in addition to the user's columns.
 
