@@ -193,6 +193,36 @@ class UnknownSchemaVersion(RayQueueError):
     retriable = True
 
 
+class SchemaRegistryError(RayQueueError):
+    """The schema registry has rejected a request. Catch this base class."""
+
+    code = 1100
+
+
+class InvalidSchema(SchemaRegistryError, ValueError):
+    """An Avro, Protobuf or JSON schema is malformed, lacks a reference, or exceeds a limit of the registry."""
+
+    code = 1101
+
+
+class SchemaNotFound(SchemaRegistryError):
+    """The schema registry has no schema with this id, or the subject does not contain the schema."""
+
+    code = 1102
+
+
+class SubjectNotFound(SchemaRegistryError):
+    """The subject does not exist in the schema registry."""
+
+    code = 1103
+
+
+class SubjectVersionNotFound(SchemaRegistryError):
+    """The subject exists, but does not have this version."""
+
+    code = 1104
+
+
 class SerializationError(RayQueueError, TypeError):
     """A key or value could not be serialized or deserialized."""
 
