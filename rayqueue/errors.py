@@ -229,6 +229,31 @@ class SerializationError(RayQueueError, TypeError):
     code = 1002
 
 
+class UndecodableValue(SerializationError):
+    """A record's value cannot be decoded in the reader's `value.format`, or does not fit the reader's columns.
+
+    Attributes:
+        topic: The record's topic.
+        partition: The record's partition.
+        offset: The record's offset.
+    """
+
+    code = 1120
+
+    def __init__(self, *args: object, topic: str = "", partition: int = -1, offset: int = -1) -> None:
+        super().__init__(*args)
+        self.topic = topic
+        self.partition = partition
+        self.offset = offset
+
+
+class SchemaRegistryUnavailable(RayQueueError):
+    """A reader could not get a record's schema from the registry in time. It has skipped no record. Retriable."""
+
+    code = 1121
+    retriable = True
+
+
 class CorruptRecord(RayQueueError):
     """A batch failed its CRC32C check or is not a valid Arrow record batch.
 

@@ -87,6 +87,41 @@ def parse_format(template: str) -> Formatter:
     "With read_uncommitted, it also prints the records of open and aborted transactions.",
 )
 @click.option(
+    "--value-format",
+    type=click.Choice(["registry", "json"]),
+    help="Decode the values of an untyped topic into columns: registry for Avro, Protobuf and JSON from the "
+    "serializers of a schema registry, or json for plain JSON. Default: the values remain bytes.",
+)
+@click.option(
+    "--on-bad-value",
+    type=click.Choice(["error", "rescue"]),
+    default="error",
+    show_default=True,
+    help="What to do with a value that --value-format cannot decode. With rescue, the record keeps its bytes.",
+)
+@click.option(
+    "--schema-registry-url",
+    metavar="URL",
+    help="URL of an external schema registry for --value-format registry. Default: the cluster's own registry.",
+)
+@click.option(
+    "--schema-registry-user-info",
+    metavar="NAME:PASSWORD",
+    envvar="RAYQUEUE_SCHEMA_REGISTRY_USER_INFO",
+    show_envvar=True,
+    help="Credentials for the external schema registry. Default: none.",
+)
+@click.option(
+    "--schema-registry-ca-location",
+    metavar="PATH",
+    help="PEM file with the CA certificates that verify the external schema registry. Default: those of the system.",
+)
+@click.option(
+    "--schema-registry-certificate-location",
+    metavar="PATH",
+    help="PEM file with the certificate chain and the private key for the external schema registry. Default: none.",
+)
+@click.option(
     "-f",
     "--format",
     "formatter",
@@ -121,6 +156,12 @@ def consume(
     partitions: tuple[int, ...],
     group: str | None,
     isolation_level: str,
+    value_format: str | None,
+    on_bad_value: str,
+    schema_registry_url: str | None,
+    schema_registry_user_info: str | None,
+    schema_registry_ca_location: str | None,
+    schema_registry_certificate_location: str | None,
     formatter: Formatter | None,
     as_json: bool,
     output_file: Path | None,
@@ -132,8 +173,9 @@ def consume(
     """Print the records of one or more topics.
 
     The command reads from the start of each topic and then waits for new records until you press Ctrl-C. It prints the
-    value of each record on its own line. The value of a typed topic is a JSON object of its columns, or the
-    original bytes of a rescued record. --json and Parquet also keep keys, headers and tombstones.
+    value of each record on its own line. The value of a typed topic, and a value that --value-format decodes, is a JSON
+    object of its columns, or the original bytes of a rescued record. --json and Parquet also keep keys, headers and
+    tombstones.
 
     A Parquet file has one schema. If the topic's schema changes, the export continues in a further file, such as
     flights.2.parquet.
@@ -145,6 +187,7 @@ def consume(
         rayqueue topic consume clicks orders -o end -f '%t %p %o %k %v\\n'
         rayqueue topic consume clicks -o @-1h -n 5 --json
         rayqueue topic consume clicks -g stats
+        rayqueue topic consume orders -e --value-format registry
         rayqueue topic consume flights -e --output-file flights.parquet
     """
     if output_file in (Path("-"), Path("/dev/stdout")):
@@ -169,6 +212,13 @@ def consume(
         **settings,
         "client.id": "rayqueue-cli",
         "isolation.level": isolation_level,
+        "value.format": value_format,
+        "on.bad.value": on_bad_value,
+        "schema.registry.url": schema_registry_url,
+        # The variable can be set for other commands.
+        "basic.auth.user.info": schema_registry_url and schema_registry_user_info,
+        "schema.registry.ssl.ca.location": schema_registry_ca_location,
+        "schema.registry.ssl.certificate.location": schema_registry_certificate_location,
         "auto.offset.reset": {"start": "earliest", "end": "latest"}.get(position.kind, "none"),
     }
     # Lines are committed as they are written. A Parquet file is unreadable until it is closed, so it is committed then.

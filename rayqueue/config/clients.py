@@ -60,6 +60,17 @@ _GROUP_ONLY = (
     "max_poll_interval_action",
     "partition_assignment",
 )
+# For each setting of the decoding, the setting without which it has no effect.
+_DECODING_REQUIREMENTS = {
+    "value_schema": "value_format",
+    "on_bad_value": "value_format",
+    "schema_registry_url": "value_format",
+    "basic_auth_user_info": "schema_registry_url",
+    "schema_registry_ssl_ca_location": "schema_registry_url",
+    "schema_registry_ssl_certificate_location": "schema_registry_url",
+    "schema_registry_ssl_key_location": "schema_registry_ssl_certificate_location",
+}
+_REGISTRY_URL = re.compile(r"https?://([^/\s]*@)?([\w.-]+|\[[\da-fA-F:.]+\])(:\d{1,5})?(/[!-~]*)?", re.ASCII)
 
 
 def _bootstrap_servers(value: Any) -> str:
@@ -90,6 +101,20 @@ def password(value: Any) -> str:
     """Validates a password. Unlike the errors of other settings, its `ConfigError` omits the value."""
     if not (isinstance(value, str) and 0 < len(value) <= MAX_PASSWORD_CHARACTERS and value.isprintable()):
         raise ConfigError(f"A password must be a string of 1 to {MAX_PASSWORD_CHARACTERS} printable characters.")
+    return value
+
+
+def _registry_urls(value: Any) -> str:
+    """Validates a list of URLs. Its `ConfigError` omits the value, which can contain a password."""
+    urls = [url.strip() for url in value.split(",")] if isinstance(value, str) else []
+    if not urls or not all(map(_REGISTRY_URL.fullmatch, urls)):
+        raise ConfigError("schema.registry.url must be URLs such as https://registry:8081, separated by commas.")
+    return ",".join(urls)
+
+
+def _user_info(value: Any) -> str:
+    if not isinstance(value, str) or ":" not in value:
+        raise ConfigError("basic.auth.user.info must have the form 'name:password'.")
     return value
 
 
@@ -449,6 +474,66 @@ class DeserializingConfig(CommonConfig, kind="client"):
         "Whether to unpickle the Python objects in a typed topic. Unpickling can run any code, so enable it only if "
         "you trust every client that can write to the topic. If it is false, the consumer returns the pickled bytes.",
     )
+    value_format: str | None = setting(
+        None,
+        optional(one_of("registry", "json")),
+        "Decodes the values of an untyped topic into columns. It is `registry` for Avro, Protobuf and JSON from the "
+        "serializers of a schema registry, or `json` for plain JSON objects. If it is not set, values remain bytes.",
+    )
+    value_schema: Any = setting(
+        None,
+        unchecked,
+        "The columns for `value.format`, as a `pyarrow.Schema`. Other fields are dropped. If it is not set, the "
+        "columns come from the registry, or from the JSON values.",
+    )
+    on_bad_value: str = setting(
+        "error",
+        one_of("error", "rescue"),
+        "What happens to a value that `value.format` cannot decode. `error` raises `UndecodableValue`. `rescue` "
+        "returns the record with its bytes in `rescued_value` and the reason in `rescued_error`.",
+    )
+    schema_registry_url: str | None = setting(
+        None,
+        optional(_registry_urls),
+        "URL of an external schema registry for `value.format=registry`, or several URLs separated by commas. If it is "
+        "not set, the client uses the cluster's own registry.",
+        secret=True,
+    )
+    basic_auth_user_info: str | None = setting(
+        None,
+        optional(_user_info),
+        "Credentials for the registry at `schema.registry.url`, as `name:password`.",
+        aliases=["schema.registry.basic.auth.user.info"],
+        secret=True,
+    )
+    schema_registry_ssl_ca_location: str | None = setting(
+        None,
+        optional(path),
+        "Path of the PEM file with the CA certificates that verify the registry at `schema.registry.url`. If it is not "
+        "set, the client uses the system's CA certificates.",
+    )
+    schema_registry_ssl_certificate_location: str | None = setting(
+        None,
+        optional(path),
+        "Path of the PEM file with the client's certificate chain for the registry at `schema.registry.url`.",
+    )
+    schema_registry_ssl_key_location: str | None = setting(
+        None,
+        optional(path),
+        "Path of the PEM file with the client's unencrypted private key for the registry at `schema.registry.url`. If "
+        "it is not set, the key must be in the certificate file.",
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for attribute, required in _DECODING_REQUIREMENTS.items():
+            if getattr(self, attribute) not in (None, "error") and getattr(self, required) is None:
+                name, other = attribute.replace("_", "."), required.replace("_", ".")
+                raise ConfigError(f"{name} has no effect without {other}. Set {other}, or omit {name}.")
+        if self.value_format is not None and self.value_deserializer is not None:
+            raise ConfigError("value.format and value.deserializer both convert the values. Omit one of them.")
+        if self.value_format == "json" and self.schema_registry_url is not None:
+            raise ConfigError("Plain JSON needs no schema.registry.url. Omit it, or set value.format=registry.")
 
 
 @dataclass(frozen=True)

@@ -31,10 +31,8 @@ from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, Unkno
 from rayqueue.format.json_columns import InvalidJson
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES
-from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.security.acls import Operation
 from rayqueue.server.coordination.metadata import describe_topic
-from rayqueue.types import TopicPartition
 
 Event = tuple[str, Any]
 Record = dict[str, Any]
@@ -217,9 +215,10 @@ async def get_record(request: web.Request) -> web.Response:
     """Returns one record without truncating it."""
     topic = request.match_info["topic"]
     partition, offset = int(request.match_info["partition"]), int(request.match_info["offset"])
+    value_format = read_query(request, Selection).value_format
 
     def read(reader: TopicReader) -> Generator[web.Response]:
-        layout, offsets, _ = reader.select(topic, Selection(partition, offset, offset + 1))
+        layout, offsets, _ = reader.select(topic, Selection(partition, offset, offset + 1, value_format=value_format))
         for batch in list(reader.batches(offsets)):
             yield json_response(layout.records(batch, whole=True)[0])
 
@@ -247,10 +246,8 @@ async def tail(request: web.Request) -> web.StreamResponse:
 
 
 def _tail_events(reader: TopicReader, topic: str, selection: Selection) -> Generator[Event]:
-    partitions, layout = reader.look_up(topic, selection.partition)
+    layout = reader.follow(topic, selection)
     record_filter = RecordFilter(layout, selection.filter)
-    ends = reader.offsets_at(topic, partitions, LATEST_TIMESTAMP)
-    reader.assign([TopicPartition(topic, partition, end) for partition, end in zip(partitions, ends, strict=True)])
     yield "start", {**layout.describe(), "total": 0}
     progress = {"scanned": 0, "matched": 0, "skipped": 0}
     next_keepalive_s = time.monotonic() + TAIL_KEEPALIVE_S

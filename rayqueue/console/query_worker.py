@@ -77,9 +77,9 @@ class RecordSource:
     """
 
     def __init__(self, request: QueryRequest) -> None:
-        self._settings = request.settings
         with closing(TopicReader(request.settings)) as reader:
             self.layout, self._offsets, self._filter = reader.select(request.topic, request.selection)
+            self._settings = request.settings | reader.decoding_settings
         self.table = SqlTable(self.layout)
         self.schema = self.table.schema
         self.scanned = 0

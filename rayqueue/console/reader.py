@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
-from typing import Annotated, Any
+from dataclasses import replace
+from typing import Annotated, Any, Literal, cast
 
 import msgspec
 import pyarrow as pa
@@ -16,10 +17,11 @@ from rayqueue.client.network.metadata import PartitionQuery, unknown_partition
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.records import StorageLayout
 from rayqueue.data.reader import RangeReader
-from rayqueue.data.topic_range import TopicRange
-from rayqueue.errors import UnknownSchemaVersion
+from rayqueue.data.topic_range import TopicRange, range_of
+from rayqueue.errors import AuthorizationError, SubjectNotFound, UnknownSchemaVersion
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.types import TopicPartition
 
 NonNegative = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Time = Annotated[int, msgspec.Meta(gt=EARLIEST_LOCAL_TIMESTAMP, le=2**63 - 1)]
@@ -37,6 +39,8 @@ class Selection(msgspec.Struct):
         start_ms: Each partition starts at its first record with at least this timestamp.
         end_ms: Each partition ends at its first record with at least this timestamp.
         filter: The conditions for `RecordFilter`.
+        value_format: The `value.format` for an untyped topic, or "bytes". With "auto", it is "registry" if the
+            cluster's registry has the subject `<topic>-value`.
     """
 
     partition: NonNegative | None = None
@@ -45,6 +49,7 @@ class Selection(msgspec.Struct):
     start_ms: Time | None = None
     end_ms: Time | None = None
     filter: str = ""
+    value_format: Literal["auto", "bytes", "registry", "json"] = "auto"
 
 
 class TopicReader(RangeReader):
@@ -60,8 +65,8 @@ class TopicReader(RangeReader):
         self._core.subscriptions.create_layout = self._create_layout
         self._layouts: deque[StorageLayout] = deque(maxlen=_REMEMBERED_LAYOUTS)
 
-    def _create_layout(self, topic: TopicInfo, schema_version: int | None = None) -> StorageLayout:
-        self._layouts.append(layout := StorageLayout(topic, schema_version=schema_version))
+    def _create_layout(self, topic: TopicInfo, **options: Any) -> StorageLayout:
+        self._layouts.append(layout := StorageLayout(topic, **options))
         return layout
 
     def layout_of(self, table: pa.Table) -> StorageLayout:
@@ -85,8 +90,7 @@ class TopicReader(RangeReader):
             ConfigError: The filter is invalid.
             RequestTimeout: A partition is offline.
         """
-        partitions, layout = self.look_up(topic, selection.partition)
-        record_filter = RecordFilter(layout, selection.filter)
+        partitions, info = self._look_up(topic, selection.partition)
         lows = self.offsets_at(
             topic, partitions, EARLIEST_TIMESTAMP if selection.start_ms is None else selection.start_ms
         )
@@ -98,16 +102,58 @@ class TopicReader(RangeReader):
             first, last = max(low, selection.start_offset), min(high if end < 0 else end, selection.end_offset)
             if low >= 0 and first < last:
                 intervals[partition] = [(first, last)]
-        offsets = TopicRange(topic, intervals, layout.topic_id.hex(), layout.schema.version or None)
-        return layout, offsets, record_filter
+        offsets = range_of(info, intervals)
+        layout = StorageLayout(info)
+        if self._start_decoding(info, selection):
+            layout = cast(StorageLayout, self.find_columns(info, offsets).layout)
+        return layout, offsets, RecordFilter(layout, selection.filter)
 
-    def look_up(self, topic: str, partition: int | None) -> tuple[Sequence[int], StorageLayout]:
-        """Returns the selected partitions and the columns of a topic."""
+    def follow(self, topic: str, selection: Selection) -> StorageLayout:
+        """Assigns the selected partitions at their ends, and returns the columns. Later records can change them."""
+        partitions, info = self._look_up(topic, selection.partition)
+        ends = dict(zip(partitions, self.offsets_at(topic, partitions, LATEST_TIMESTAMP), strict=True))
+        layout = StorageLayout(info)
+        if self._start_decoding(info, selection):
+            lows = self.offsets_at(topic, partitions, EARLIEST_TIMESTAMP)
+            history = range_of(
+                info, {one: [(min(low, ends[one]), ends[one])] for one, low in zip(ends, lows, strict=True)}
+            )
+            layout = cast(StorageLayout, self.sample_columns(info, history).layout)
+        self.assign([TopicPartition(topic, partition, end) for partition, end in ends.items()])
+        return layout
+
+    def _start_decoding(self, info: TopicInfo, selection: Selection) -> bool:
+        """Returns whether the values are to be decoded. Those that are undecodable are then rescued."""
+        if (value_format := self._value_format(info, selection)) is not None:
+            self._core.fetcher.decode_values(replace(self._config, value_format=value_format, on_bad_value="rescue"))
+        return value_format is not None
+
+    @property
+    def decoding_settings(self) -> dict[str, Any]:
+        """The settings with which another reader returns the columns that `select` has returned."""
+        if (decoders := self._core.fetcher.decoders) is None:
+            return {}
+        return {name: getattr(decoders.config, name) for name in ("value_format", "value_schema", "on_bad_value")}
+
+    def _value_format(self, info: TopicInfo, selection: Selection) -> str | None:
+        if info.typed or selection.value_format == "bytes":
+            return None
+        if selection.value_format != "auto":
+            return selection.value_format
+        describe = AdminCore(self._core.metadata).describe_subject
+        try:
+            self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, describe, f"{info.name}-value"))
+        except (SubjectNotFound, AuthorizationError):
+            return None
+        return "registry"
+
+    def _look_up(self, topic: str, partition: int | None) -> tuple[Sequence[int], TopicInfo]:
+        """Returns the selected partitions and the metadata of a topic."""
         # Unlike an assignment, this lookup never creates the topic.
         info = self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, self._core.metadata.topic, topic))
         if partition is not None and partition >= len(info.partitions):
             raise unknown_partition(info, partition)
-        return range(len(info.partitions)) if partition is None else [partition], StorageLayout(info)
+        return range(len(info.partitions)) if partition is None else [partition], info
 
     def offsets_at(self, topic: str, partitions: Sequence[int], timestamp: int) -> list[int]:
         """Returns the offset of each partition for a time, `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`."""

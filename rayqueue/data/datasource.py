@@ -45,13 +45,14 @@ from rayqueue.client.values.decoding import column_to_storage, to_declared
 from rayqueue.client.values.tables import TopicLayout, allowing_nulls, concat_tables
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
-from rayqueue.data.reader import RangeReader, warn_about_pickles
+from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
 from rayqueue.data.topic_range import (
     IsolationLevel,
     OnMissing,
     Positions,
     Slice,
     TopicRange,
+    ValueFormat,
     Watermarks,
     check_available,
     measure,
@@ -97,6 +98,7 @@ def read_topic(
     end_offset: Positions = "latest",
     columns: Sequence[str] | None = None,
     *,
+    value_format: ValueFormat | None = None,
     group_id: str | None = None,
     on_missing: OnMissing = "error",
     isolation_level: IsolationLevel = "read_committed",
@@ -127,6 +129,9 @@ def read_topic(
             `key`, `headers`, `tombstone`, `rescued_value` and `rescued_error`. A metadata column gets a leading
             underscore if the topic has a column with its name. The default for an untyped topic is the columns of
             `ray.data.read_kafka`.
+        value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
+            JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
+            `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
         group_id: The consumer group that the position `"committed"` refers to.
         on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
             `"earliest"` skips the deleted records and logs a warning.
@@ -145,6 +150,8 @@ def read_topic(
         SchemaMismatch: The topic does not have one of the requested columns.
         OffsetOutOfRange: Part of the range was deleted or has not been written yet.
         ConfigError: A position or a setting is invalid.
+        UndecodableValue: Raised by the dataset's execution if a value cannot be decoded in the `value_format`.
+        SchemaRegistryUnavailable: The schema registry does not respond. The execution can also raise this error.
         RangeChanged: Raised by the dataset's execution if records were removed between two attempts of a read task.
         CorruptRemoteObject: An object of a tiered topic is missing or corrupt. The execution can also raise this error.
     """
@@ -154,16 +161,22 @@ def read_topic(
     ray_options = {name: options.pop(name) for name in list(options) if name in _RAY_OPTIONS}
     settings = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}
     with connect(settings) as (client, connection):
-        connection |= {"isolation_level": isolation_level} | ConsumerConfig.normalize(options)
+        connection |= {"isolation_level": isolation_level, "value_format": value_format} | ConsumerConfig.normalize(
+            options
+        )
         config = ConsumerConfig.parse(connection)
         info, offsets = resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)
-        layout = TopicLayout(info, config.allow_pickle, offsets.schema_version)
+        layout, connection = resolve_layout(connection, info, offsets, on_missing)
+        is_decoded = layout.typed and not info.typed
         selection = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names)
         schema = selection.schema
         warn_about_pickles(info.name, schema)
         # Ray cannot put string and binary views into its object store.
         schema = pa.schema([kind.storage_field if kind.has_views else kind.field for kind in map(ColumnType, schema)])
-        intervals, widths = measure_range(client, offsets, layout, on_missing, config.read_committed)
+        stored = TopicLayout(info) if is_decoded else layout
+        intervals, widths = measure_range(client, offsets, stored, on_missing, config.read_committed)
+        if is_decoded:
+            widths = _decoded_widths(layout, widths)
         column_bytes = {name: widths[source] for name, source in zip(schema.names, selection.sources, strict=True)}
         brokers = client.metadata.brokers
         partitions = [interval.partition for interval in intervals] if info.remote_uri else []
@@ -179,7 +192,9 @@ def read_topic(
     has_gaps = any(interval.records[-1] < interval.offsets[-1] - interval.offsets[0] for interval in intervals)
     may_change = has_gaps or on_missing == "earliest" or "compact" in info.configs.get("cleanup.policy", "")
     journal = _get_journal() if may_change and intervals else None
-    task_options = _ReadOptions(connection, on_missing, layout.metadata_columns, journal, bool(info.remote_uri))
+    task_options = _ReadOptions(
+        connection, on_missing, layout.metadata_columns, journal, bool(info.remote_uri) or is_decoded
+    )
     sources = {
         node: TopicDatasource(offsets, assigned, schema, column_bytes, task_options)
         for node, assigned in by_node.items()
@@ -310,6 +325,16 @@ def measure_range(
     return intervals, computed | {name: width or null_size(stored.field(name).type) for name, width in widths.items()}
 
 
+def _decoded_widths(layout: TopicLayout, stored: Mapping[str, float]) -> dict[str, float]:
+    """Estimates the widths of decoded columns from those of the untyped topic. The columns share the value's bytes."""
+    share = stored["value"] / len(layout.value_columns)
+    widths = {field.name: null_size(field.type) for field in layout.schema.stored(OPTIONAL_COLUMNS)}
+    widths |= {name: max(share, widths[name]) for name in layout.value_columns}
+    return widths | {
+        name: stored[plain] for plain, name in layout.metadata_columns._asdict().items() if plain in stored
+    }
+
+
 def is_mostly_remote(intervals: Sequence[MeasuredInterval], local_starts: Mapping[int, int]) -> bool:
     """Returns whether most bytes are only in the object store, which every node can read equally fast.
 
@@ -394,14 +419,14 @@ class _ReadOptions:
         on_missing: What to do if retention deletes part of the range.
         metadata_columns: The names of the topic's metadata columns.
         journal: The actor from `_get_journal`, or None if every offset must have a record.
-        is_tiered: Whether the topic is tiered.
+        copies_columns: Whether the topic is tiered or decoded, so that its chunks can differ between attempts.
     """
 
     connection: ConnectionSettings
     on_missing: OnMissing
     metadata_columns: MetadataColumns
     journal: Any
-    is_tiered: bool
+    copies_columns: bool
 
 
 class TopicDatasource(Datasource):  # type: ignore[misc]
@@ -520,7 +545,7 @@ class _SplitReader:
             else:
                 checked = self._require_earlier_result(rebatch(tables, self.table_rows, names.computed))
             for table in checked:
-                yield _with_schema(table.select(self.columns), self.schema, self.options.is_tiered)
+                yield _with_schema(table.select(self.columns), self.schema, self.options.copies_columns)
 
     def _require_all_offsets(self, tables: Iterator[pa.Table]) -> Iterator[pa.Table]:
         """Yields the tables of a `RangeReader`, and raises `RangeChanged` at the first offset without a record."""
@@ -606,15 +631,15 @@ def _get_journal() -> Any:
     return journal
 
 
-def _with_schema(table: pa.Table, schema: pa.Schema, is_tiered: bool) -> pa.Table:
+def _with_schema(table: pa.Table, schema: pa.Schema, copies_columns: bool) -> pa.Table:
     """Gives a table the names and the types that the driver has chosen.
 
     The worker may have other extension types registered than the driver. Dictionaries are encoded again, so that their
-    size does not depend on the timing of the fetches. The columns of a tiered topic are copied, so that their size does
-    not depend on where the records were stored.
+    size does not depend on the timing of the fetches. The columns of a tiered or decoded topic are copied, so that
+    their size does not depend on where the records were stored, or on which of them were decoded together.
     """
     stored = map(column_to_storage, table.columns, map(ColumnType, table.schema))
-    columns = list(map(to_declared, map(normalize, stored) if is_tiered else stored, map(ColumnType, schema)))
+    columns = list(map(to_declared, map(normalize, stored) if copies_columns else stored, map(ColumnType, schema)))
     return pa.Table.from_arrays(columns, schema=allowing_nulls(schema, columns))
 
 

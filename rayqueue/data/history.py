@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import pairwise
 
 import numpy as np
@@ -18,6 +18,9 @@ from rayqueue.remote.parquet_columns import convert
 from rayqueue.remote.reader import MetadataCache, RemoteLogReader
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
+Decode = Callable[[PartitionRows], PartitionRows]
+
+_COLUMNS_TO_DECODE = ("key", "value", "headers", "timestamp", "timestamp_type")
 # The read tasks of one worker process often read different parts of the same file.
 _cache = MetadataCache()
 
@@ -29,23 +32,36 @@ class HistoryReader:
         uri: The topic's directory in the store.
         partition: The number of the partition.
         sequence: The number of the manifest.
-        layout: The columns of the tables. It must know the schema versions of all files.
+        layout: The stored columns. It must know the schema versions of all files.
+        decode: Works like `TopicDecoder.decode` and waits for schemas, or is None if the values remain bytes.
 
     Raises:
         RayQueueError: One of the errors of `RemoteLogReader`. `read` can raise them too.
     """
 
-    def __init__(self, uri: str, partition: int, sequence: int, layout: TopicLayout) -> None:
+    def __init__(
+        self, uri: str, partition: int, sequence: int, layout: TopicLayout, decode: Decode | None = None
+    ) -> None:
         self._log = RemoteLogReader(RemoteTopic.open(uri), partition, sequence, layout.schemas, _cache)
         self._partition = partition
         self._layout = layout
+        self._decode = decode
         self._tables = TableBuilder()
 
     def read(self, start: int, end: int, columns: tuple[str, ...] | None) -> Iterator[tuple[pa.Table | None, int]]:
         """Yields the records of each row group between two offsets, or None, and the offset at which to continue."""
         while start < end:
-            pieces, start = self._read_row_group(start, end, columns)
-            yield self._tables.build(pieces, columns) if pieces else None, start
+            if self._decode is None:
+                pieces, start = self._read_row_group(start, end, columns)
+                yield self._tables.build(pieces, columns) if pieces else None, start
+                continue
+            pieces, start = self._read_row_group(start, end, _COLUMNS_TO_DECODE)
+            for rows in pieces:
+                while len(rows.offsets):
+                    values = self._decode(rows)
+                    yield self._tables.build([values], columns), int(values.offsets[-1]) + 1
+                    rows = rows.after(len(values.offsets))
+            yield None, start
 
     def _read_row_group(self, start: int, end: int, columns: tuple[str, ...] | None) -> tuple[list[PartitionRows], int]:
         file, number, group = self._log.row_group_at(start)

@@ -12,19 +12,24 @@ access to the store, or report the object that is missing or corrupt.
 from __future__ import annotations
 
 import logging
+import math
 import time
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names
 from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.client.values.tables import TopicLayout
+from rayqueue.config.clients import ConsumerConfig
 from rayqueue.consumer import Consumer
 from rayqueue.data.history import HistoryReader
 from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, Watermarks, check_available, check_topic_id
+from rayqueue.decoding import SchemasNeeded
 from rayqueue.errors import (
     OffsetOutOfRange,
     RayQueueError,
@@ -38,12 +43,21 @@ from rayqueue.protocol.controller import RemotePointer, TopicInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP
 from rayqueue.types import TopicPartition
 
+if TYPE_CHECKING:
+    from rayqueue.decoding.decoder import TopicDecoder, ValueDecoders
+
 log = logging.getLogger("rayqueue.data")
+
+T = TypeVar("T")
 
 # After this long without a record, the reader asks the leader whether the remaining records exist.
 _IDLE_TIMEOUT_S = 5.0
 # After a process has failed to read a topic's files, it uses the brokers for this long. A failure can take seconds.
 _STORE_RETRY_INTERVAL_S = 60.0
+# The sample for `value.format` has this many offsets, or about this many bytes, from each end of this many partitions.
+_SAMPLE_OFFSETS = 500
+_SAMPLE_BYTES = 4 << 20
+_SAMPLE_PARTITIONS = 16
 
 # By the location of a topic's files, the monotonic time from which this process reads them again.
 _store_retry_times: dict[str, float] = {}
@@ -99,6 +113,7 @@ class RangeReader(Consumer):
             OffsetOutOfRange: The log ends before the range does, or records were deleted and `on_missing` is "error".
             UnknownTopicOrPartition: The topic was deleted.
             CorruptRemoteObject: An object of a tiered topic is missing or corrupt.
+            UndecodableValue: The reader has a `value.format` in which it cannot decode a record.
         """
         names = column_names(columns)
         if offsets.topic_id:
@@ -133,6 +148,47 @@ class RangeReader(Consumer):
         with _reporting_deletion(offsets):
             self._driver.run(self._core.check_assignable([TopicPartition(offsets.topic, partition)]))
 
+    # Decoding values
+
+    def find_columns(self, info: TopicInfo, offsets: TopicRange) -> TopicDecoder:
+        """Fixes the columns into which this reader decodes an untyped topic. It must have a `value.format`.
+
+        Pass the result's `row` to other readers as their `value.schema`, unless the user has given one.
+        """
+        config = self._decoders.config
+        if config.value_schema is None:
+            self._decoders.configure(replace(config, on_bad_value="rescue"))
+            self._decoders.configure(replace(config, value_schema=self.sample_columns(info, offsets).row))
+        return self._decoders.of_untyped(info.name, info.topic_id)
+
+    def sample_columns(self, info: TopicInfo, offsets: TopicRange) -> TopicDecoder:
+        """Lets the columns grow with the topic's subject, and with the records at both ends of some partitions."""
+        for part in _sample(offsets):
+            with closing(self.read(offsets.part([part]))) as tables:
+                size = 0
+                while size < _SAMPLE_BYTES and (table := next(tables, None)) is not None:
+                    size += table.nbytes
+        decoder = self._decoders.of_untyped(info.name, info.topic_id)
+        self._with_schemas(decoder.add_schemas)
+        return decoder
+
+    @property
+    def _decoders(self) -> ValueDecoders:
+        assert self._core.fetcher.decoders is not None
+        return self._core.fetcher.decoders
+
+    def _with_schemas(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Calls a method of a `TopicDecoder`, and looks up the schemas that it needs."""
+
+        async def look_up(needed: SchemasNeeded) -> None:
+            await self._decoders.catalog.look_up(needed)
+
+        while True:
+            try:
+                return function(*arguments)
+            except SchemasNeeded as needed:
+                self._driver.run(look_up(needed))
+
     # Reading from the object store
 
     def _read_history(
@@ -146,7 +202,10 @@ class RangeReader(Consumer):
             if history_end <= start:
                 break
             try:
-                history = HistoryReader(info.remote_uri, partition, pointer.sequence, self._layout(info, offsets))
+                layout, decoders = self._layout(info, offsets), self._core.fetcher.decoders
+                decoder = None if decoders is None else decoders.of(layout)
+                decode = None if decoder is None else partial(self._with_schemas, decoder.decode)
+                history = HistoryReader(info.remote_uri, partition, pointer.sequence, layout, decode)
                 for table, next_offset in history.read(start, history_end, columns):
                     if self._is_stopped:
                         raise Wakeup("The reader was stopped.")
@@ -237,6 +296,38 @@ class RangeReader(Consumer):
             check_available(partition.topic, Slice(partition.partition, position, end), watermarks, self._on_missing)
             self._skipped_to[partition.partition] = watermarks.low
         return max(position, watermarks.low)
+
+
+def check_selection(info: TopicInfo, columns: Sequence[str] | None, settings: Mapping[str, Any]) -> None:
+    """Raises `SchemaMismatch` if a topic lacks a column. The columns of decoded values are not known in advance."""
+    if info.typed or settings.get("value_format") is None:
+        TopicLayout(info).project(columns)
+
+
+def resolve_layout(
+    connection: Mapping[str, Any], info: TopicInfo, offsets: TopicRange, on_missing: OnMissing
+) -> tuple[TopicLayout, dict[str, Any]]:
+    """Returns the columns of a range, and the settings with which a `RangeReader` in any process returns them."""
+    config = ConsumerConfig.parse(connection)
+    if config.value_format is None or info.typed:
+        return TopicLayout(info, config.allow_pickle, offsets.schema_version), dict(connection)
+    with closing(RangeReader(connection, on_missing)) as reader:
+        decoder = reader.find_columns(info, offsets)
+    return decoder.layout, {
+        **connection,
+        "value_schema": decoder.row if config.value_schema is None else config.value_schema,
+    }
+
+
+def _sample(offsets: TopicRange) -> Iterator[Slice]:
+    """Yields the first and the last offsets of evenly spaced partitions."""
+    partitions = list(offsets.intervals.items())
+    for partition, intervals in partitions[:: math.ceil(len(partitions) / _SAMPLE_PARTITIONS) or 1]:
+        (start, first_end), (last_start, end) = intervals[0], intervals[-1]
+        head_end = min(first_end, start + _SAMPLE_OFFSETS)
+        yield Slice(partition, start, head_end)
+        if head_end < end:
+            yield Slice(partition, max(head_end, last_start, end - _SAMPLE_OFFSETS), end)
 
 
 @contextmanager

@@ -23,16 +23,17 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.consumer.subscription_state import TopicPartitionState
-from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
 from rayqueue.consumer import Consumer
 from rayqueue.data.connection import connect
+from rayqueue.data.reader import check_selection
 from rayqueue.data.topic_range import (
     Interval,
     IsolationLevel,
     OnMissing,
     TopicRange,
+    ValueFormat,
     check_on_missing,
     fetch_watermarks,
     measure,
@@ -73,6 +74,7 @@ def stream_topic(
     trigger: TriggerLike = 30.0,
     columns: Sequence[str] | None = None,
     *,
+    value_format: ValueFormat | None = None,
     max_records: int = 10_000_000,
     auto_offset_reset: Literal["earliest", "latest"] = "earliest",
     on_missing: OnMissing = "error",
@@ -98,6 +100,9 @@ def stream_topic(
             n}` waits for `n` records. `{"seconds": s, "records": n}` waits for whichever comes first. `"available_now"`
             reads the records that exist now and then ends the loop.
         columns: The columns to return, as in `read_topic`.
+        value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
+            JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
+            `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
         max_records: The maximum number of records in a dataset. A larger backlog is split into several datasets, with
             no wait between them.
         auto_offset_reset: Where to start in partitions without a committed offset.
@@ -123,8 +128,9 @@ def stream_topic(
     check_on_missing(on_missing)
     member = {name: settings.pop(name) for name in list(settings) if _is_member_setting(name)}
     connection = {name: value for name, value in settings.items() if AdminConfig.find(name)}
+    settings = {"value_format": value_format} | ConsumerConfig.normalize(settings)
     with connect(connection) as (client, _):
-        TopicLayout(client.topic(topic)).project(column_names(columns))
+        check_selection(client.topic(topic), column_names(columns), settings)
     # The stream keeps the caller's settings instead of the discovered addresses, because the brokers may move.
     member |= {**connection, "group_id": group_id, "auto_offset_reset": auto_offset_reset}
     config = ConsumerConfig.parse({"isolation_level": isolation_level} | ConsumerConfig.normalize(settings | member))

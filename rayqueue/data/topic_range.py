@@ -39,6 +39,7 @@ log = logging.getLogger("rayqueue.data")
 Interval = tuple[int, int]
 Position = int | datetime | Literal["earliest", "latest", "committed"]
 Positions = Position | Mapping[Any, Any]
+ValueFormat = Literal["registry", "json"]
 OnMissing = Literal["error", "earliest"]
 IsolationLevel = Literal["read_committed", "read_uncommitted"]
 

@@ -41,10 +41,19 @@ import pyarrow as pa
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.values.arrays import column_to_numpy, convert_columns, null_error
 from rayqueue.client.values.tables import TopicLayout, concat_tables, to_dataframe
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import connect
-from rayqueue.data.reader import RangeReader, warn_about_pickles
-from rayqueue.data.topic_range import Interval, IsolationLevel, OnMissing, Slice, TopicRange, find_gaps, resolve_range
+from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
+from rayqueue.data.topic_range import (
+    Interval,
+    IsolationLevel,
+    OnMissing,
+    Slice,
+    TopicRange,
+    ValueFormat,
+    find_gaps,
+    resolve_range,
+)
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.log_schema import MetadataColumns
@@ -72,6 +81,7 @@ def train_iterator(
     rank: int | None = None,
     world_size: int | None = None,
     columns: Sequence[str] | None = None,
+    value_format: ValueFormat | None = None,
     format: BatchFormat = "arrow",
     collate: Callable[[Any], Any] | None = None,
     shuffle: bool = False,
@@ -98,6 +108,9 @@ def train_iterator(
         world_size: The number of workers. The default comes from Ray Train, or from the `WORLD_SIZE` environment
             variable, or is 1.
         columns: The columns to return, in this order. Other columns are not decoded.
+        value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
+            JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
+            `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
         format: `"arrow"` for a `pyarrow.Table`, `"pandas"` for a DataFrame, or `"numpy"` or `"torch"` for a dict from
             column name to array. A scalar column has shape `(batch_size,)`, a fixed-size list of length `n` has shape
             `(batch_size, n)`, and a fixed-shape tensor has shape `(batch_size, *shape)`. Ragged tensors become a NumPy
@@ -115,7 +128,7 @@ def train_iterator(
             records are skipped. `"read_uncommitted"` includes the records of open and aborted transactions.
         allow_pickle: Whether to unpickle columns of Python objects, which can run any code. By default they contain the
             pickled bytes.
-        **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
+        **settings: Consumer settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
         ConfigError: An argument is invalid, or `source` is a topic name and there are several workers.
@@ -130,12 +143,21 @@ def train_iterator(
         )
     batch_size, prefetch = positive_int(batch_size, "batch_size"), positive_int(prefetch, "prefetch")
     convert = batch_converter(format)
+    options = ConsumerConfig.normalize(
+        {name: settings.pop(name) for name in list(settings) if not AdminConfig.find(name)}
+    )
     with connect(settings) as (client, connection):
-        connection |= {"allow_pickle": allow_pickle, "isolation_level": isolation_level}
+        connection |= {"allow_pickle": allow_pickle, "isolation_level": isolation_level, "value_format": value_format}
+        connection |= options
         info, offsets = resolve_range(client, connection, source, on_missing=on_missing)
     config = ConsumerConfig.parse(connection)
-    allow_pickle, names = config.allow_pickle, column_names(columns)
-    layout = TopicLayout(info, allow_pickle, offsets.schema_version)
+    names = column_names(columns)
+
+    @lru_cache(maxsize=1)
+    def columns_of(whole: TopicRange) -> tuple[TopicLayout, dict[str, Any]]:
+        return resolve_layout(connection, info, whole, on_missing)
+
+    layout, _ = columns_of(offsets)
     # A checkpoint that the caller loads later may have a version in which a dropped column still exists.
     former_names = layout.schema.former_names.current if layout.schema.former_names else {}
     existing = names and [name for name in names if former_names.get(name, name) is not None]
@@ -155,9 +177,9 @@ def train_iterator(
         return TrainingPlan(slices, world_size, shards, batch_size // shards, drop_last, gaps)
 
     def start_prefetcher(plan: TrainingPlan, whole: TopicRange) -> Prefetcher:
-        layout = TopicLayout(info, allow_pickle, whole.schema_version)
+        layout, reader_settings = columns_of(whole)
         schema = layout.project(names).schema
-        reader = RangeReader(connection, on_missing)
+        reader = RangeReader(reader_settings, on_missing)
         tables = _read_batches(reader, whole, plan, plan.shards_of(rank), schema, layout.metadata_columns)
         batches = map(convert, tables)
         return Prefetcher(batches if collate is None else map(collate, batches), prefetch, reader.stop, reader.close)

@@ -13,11 +13,11 @@ import ray
 from rayqueue.actors.deployment import ray_session
 from rayqueue.admin import AdminClient
 from rayqueue.client.arguments import column_names, positive_int, timeout_seconds
-from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig, ProducerConfig
 from rayqueue.config.names import check_topic_name
 from rayqueue.data.connection import connect
-from rayqueue.data.topic_range import OnMissing, check_on_missing
+from rayqueue.data.reader import check_selection
+from rayqueue.data.topic_range import OnMissing, ValueFormat, check_on_missing
 from rayqueue.errors import ConfigError, RequestTimeout, StageFailed, StageNotFound, TopicAlreadyExists
 from rayqueue.stage.spec import BatchFormat, StageSpec
 from rayqueue.stage.status import StageStatus
@@ -51,6 +51,7 @@ def map_topic(
     max_retries: int = 3,
     retry_delay: float = 0.1,
     dead_letter_topic: str | None = None,
+    value_format: ValueFormat | None = None,
     on_missing: OnMissing = "error",
     commit_interval: float = 0.1,
     name: str | None = None,
@@ -92,6 +93,10 @@ def map_topic(
         dead_letter_topic: The untyped topic that receives the failed records, with the headers of KIP-1191. It is
             created if necessary. Without it, the stage fails at the first such record, after it has committed the
             earlier ones.
+        value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
+            JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
+            `value_schema`, `on_bad_value` and `schema_registry_url` go with it. A value that cannot be decoded
+            counts as a failed record.
         on_missing: What to do if retention deletes records that the stage has not read. With `"error"`, the stage
             fails. With `"earliest"`, it logs a warning and continues with the oldest record.
         commit_interval: The time for which a worker collects results in one transaction, in seconds.
@@ -109,7 +114,7 @@ def map_topic(
         SchemaMismatch: The source does not have one of the columns.
     """
     minimum, maximum = _worker_limits(concurrency)
-    connection, consumer_settings, producer_settings = _split_settings(settings)
+    connection, consumer_settings, producer_settings = _split_settings({"value_format": value_format, **settings})
     spec = StageSpec(
         fn=fn,
         source=source,
@@ -281,7 +286,7 @@ def _check_arguments(spec: StageSpec) -> None:
 def _prepare_topics(spec: StageSpec) -> None:
     """Checks the topics in the caller's process, and creates the dead-letter topic."""
     with connect(spec.connection) as (client, connection):
-        TopicLayout(client.topic(spec.source)).project(spec.columns)
+        check_selection(client.topic(spec.source), spec.columns, spec.consumer_settings)
         client.topic(spec.target, auto_create=True)
         if spec.dead_letter_topic is not None:
             with AdminClient(**connection) as admin, suppress(TopicAlreadyExists):

@@ -13,7 +13,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -39,6 +39,7 @@ from rayqueue.errors import (
     RequestTimeout,
     StageFailed,
     TransactionAbortable,
+    UndecodableValue,
     UnknownTopicOrPartition,
 )
 from rayqueue.format.json_columns import encode_json
@@ -115,6 +116,17 @@ class _SourceConsumer(Consumer):
         settings = {"auto_offset_reset": "earliest", "client_id": "rayqueue-stage", **spec.consumer_settings}
         super().__init__(**spec.connection, **settings, group_id=spec.group_id, enable_auto_commit=False)
         self._core.fetcher.out_of_range_reset = "none" if spec.on_missing == "error" else "earliest"
+
+    def return_all_columns(self) -> None:
+        """Makes the default columns of the tables include all metadata columns."""
+        self._core.subscriptions.create_layout = _CompleteLayout
+
+
+class _CompleteLayout(TopicLayout):
+    @cached_property
+    def table_schema(self) -> pa.Schema:
+        default = super().table_schema
+        return pa.schema([*default, *(field for field in self.extra_fields() if field.name not in default.names)])
 
 
 class StageWorker:
@@ -207,8 +219,12 @@ class StageWorker:
     def _subscribe(self) -> None:
         if self._spec.columns is not None:
             with connect(self._spec.connection) as (client, _):
-                names = TopicLayout(client.topic(self._spec.source)).metadata_columns
-            self._columns = list(dict.fromkeys([names.topic, names.partition, names.offset, *self._spec.columns]))
+                info = client.topic(self._spec.source)
+            if info.typed or self._spec.consumer_settings.get("value_format") is None:
+                names = TopicLayout(info).metadata_columns
+                self._columns = list(dict.fromkeys([names.topic, names.partition, names.offset, *self._spec.columns]))
+            else:  # The names of the position columns depend on the decoded ones, which can still change.
+                self._consumer.return_all_columns()
         self._consumer.subscribe(self._spec.source, on_revoke=self._on_revoke, on_lost=self._on_lost)
 
     def _process_until_stopped(self) -> None:
@@ -244,6 +260,9 @@ class StageWorker:
                 "The source no longer has the stage's next record. To continue with its oldest record, start the stage "
                 f"with on_missing='earliest'. The consumer reported: {error}"
             ) from error
+        except UndecodableValue as error:
+            self._skip(error)
+            return
         finally:
             self._waiting_since_s, self._idle_s = None, self._idle_s + time.monotonic() - started_s
         if self._needs_rewind:  # A callback has found that the transaction cannot commit.
@@ -328,6 +347,20 @@ class StageWorker:
         return self._progress[partition]
 
     # Failed records
+
+    def _skip(self, error: UndecodableValue) -> None:
+        """Gives up the record at which a partition has stopped. Decoding it again would have the same result."""
+        if self._needs_rewind:
+            return
+        try:
+            self._give_up(Batch(error.partition, np.array([error.offset]), pa.table({})), error, 1)
+        except _RecordFailed as failure:
+            self._stop_at(failure)
+        self._consumer.seek(TopicPartition(error.topic, error.partition, error.offset + 1))
+        if self._commit_at_s is None:
+            self._commit_at_s = time.monotonic() + self._spec.commit_interval
+        elif time.monotonic() >= self._commit_at_s:
+            self._commit()
 
     def _give_up(self, batch: Batch, error: Exception, attempts: int) -> None:
         """Adds the dead letter of one record to the transaction, with the headers of KIP-1191."""

@@ -6,6 +6,7 @@ A `CompletedFetch` holds batches exactly as the log stores them. The consumer de
 
 from __future__ import annotations
 
+import copy
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -258,9 +259,9 @@ class CompletedFetch:
 
 
 def _copy(data: memoryview) -> pa.Buffer:
-    copy = pa.allocate_buffer(len(data))
-    memoryview(copy).cast("B")[:] = data.cast("B")
-    return copy
+    buffer = pa.allocate_buffer(len(data))
+    memoryview(buffer).cast("B")[:] = data.cast("B")
+    return buffer
 
 
 def _concatenate(parts: list[Records]) -> Records:
@@ -284,6 +285,7 @@ class DecodedBatches:
         batches: The record batches, which share memory with the fetch. Small batches fill the `raw_*` lists instead.
         size: The size of the record batches in bytes.
         delivery_count: The number of this delivery to a share group, or None.
+        latest_values: A decoder of `value.format`, and its latest result for some of these records, or None.
     """
 
     def __init__(
@@ -306,6 +308,19 @@ class DecodedBatches:
         self.batches: list[pa.RecordBatch] = []
         self.size = 0
         self.delivery_count: int | None = None
+        self.latest_values: tuple[object, DecodedBatches] | None = None
+
+    def with_values(self, rows: PartitionRows, deserializers: Deserializers | None) -> DecodedBatches:
+        """Returns some of these records in the form in which a `TopicDecoder` has returned them.
+
+        No column of this object may have been converted to Python values.
+        """
+        result = copy.copy(self)
+        result.layout, result.deserializers, result.latest_values = rows.layout, deserializers, None
+        result.offsets, result.batches = rows.offsets, rows.batches
+        result.base_offset, result.next_offset = int(rows.offsets[0]), int(rows.offsets[-1]) + 1
+        result.size = sum(batch.get_total_buffer_size() for batch in rows.batches)
+        return result
 
     def rows(self, start: int, stop: int) -> PartitionRows:
         """Returns the rows from `start` up to but excluding `stop`, for a table."""

@@ -595,8 +595,13 @@ class ConsumerCore:
 
     def empty_table(self, columns: tuple[str, ...] | None) -> pa.Table:
         """Returns a table without rows, in the schema of the first assigned topic. Any thread may call it."""
+        decoders = self.fetcher.decoders
         for state in list(self.subscriptions.assignment.values())[:1]:
-            return pa.Table.from_batches([], state.layout.project(columns).schema)
+            decoder = None if decoders is None else decoders.of(state.layout)
+            schema = state.layout.project(columns).schema if decoder is None else decoder.provisional_schema(columns)
+            return pa.Table.from_batches([], schema)
+        if decoders is not None:
+            return pa.Table.from_batches([], decoders.of_untyped("", b"").provisional_schema(columns))
         return pa.Table.from_batches([], untyped_table_schema(columns))
 
     # Iterations that end

@@ -23,7 +23,7 @@ from bisect import bisect_left
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
@@ -32,8 +32,10 @@ from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.subscription_state import COMMITTED, SubscriptionState, TopicPartitionState
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.values.tables import PartitionRows, TableBuilder
+from rayqueue.client.network.scheduler import Task
+from rayqueue.client.values.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.config.clients import ConsumerConfig
+from rayqueue.decoding import SchemasNeeded
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
@@ -44,6 +46,7 @@ from rayqueue.errors import (
     RemoteStorageError,
     SchemaMismatch,
     StorageError,
+    UndecodableValue,
     UnknownTopicOrPartition,
     from_code,
 )
@@ -53,7 +56,7 @@ from rayqueue.format.transactions import AbortedTransaction, AbortedTransactions
 from rayqueue.net.addresses import is_local_directory, may_be_local_host
 from rayqueue.net.framing import Buffer, negotiate_version
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Empty
-from rayqueue.protocol.controller import Endpoint, PartitionInfo
+from rayqueue.protocol.controller import Endpoint, PartitionInfo, TopicInfo
 from rayqueue.protocol.replica import (
     EARLIEST_TIMESTAMP,
     FETCH,
@@ -73,6 +76,9 @@ from rayqueue.protocol.replica import (
     VerifyBatchRequest,
 )
 
+if TYPE_CHECKING:
+    from rayqueue.decoding.decoder import TopicDecoder, ValueDecoders
+
 log = logging.getLogger("rayqueue.consumer")
 
 CHECK_INTERVAL_S = 1.0
@@ -83,6 +89,7 @@ MAX_IDLE_CHECKS = 32
 
 DECODE_BYTES = 1 << 20  # The amount of one partition that is decoded at a time.
 TABLE_BYTES = 8 << 20  # The approximate limit for one table.
+MAX_DECODING_S = 0.05  # With `value.format`, a table ends after this time, because it blocks the client or its loop.
 
 _SEEK_ADVICE = "Call seek(), or set auto.offset.reset."
 _NO_MESSAGES: Iterator[Message] = iter(())
@@ -139,6 +146,7 @@ class Fetcher:
         has_lost_results: Whether a partition was removed while its `has_new_results` was set.
         taken_bytes: The stored size of the batches from which records have been taken.
         out_of_range_reset: The value of `auto.offset.reset` for a position that is outside its log.
+        decoders: The decoders for `value.format`, or None if values remain bytes.
     """
 
     def __init__(
@@ -165,6 +173,10 @@ class Fetcher:
             resolve_deserializer(config.key_deserializer, "key.deserializer"),
             resolve_deserializer(config.value_deserializer, "value.deserializer"),
         )
+        self.decoders: ValueDecoders | None = None
+        self._schema_lookup: Task[None] | None = None
+        if config.value_format is not None:
+            self.decode_values(config)
 
         self.ready: OrderedDict[TopicPartitionState, None] = OrderedDict()
         self.prepared_count = 0
@@ -180,7 +192,7 @@ class Fetcher:
         self._subscription_ids = itertools.count(PING + 1)
         self._changed: dict[TopicPartitionState, None] = {}
         self._awaiting_metadata: dict[TopicPartitionState, None] = {}
-        # The partitions whose next batch has a schema version that the metadata lacks.
+        # The partitions whose next batch needs a schema that the metadata or the registry has yet to provide.
         self._awaiting_schema: dict[TopicPartitionState, None] = {}
         self._update_scheduled = False
         self._checks_started = False
@@ -193,6 +205,15 @@ class Fetcher:
         metadata.add_listener(self._on_metadata)
 
     # Changes by the consumer
+
+    def decode_values(self, config: ConsumerConfig) -> None:
+        """Starts decoding the values of untyped topics as `config` describes."""
+        from rayqueue.decoding.decoder import ValueDecoders
+
+        def create_layout(topic: TopicInfo, shows_rescued: bool) -> TopicLayout:
+            return self._subscriptions.create_layout(topic, shows_rescued=shows_rescued)
+
+        self.decoders = ValueDecoders(self._metadata, config, create_layout)
 
     def seek(self, state: TopicPartitionState, start: int | str) -> None:
         """Moves a partition to an offset or to the result of a reset strategy, and clears its error."""
@@ -774,6 +795,7 @@ class Fetcher:
         rows_left, bytes_left = max_rows or 2**63, TABLE_BYTES
         share = max(DECODE_BYTES, TABLE_BYTES // max(1, len(self.ready)))
         schema_key = None
+        deadline = None if self.decoders is None else self._scheduler.now() + MAX_DECODING_S
         while rows_left and bytes_left > TABLE_BYTES // 8:
             found = self._next_rows(min(share, bytes_left), rows_left, True, columns, schema_key)
             if found is None:
@@ -782,11 +804,13 @@ class Fetcher:
             rows = decoded.rows(start, stop)
             if not (pieces and pieces[-1].try_extend(rows)):
                 pieces.append(rows)
-            schema_key = state.layout.schema_key
+            schema_key = decoded.layout.schema_key
             rows_left -= stop - start
             bytes_left -= decoded.size * (stop - start) // len(decoded.offsets)
             self._advance(state, decoded, stop)
             self._read_ahead(state)
+            if deadline is not None and self._scheduler.now() > deadline:
+                break
         return self._tables.build(pieces, columns) if pieces else None
 
     def _read_ahead(self, state: TopicPartitionState) -> None:
@@ -830,7 +854,8 @@ class Fetcher:
         skipped = 0
         while len(ready) > skipped:
             state = next(iter(ready))
-            if schema_key is not None and state.layout.schema_key != schema_key:
+            decoder = None if self.decoders is None else self.decoders.of(state.layout)
+            if schema_key is not None and (decoder or state).layout.schema_key != schema_key:
                 ready.move_to_end(state)
                 skipped += 1
                 continue
@@ -860,13 +885,14 @@ class Fetcher:
                 self._scheduler.call_soon(self._metadata.request_update)
                 continue
             try:
-                stored = layout.project(columns).stored if as_table else None
+                stored = layout.project(columns).stored if as_table and decoder is None else None
             except SchemaMismatch:
                 self._scheduler.call_soon(self._metadata.request_update)  # The column may have just been added.
                 raise
             deserializers = None if as_table else self._deserializers
             try:
-                decoded = fetch.decode(position, layout, state.partition, max_bytes, stored, deserializers)
+                wanted = deserializers if decoder is None else None
+                decoded = fetch.decode(position, layout, state.partition, max_bytes, stored, wanted)
             except CorruptRecord as error:
                 self._on_corrupt_batch(state, error, fetch.offset_after_batch(position))
                 continue
@@ -875,6 +901,13 @@ class Fetcher:
             if start >= stop:  # The rest has no records, for example because of compaction.
                 state.position = decoded.next_offset if end is None else min(decoded.next_offset, end)
                 continue
+            if decoder is not None:
+                if (values := self._decode_values(state, decoder, decoded, range(start, stop), deserializers)) is None:
+                    continue
+                if schema_key not in (None, values.layout.schema_key):
+                    return None  # The columns have grown, so these records start the next table.
+                decoded, offsets = values, values.offsets
+                start, stop = bisect_left(offsets, position), len(offsets) if end is None else bisect_left(offsets, end)
             stop = min(stop, start + max_rows)
             self.taken_records += stop - start
             state.consumed_epoch, state.has_new_results = decoded.leader_epoch, True
@@ -887,6 +920,50 @@ class Fetcher:
                 del ready[state]
             return state, decoded, start, stop
         return None
+
+    def _decode_values(
+        self,
+        state: TopicPartitionState,
+        decoder: TopicDecoder,
+        stored: DecodedBatches,
+        rows: range,
+        deserializers: Deserializers | None,
+    ) -> DecodedBatches | None:
+        """Returns decoded records that include the first of `rows`, or None if the partition waits or has failed."""
+        if stored.latest_values is not None and stored.latest_values[0] is decoder:
+            values = stored.latest_values[1]
+            is_current = values.layout is decoder.layout and values.deserializers == deserializers
+            if is_current and values.base_offset <= stored.offsets[rows.start] < values.next_offset:
+                return values
+        try:
+            values = stored.with_values(decoder.decode(stored.rows(rows.start, rows.stop)), deserializers)
+        except SchemasNeeded as needed:
+            del self.ready[state]
+            self._awaiting_schema[state] = None
+            self._scheduler.call_soon(partial(self._look_up_schemas, needed))
+            return None
+        except UndecodableValue as error:
+            self.fail(state, error)
+            return None
+        stored.latest_values = decoder, values
+        return values
+
+    def _look_up_schemas(self, needed: SchemasNeeded) -> None:
+        assert self.decoders is not None
+        if self._transient_errors:
+            return  # A failure is reported once, so the next lookup starts only after a poll has raised it.
+        lookup = self.decoders.catalog.look_up(needed)
+
+        def on_done() -> None:
+            if (error := lookup.error) is not None and not self._scheduler.stopped:
+                self.report(
+                    error if isinstance(error, RayQueueError) else RayQueueError(f"A schema lookup raised {error!r}.")
+                )
+            self._retry_waiting()
+
+        if lookup is not self._schema_lookup:
+            self._schema_lookup = lookup
+            lookup.add_done_callback(on_done)
 
     def _next_fetch(self, state: TopicPartitionState, position: int) -> CompletedFetch | None:
         """Returns the fetch that contains the position, from the buffer or from the mapped segments."""

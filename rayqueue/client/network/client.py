@@ -430,6 +430,7 @@ class NetworkClient:
         open_transport: Starts connecting, and returns a transport that accepts writes immediately.
         security: The credentials. Discovery through Ray may replace them before the first connection.
         seed: Makes the backoff and the choice of brokers reproducible.
+        run_blocking: Runs a function on another thread. It is None in a simulation.
 
     Attributes:
         request_timeout: `request.timeout.ms` in seconds.
@@ -443,8 +444,10 @@ class NetworkClient:
         open_transport: Callable[[NodeConnection], Transport],
         security: Security = Security(),  # noqa: B008
         seed: int | None = None,
+        run_blocking: Callable[[Callable[[], Any]], Future[Any]] | None = None,
     ) -> None:
         self.config = config
+        self.run_blocking = run_blocking
         self.scheduler = scheduler
         self.open_transport = open_transport
         self.security = security

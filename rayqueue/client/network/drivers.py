@@ -309,7 +309,11 @@ class Driver(ABC):
     def __init__(self, config: CommonConfig) -> None:
         self.scheduler = TaskScheduler(time.monotonic, self._wake)
         self.network = NetworkClient(
-            config, self.scheduler, partial(SocketTransport, self), configured_security(config)
+            config,
+            self.scheduler,
+            partial(SocketTransport, self),
+            configured_security(config),
+            run_blocking=self.run_blocking,
         )
         self.metadata = ClusterMetadata(
             self.network, partial(self.run_blocking, partial(discover, config)), partial(latest_servers, config.cluster)

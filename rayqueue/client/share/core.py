@@ -8,7 +8,8 @@ from __future__ import annotations
 import logging
 import socket
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
@@ -27,6 +28,7 @@ from rayqueue.client.share.leaders import LeaderClient
 from rayqueue.client.values.tables import LEADING_COLUMNS, TableBuilder, TopicLayout, untyped_table_schema
 from rayqueue.config.clients import ShareConsumerConfig
 from rayqueue.config.settings import INT32_MAX
+from rayqueue.decoding import SchemasNeeded
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
@@ -38,6 +40,7 @@ from rayqueue.errors import (
     RayQueueError,
     RequestTimeout,
     StaleMemberEpoch,
+    UndecodableValue,
     UnknownMember,
     Wakeup,
 )
@@ -51,6 +54,9 @@ from rayqueue.protocol.share import (
     AcknowledgeType,
     ShareHeartbeatRequest,
 )
+
+if TYPE_CHECKING:
+    from rayqueue.decoding.decoder import TopicDecoder, ValueDecoders
 
 log = logging.getLogger("rayqueue.consumer")
 
@@ -87,6 +93,12 @@ class ShareConsumerCore:
             resolve_deserializer(config.key_deserializer, "key.deserializer"),
             resolve_deserializer(config.value_deserializer, "value.deserializer"),
         )
+        self._decoders: ValueDecoders | None = None
+        if config.value_format is not None:
+            from rayqueue.decoding import decoder
+
+            create_layout = partial(TopicLayout, allow_pickle=config.allow_pickle)
+            self._decoders = decoder.ValueDecoders(metadata, config, create_layout)
         self._ray_process = current_ray_process()
         self._layouts: dict[bytes, TopicLayout] = {}  # By topic id. The scheduler replaces the whole dict.
         self._subscribing: Task[None] | None = None
@@ -198,14 +210,51 @@ class ShareConsumerCore:
             except RayQueueError as error:
                 if not error.retriable:
                     raise
-        await self._fetcher.fetch(
-            demand, None if timeout is None else max(0.0, started_at + timeout - self._scheduler.now())
-        )
-        while not all(map(self._can_decode, demand.acquired)):
-            self._update_layouts()
-            if not all(map(self._can_decode, demand.acquired)):
-                await self._metadata.topic(self._topic_name(demand.acquired[0]), refresh=True)
-                await self._scheduler.sleep(self._metadata.network.backoff(0))
+        while True:
+            remaining = None if timeout is None else max(0.0, started_at + timeout - self._scheduler.now())
+            await self._fetcher.fetch(demand, remaining)
+            while not all(map(self._can_decode, demand.acquired)):
+                self._update_layouts()
+                if not all(map(self._can_decode, demand.acquired)):
+                    await self._metadata.topic(self._topic_name(demand.acquired[0]), refresh=True)
+                    await self._scheduler.sleep(self._metadata.network.backoff(0))
+            if self._decoders is None or await self._decode_values(self._decoders, demand):
+                return
+
+    async def _decode_values(self, decoders: ValueDecoders, demand: Demand) -> bool:
+        """Fills `demand.values`. Returns False if it has given the records back, and has looked up schemas instead.
+
+        Raises:
+            UndecodableValue: A record is undecodable. It is released, and the others are given back.
+        """
+        decoder = decoders.of(self._layouts[demand.acquired[0].partition.topic_id]) if demand.acquired else None
+        if decoder is None:
+            return True
+        try:
+            # A record can add columns, and all records of a table need the same ones.
+            while not demand.values or demand.values[0].layout is not decoder.layout:
+                demand.values = list(self._decode_with(decoder, demand.acquired))
+        except SchemasNeeded as needed:
+            await self.give_back(demand)  # An outage of the registry must not use up the deliveries of a record.
+            lookup = decoders.catalog.look_up(needed)
+            await self._scheduler.wait(lookup, None)
+            if not getattr(lookup.error, "retriable", False):
+                lookup.result()
+            return False
+        except UndecodableValue as error:
+            acquired, demand.acquired, demand.values = demand.acquired, [], None
+            self._fetcher.give_back(acquired, (error.partition, error.offset), error_text(error))
+            raise
+        return True
+
+    def _decode_with(self, decoder: TopicDecoder, acquired: list[AcquiredBatches]) -> Iterator[DecodedBatches]:
+        for one in acquired:
+            for stored in decode_acquired(one, self._layouts[one.partition.topic_id], None):
+                rows = stored.rows(0, len(stored.offsets))
+                while len(rows.offsets):
+                    values = decoder.decode(rows)
+                    yield stored.with_values(values, self._deserializers)
+                    rows = rows.after(len(values.offsets))
 
     def _topic_name(self, acquired: AcquiredBatches) -> str:
         topic = self._leaders.topics.get(acquired.partition.topic_id)
@@ -226,7 +275,7 @@ class ShareConsumerCore:
 
     async def give_back(self, demand: Demand) -> None:
         """Returns the records of a call that has failed."""
-        acquired, demand.acquired = demand.acquired, []
+        acquired, demand.acquired, demand.values = demand.acquired, [], None
         self._fetcher.give_back(acquired)
 
     async def wakeup(self) -> None:
@@ -242,27 +291,32 @@ class ShareConsumerCore:
         """Decodes the acquired records."""
         return [
             message
-            for decoded in self._decode(demand.acquired, self._deserializers)
+            for decoded in self._decode(demand, self._deserializers)
             for message in decoded.messages(0, len(decoded.offsets))
         ]
 
     def table(self, demand: Demand) -> pa.Table:
         """Decodes the acquired records as one table, which has no rows if there are none."""
         pieces, counts = [], []
-        for decoded in self._decode(demand.acquired, None):
+        for decoded in self._decode(demand, None):
             pieces.append(decoded.rows(0, len(decoded.offsets)))
             counts += [decoded.delivery_count] * len(decoded.offsets)
         if pieces:
             table = TableBuilder().build(pieces, None)
         else:
             layouts = [layout for layout in self._layouts.values() if layout.topic in self.topics]
+            if layouts and self._decoders is not None and (decoder := self._decoders.of(layouts[-1])) is not None:
+                layouts = [decoder.layout]
             table = pa.Table.from_batches([], layouts[-1].table_schema if layouts else untyped_table_schema(None))
         field = pa.field(metadata_column(DELIVERY_COUNT, table.column_names), pa.int32(), nullable=False)
         return table.add_column(LEADING_COLUMNS, field, pa.array(counts, pa.int32()))
 
-    def _decode(self, acquired: list[AcquiredBatches], deserializers: Deserializers | None) -> Iterator[DecodedBatches]:
+    def _decode(self, demand: Demand, deserializers: Deserializers | None) -> Iterator[DecodedBatches]:
+        if demand.values is not None:
+            yield from demand.values
+            return
         layouts = self._layouts
-        for one in acquired:
+        for one in demand.acquired:
             yield from decode_acquired(one, layouts[one.partition.topic_id], deserializers)
 
     # Acknowledging

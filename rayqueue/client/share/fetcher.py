@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from rayqueue.client.consumer.completed_fetch import CompletedFetch
+from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches
 from rayqueue.client.network.client import Channel, NodeConnection, copy_error
 from rayqueue.client.network.scheduler import Future, Semaphore
 from rayqueue.client.share.acknowledgements import AcknowledgementSender
@@ -67,6 +67,7 @@ class Demand:
     Attributes:
         needs_response: Whether the fetch continues after its timeout until a leader has responded.
         acquired: The records, which all belong to one topic.
+        values: The same records with decoded values, or None if `value.format` does not apply.
     """
 
     max_records: int
@@ -74,6 +75,7 @@ class Demand:
     provisional: bool = False
     needs_response: bool = False
     acquired: list[AcquiredBatches] = field(default_factory=list)
+    values: list[DecodedBatches] | None = None
 
 
 @dataclass(eq=False)
@@ -148,10 +150,30 @@ class ShareFetcher:
 
         await self._metadata.network.retry(attempt)
 
-    def give_back(self, acquired: Sequence[AcquiredBatches]) -> None:
-        """Returns records that the application has not seen. Their deliveries do not count."""
+    def give_back(
+        self, acquired: Sequence[AcquiredBatches], failed: tuple[int, int] = (-1, -1), error: str = ""
+    ) -> None:
+        """Returns records that the application has not seen. Their deliveries do not count.
+
+        Args:
+            acquired: The records.
+            failed: The partition and the offset of one record that is released instead, so that its delivery counts.
+            error: The reason for that.
+        """
         for one in acquired:
-            call = [Acknowledgement(one.offsets.start, one.offsets.stop, AcknowledgeType.RETURN, one.delivery_count)]
+            (partition, offset), start, stop = failed, one.offsets.start, one.offsets.stop
+            parts = [(start, stop, AcknowledgeType.RETURN, "")]
+            if partition == one.partition.partition and offset in one.offsets:
+                parts = [
+                    (start, offset, AcknowledgeType.RETURN, ""),
+                    (offset, offset + 1, AcknowledgeType.RELEASE, error),
+                    (offset + 1, stop, AcknowledgeType.RETURN, ""),
+                ]
+            call = [
+                Acknowledgement(low, high, kind, one.delivery_count, text)
+                for low, high, kind, text in parts
+                if low < high
+            ]
             self.hold_fetches_until(self.acknowledgements.send(one.partition, call))
 
     def hold_fetches_until(self, returned: Future[None]) -> None:

@@ -87,13 +87,26 @@ def propose_fields(root: SchemaField, samples: Sequence[bytes]) -> list[Proposed
     Samples that are not JSON objects are ignored. The former names of fields are not proposed, because the schema
     accepts them already.
     """
+    return sorted(_missing_fields(root, _survey_objects(samples).root, ()), key=lambda field: -field.samples)
+
+
+def observed_type(samples: Sequence[bytes]) -> pa.DataType:
+    """Returns a struct with the fields of those samples that are JSON objects.
+
+    Unlike in a proposal, a field or an item that no sample has a value for has the null type.
+    """
+    fields = _survey_objects(samples).root.fields
+    return pa.struct([(name, values.choose_type(name, [], keeps_null=True)) for name, values in fields.items()])
+
+
+def _survey_objects(samples: Sequence[bytes]) -> _Survey:
     survey = _Survey()
     for text in samples:
         try:
             survey.add(_parse_object(text))
         except InvalidJson:
             continue
-    return sorted(_missing_fields(root, survey.root, ()), key=lambda field: -field.samples)
+    return survey
 
 
 def _missing_fields(existing: SchemaField, values: _Values, path: tuple[str, ...]) -> Iterator[ProposedField]:
@@ -143,15 +156,24 @@ class _Values:
         self.fits_float = self.looks_like_time = True
         self.has_too_many_keys = self.is_too_deep = False
 
-    def choose_type(self, path: str, notes: list[str]) -> pa.DataType:
-        """Returns the type for the values, and appends the notes for this position and the nested ones."""
+    def choose_type(self, path: str, notes: list[str], keeps_null: bool = False) -> pa.DataType:
+        """Returns the type for the values, and appends the notes for this position and the nested ones.
+
+        With `keeps_null`, a position without values has the null type instead of JSON, so that it can get a type later.
+        """
+        if keeps_null and not self.classes:
+            return pa.null()
+        if keeps_null and self.classes == {list} and self.items is None and not self.is_too_deep:
+            return pa.list_(pa.null())
         if reason := self._reason_for_json():
             notes.append(f"{path} is json, because {reason}.")
             return pa.json_()
         if dict in self.classes:
-            return pa.struct([(name, one.choose_type(f"{path}.{name}", notes)) for name, one in self.fields.items()])
+            return pa.struct(
+                [(name, one.choose_type(f"{path}.{name}", notes, keeps_null)) for name, one in self.fields.items()]
+            )
         if self.items is not None:
-            return pa.list_(self.items.choose_type(f"{path}[]", notes))
+            return pa.list_(self.items.choose_type(f"{path}[]", notes, keeps_null))
         if Decimal in self.classes:
             if int in self.classes:
                 notes.append(f"{path} is double, because it has both integers and fractions.")

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from rayqueue.client.values.decoding import resolve, to_declared, to_objects
 from rayqueue.errors import SchemaMismatch, SerializationError
-from rayqueue.format.batch_header import OPTIONAL_COLUMNS
+from rayqueue.format.batch_header import HAS_RESCUED, OPTIONAL_COLUMNS
 from rayqueue.format.batches import Offsets
 from rayqueue.format.column_types import CATEGORIES_KEY, ColumnType, category_class
 from rayqueue.format.log_schema import UNTYPED_SCHEMA, SchemaHistory
@@ -58,6 +58,7 @@ class TopicLayout:
         info: The topic's metadata.
         allow_pickle: Whether to unpickle Python objects. Otherwise they are returned as bytes.
         schema_version: The version in which the reader gets all records, or None for the current one.
+        shows_rescued: Whether the default columns end with `rescued_value` and `rescued_error`.
 
     Attributes:
         typed: Whether the topic has a user-defined schema.
@@ -72,7 +73,13 @@ class TopicLayout:
         UnknownSchemaVersion: The metadata does not have `schema_version`.
     """
 
-    def __init__(self, info: TopicInfo, allow_pickle: bool = False, schema_version: int | None = None) -> None:
+    def __init__(
+        self,
+        info: TopicInfo,
+        allow_pickle: bool = False,
+        schema_version: int | None = None,
+        shows_rescued: bool = False,
+    ) -> None:
         self.topic = info.name
         self.topic_id = info.topic_id
         self.typed = info.typed
@@ -84,6 +91,7 @@ class TopicLayout:
         self.stored_columns = tuple(self.schema.stored(OPTIONAL_COLUMNS).names)
         self._selections: dict[tuple[str, ...] | None, Selection] = {}
         self._allow_pickle = allow_pickle
+        self._shows_rescued = shows_rescued
         self._is_lenient = info.configs.get("schema.validation") == "lenient"
         self._is_compacted = "compact" in info.configs.get("cleanup.policy", "")
 
@@ -107,6 +115,8 @@ class TopicLayout:
         if self._is_lenient or self._is_compacted:
             keeps_key = not self._is_lenient
             fields = [one if keeps_key and one.name == self.key_column else one.with_nullable(True) for one in fields]
+        if self._shows_rescued:
+            fields += [field for bit, field in self.metadata_columns.optional_fields() if bit == HAS_RESCUED]
         return pa.schema([*self.metadata_columns.position_fields()[:LEADING_COLUMNS], *fields])
 
     @functools.cached_property
@@ -130,10 +140,13 @@ class TopicLayout:
             self._selections[key] = self._select(self.table_schema.names if key is None else key)
         return self._selections[key]
 
+    def extra_fields(self) -> list[pa.Field]:
+        """Returns the metadata columns that a reader can select in addition to the first four."""
+        optional = self.metadata_columns.optional_fields() if self.typed else []
+        return [*self.metadata_columns.position_fields()[LEADING_COLUMNS:], *(field for _, field in optional)]
+
     def _select(self, columns: Sequence[str]) -> Selection:
-        available = [*self.table_schema, *self.metadata_columns.position_fields()[LEADING_COLUMNS:]]
-        if self.typed:
-            available += [field for _, field in self.metadata_columns.optional_fields()]
+        available = [*self.table_schema, *self.extra_fields()]
         former_names = self.schema.former_names.current if self.schema.former_names else {}
         for name in columns:
             if former_names.get(name, name) is None:
@@ -187,6 +200,11 @@ class PartitionRows:
         self.timestamp_type = timestamp_type
         self.batches = batches
         self.offsets = offsets
+
+    def after(self, count: int) -> PartitionRows:
+        """Returns the rows that follow the first `count`."""
+        batches = pa.Table.from_batches(self.batches).slice(count).to_batches()
+        return PartitionRows(self.layout, self.partition, self.timestamp_type, batches, self.offsets[count:])
 
     def try_extend(self, other: PartitionRows) -> bool:
         """Appends rows that directly follow these, so that the computed columns are built only once."""

@@ -5,6 +5,13 @@ import { empty, field, input, link, select } from "./components.js";
 import * as format from "./format.js";
 import { currentPath, navigate, parameters } from "./router.js";
 
+const VALUE_FORMATS = [
+  ["", "Automatic"],
+  ["bytes", "Bytes"],
+  ["registry", "Schema registry"],
+  ["json", "JSON columns"],
+];
+
 /** Returns the topic of the current URL or else the first one, with the fields for it. Returns null without topics. */
 export async function loadRangeFields(signal) {
   const partitionCounts = new Map(Object.entries(await get("/api/topic-names", {}, signal)));
@@ -24,6 +31,7 @@ export async function loadRangeFields(signal) {
   const fields = [
     field("Topic", select("topic", names, topic, { onchange })),
     field("Partition", select("partition", [["", "All"], ...partitions], current.partition)),
+    field("Values", select("value_format", VALUE_FORMATS, current.value_format)),
     field("From offset", offset("start_offset")),
     field("Before offset", offset("end_offset")),
     field("From time", time("start_ms")),
@@ -39,8 +47,9 @@ export function rangeOfForm(values) {
 }
 
 /** Returns the range among other parameters. */
-export const rangeOf = ({ partition, start_offset, end_offset, start_ms, end_ms }) => ({
+export const rangeOf = ({ partition, value_format, start_offset, end_offset, start_ms, end_ms }) => ({
   partition,
+  value_format,
   start_offset,
   end_offset,
   start_ms,

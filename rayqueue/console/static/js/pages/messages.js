@@ -92,12 +92,12 @@ function searchForm(topic, rangeFields, current) {
   }
 
   const addCondition = () => conditions.appendChild(conditionRow(topic, {})).querySelector("select").focus();
-  const [topicField, partitionField, ...limits] = rangeFields; // A tail has no limits and no order.
+  const [topicField, partitionField, formatField, ...limits] = rangeFields; // A tail has no limits and no order.
   const order = field("Order", select("order", ORDERS, current.order));
   return form(
     "form.stack.padded",
     search,
-    h("div.fields", topicField, partitionField, !current.tail && [limits, order]),
+    h("div.fields", topicField, partitionField, formatField, !current.tail && [limits, order]),
     h("div.filter", conditions, h("div.actions", button("Add condition", addCondition), h("button.primary", "Search"))),
   );
 }
@@ -118,7 +118,9 @@ function conditionRow(topic, { field: kind = "text", name = "", op = "contains",
     ["key", "Key"],
     ["value", "Value"],
     ["header", "Header"],
-    ...(topic.typed ? [["rescued", "Reason for rescue"], ...columns, ["column", "Nested field"]] : []),
+    ["rescued", "Reason for rescue"],
+    ...columns,
+    ["column", topic.typed ? "Nested field" : "Decoded field"],
   ];
   const target = kind === "column" && columns.some(([, label]) => label === name) ? `column:${name}` : kind;
   const needsName = (choice) => choice === "header" || choice === "column";
@@ -276,7 +278,7 @@ function browse(topic, selection, signal) {
   return results.element;
 }
 
-function tail(topic, { partition, filter }, signal) {
+function tail(topic, { partition, value_format, filter }, signal) {
   const results = new Results(topic);
   const { status, message } = results;
   const listeners = {
@@ -307,7 +309,7 @@ function tail(topic, { partition, filter }, signal) {
     if (document.hidden || signal.aborted) return;
     connection = new AbortController();
     stream(
-      url(topicPath(topic.name, "/tail"), { partition, filter }),
+      url(topicPath(topic.name, "/tail"), { partition, value_format, filter }),
       listeners,
       AbortSignal.any([signal, connection.signal]),
     );
@@ -340,13 +342,15 @@ async function showRecord(topic, position) {
       h("pre.code", { tabindex: 0 }, data === null ? nullCell() : (data.pretty ?? data.text)),
     );
   try {
-    const record = await get(topicPath(topic.name, `/messages/${partition}/${offset}`));
-    const value = topic.typed ? record.row && record : record.value;
+    const { value_format } = parameters();
+    const record = await get(topicPath(topic.name, `/messages/${partition}/${offset}`), { value_format });
+    const hasColumns = "row" in record;
+    const value = hasColumns ? record.row && record : record.value;
     const parts = [
       record.rescued_error != null && h("div.notice.warning", `This record was rescued. ${record.rescued_error}`),
       part("Key", record.key),
       record.rescued_value && part("Original value", record.rescued_value),
-      value ? part(topic.typed ? "Row" : "Value", value) : h("p", badge("tombstone"), " This record has no value."),
+      value ? part(hasColumns ? "Row" : "Value", value) : h("p", badge("tombstone"), " This record has no value."),
       record.headers.map(({ name, value }) => part(`Header ${name}`, value)),
     ];
     fill(content, h("p", format.timestamp(record.timestamp)), parts);

@@ -1,0 +1,500 @@
+"""Decodes Avro's binary encoding.
+
+pyruhvro decodes a whole batch, but it panics on many types and truncates integers. It therefore receives a *wire
+schema*, which describes the same bytes with the few types that it handles well. `_Type.convert` turns its result into
+the columns.
+
+Three kinds of schema have no wire schema. These are schemas with `fixed`, recursive schemas, and schemas with values
+that take no bytes, of which six bytes can declare billions. `_Type.read` decodes their values one at a time. Unlike the
+libraries, it limits the number of items, and deep recursion cannot overflow the stack of the process.
+
+Source: the Apache Avro specification, version 1.12.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import struct
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyruhvro
+
+from rayqueue.decoding.columns import JSON_COLUMN, VALUE, Column, Kind
+from rayqueue.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, is_panic
+from rayqueue.format.column_types import boolean_array, children_of, fixed_width_values, validity, with_children
+
+# A value may have one item for each of its bytes, and this many more.
+_MAX_EMPTY_ITEMS = 1000
+_MAX_DECIMAL_DIGITS = {pa.decimal128: 38, pa.decimal256: 76}
+_LOGICAL_TYPES = {
+    ("int", "date"): pa.date32(),
+    ("int", "time-millis"): pa.time32("ms"),
+    ("long", "time-micros"): pa.time64("us"),
+    ("long", "timestamp-millis"): pa.timestamp("ms", "UTC"),
+    ("long", "timestamp-micros"): pa.timestamp("us", "UTC"),
+    ("long", "timestamp-nanos"): pa.timestamp("ns", "UTC"),
+    ("long", "local-timestamp-millis"): pa.timestamp("ms"),
+    ("long", "local-timestamp-micros"): pa.timestamp("us"),
+    ("long", "local-timestamp-nanos"): pa.timestamp("ns"),
+}
+_LOGICAL_FIXED_TYPES = {(16, "uuid"): pa.uuid(), (12, "duration"): pa.month_day_nano_interval()}
+
+Names = Iterator[str]
+
+
+class _NoWireSchema(Exception):
+    """pyruhvro cannot decode a type safely."""
+
+
+class _Input:
+    """The bytes of one value, which are read from the start."""
+
+    def __init__(self, data: bytes, max_items: int) -> None:
+        self.is_in_json = False
+        self._data = data
+        self._position = 0
+        self._items_left = min(max_items, len(data) + _MAX_EMPTY_ITEMS)
+
+    def take(self, size: int) -> bytes:
+        start, self._position = self._position, self._position + size
+        if size < 0 or self._position > len(self._data):
+            raise ValueError("The value ends too early, or contains an invalid length")
+        return self._data[start : self._position]
+
+    def long(self) -> int:
+        number = 0
+        for index, byte in enumerate(self._data[self._position : self._position + 10]):
+            number |= (byte & 0x7F) << 7 * index
+            if byte < 0x80:
+                self._position += index + 1
+                return number >> 1 ^ -(number & 1)
+        raise ValueError("The value ends too early, or contains an invalid number")
+
+    def sized_bytes(self) -> bytes:
+        return self.take(self.long())
+
+    def choose(self, options: Any) -> Any:
+        """Reads an index and returns that option."""
+        if not 0 <= (index := self.long()) < len(options):
+            raise ValueError(f"{index} is not the index of a union's branch or of an enum's symbol")
+        return options[index]
+
+    def boolean(self) -> bool:
+        if (byte := self.take(1)[0]) > 1:
+            raise ValueError(f"{byte} is not a boolean")
+        return bool(byte)
+
+    def count_items(self, count: int) -> None:
+        self._items_left -= count
+        if self._items_left < 0:
+            raise ValueError(TOO_MANY_ITEMS)
+
+    def items(self) -> Iterator[int]:
+        """Yields once for each item of an array or a map. The caller reads the item."""
+        while count := self.long():
+            if count < 0:
+                self.long()  # The size of the block follows a negative count.
+            self.count_items(abs(count))
+            yield from range(abs(count))
+
+
+class _Type(ABC):
+    """One use of an Avro type.
+
+    Attributes:
+        column: The result of `convert`.
+        read_type: The Arrow type for the results of `read`.
+        takes_bytes: Whether each value takes at least one byte.
+    """
+
+    column: Column
+    read_type: pa.DataType
+    takes_bytes = True
+
+    @abstractmethod
+    def wire_schema(self, names: Names) -> Any:
+        """Returns the schema for pyruhvro, or raises `_NoWireSchema`. `names` yields unused names for types."""
+
+    @abstractmethod
+    def read(self, data: _Input) -> Any:
+        """Reads one value."""
+
+    @abstractmethod
+    def from_default(self, value: Any) -> Any:
+        """Converts a field's default from its JSON form to a result of `read`."""
+
+    @abstractmethod
+    def convert(self, array: pa.Array) -> pa.Array:
+        """Converts the result of pyruhvro, or an array of `read_type`, to the storage type of `column`."""
+
+
+# For each primitive type, its Arrow type, its wire type and its reader. pyruhvro does not look into strings.
+_PRIMITIVES: dict[str, tuple[pa.DataType, str, Callable[[_Input], Any]]] = {
+    "null": (pa.null(), "null", lambda data: None),
+    "boolean": (pa.bool_(), "boolean", _Input.boolean),
+    "int": (pa.int32(), "long", _Input.long),
+    "long": (pa.int64(), "long", _Input.long),
+    "float": (pa.float32(), "float", lambda data: struct.unpack("<f", data.take(4))[0]),
+    "double": (pa.float64(), "double", lambda data: struct.unpack("<d", data.take(8))[0]),
+    "bytes": (pa.binary(), "string", _Input.sized_bytes),
+    "string": (pa.string(), "string", lambda data: data.sized_bytes().decode()),
+}
+
+
+class _Primitive(_Type):
+    def __init__(self, schema: dict[str, Any]) -> None:
+        name = schema["type"]
+        self.read_type, self._wire_type, self._read = _PRIMITIVES[name]
+        decimal = _decimal_type(schema) if name == "bytes" else None
+        logical = _LOGICAL_TYPES.get((name, str(schema.get("logicalType"))), decimal)
+        self.column = Column.leaf(self.read_type if logical is None else logical, name)
+        self.takes_bytes = name != "null"
+
+    def wire_schema(self, names: Names) -> Any:
+        return self._wire_type
+
+    def read(self, data: _Input) -> Any:
+        return self._read(data)
+
+    def from_default(self, value: Any) -> Any:
+        return value.encode("latin-1") if self.read_type == pa.binary() else value
+
+    def convert(self, array: pa.Array) -> pa.Array:
+        array, kind = array.cast(self.read_type), self.column.storage
+        if pa.types.is_decimal(kind):
+            array = _to_decimals(array, kind)
+        elif kind != array.type:
+            array = array.view(kind)
+        array.validate(full=True)  # This checks UTF-8, the digits of decimals, and the range of times.
+        return array
+
+
+class _Fixed(_Type):
+    def __init__(self, schema: dict[str, Any], name: str) -> None:
+        self._size = schema["size"]
+        self.read_type = pa.binary(self._size)
+        logical = _LOGICAL_FIXED_TYPES.get((self._size, str(schema.get("logicalType"))), _decimal_type(schema))
+        self.column = Column.leaf(self.read_type if logical is None else logical, name)
+
+    def wire_schema(self, names: Names) -> Any:
+        raise _NoWireSchema
+
+    def read(self, data: _Input) -> Any:
+        return data.take(self._size)
+
+    def from_default(self, value: Any) -> Any:
+        return value.encode("latin-1")
+
+    def convert(self, array: pa.Array) -> pa.Array:
+        kind = self.column.storage
+        if pa.types.is_interval(kind):
+            parts = [value and struct.unpack("<III", value) for value in array.to_pylist()]
+            return pa.array([part and (part[0], part[1], part[2] * 1_000_000) for part in parts], kind)
+        if pa.types.is_decimal(kind):
+            array = _to_decimals(array, kind)
+            array.validate(full=True)
+        return array
+
+
+def _decimal_type(schema: dict[str, Any]) -> pa.DataType | None:
+    """Returns None for any other schema, and for an invalid decimal, which Avro requires readers to ignore."""
+    precision, scale = schema.get("precision"), schema.get("scale", 0)
+    if schema.get("logicalType") == "decimal" and type(precision) is type(scale) is int and 0 <= scale <= precision:
+        for create, max_digits in _MAX_DECIMAL_DIGITS.items():
+            if 0 < precision <= max_digits:
+                return create(precision, scale)
+    return None
+
+
+def _to_decimals(array: pa.Array, kind: pa.DataType) -> pa.Array:
+    numbers = (int.from_bytes(value or b"", "big", signed=True) for value in array.to_pylist())
+    data = b"".join(number.to_bytes(kind.byte_width, "little", signed=True) for number in numbers)
+    return pa.Array.from_buffers(kind, len(array), [boolean_array(validity(array)).buffers()[1], pa.py_buffer(data)])
+
+
+class _Enum(_Type):
+    def __init__(self, symbols: list[str], name: str) -> None:
+        self._symbols = symbols
+        self.read_type = pa.string()
+        self.column = Column.leaf(pa.string(), name)
+
+    def wire_schema(self, names: Names) -> Any:
+        return "long"
+
+    def read(self, data: _Input) -> Any:
+        return data.choose(self._symbols)
+
+    def from_default(self, value: Any) -> Any:
+        return value
+
+    def convert(self, array: pa.Array) -> pa.Array:
+        return array if array.type == pa.string() else pa.array(self._symbols, pa.string()).take(array)
+
+
+class _Array(_Type):
+    def __init__(self, item: _Type) -> None:
+        self._item = item
+        self.read_type = pa.list_(item.read_type)
+        self.column = Column(Kind.LIST, children=(item.column,), type_name="array")
+
+    def wire_schema(self, names: Names) -> Any:
+        if not self._item.takes_bytes:
+            raise _NoWireSchema
+        return {"type": "array", "items": self._item.wire_schema(names)}
+
+    def read(self, data: _Input) -> Any:
+        return [self._item.read(data) for _ in data.items()]
+
+    def from_default(self, value: Any) -> Any:
+        return list(map(self._item.from_default, value))
+
+    def convert(self, array: pa.Array) -> pa.Array:
+        return with_children(array, self.column.storage, [self._item.convert(*children_of(array))])
+
+
+class _Map(_Type):
+    def __init__(self, value: _Type) -> None:
+        self._key, self._value = _Primitive({"type": "string"}), value
+        self.read_type = pa.map_(pa.string(), value.read_type)
+        self.column = Column(Kind.MAP, children=(self._key.column, value.column), type_name="map")
+
+    def wire_schema(self, names: Names) -> Any:
+        return {"type": "map", "values": self._value.wire_schema(names)}
+
+    def read(self, data: _Input) -> Any:
+        return {self._key.read(data): self._value.read(data) for _ in data.items()}
+
+    def from_default(self, value: Any) -> Any:
+        return {key: self._value.from_default(item) for key, item in value.items()}
+
+    def convert(self, array: pa.Array) -> pa.Array:
+        (entries,), kind = children_of(array), self.column.storage
+        keys, values = children_of(entries)
+        entries = with_children(entries, kind.field(0).type, [self._key.convert(keys), self._value.convert(values)])
+        return with_children(array, kind, [entries])
+
+
+class _Record(_Type):
+    def __init__(self, fields: list[tuple[dict[str, Any], _Type]], name: str) -> None:
+        self._fields = {field["name"]: kind for field, kind in fields}
+        self._defaults = {field["name"]: field.get("default") for field, _ in fields}
+        self.read_type = pa.struct([(name, kind.read_type) for name, kind in self._fields.items()])
+        self.column = Column(Kind.STRUCT, children=tuple(itertools.starmap(_field_column, fields)), type_name=name)
+        self.takes_bytes = any(kind.takes_bytes for kind in self._fields.values())
+
+    def wire_schema(self, names: Names) -> Any:
+        if not self._fields:
+            raise _NoWireSchema
+        return _wire_record([kind.wire_schema(names) for kind in self._fields.values()], names)
+
+    def read(self, data: _Input) -> Any:
+        return {name: kind.read(data) for name, kind in self._fields.items()}
+
+    def from_default(self, value: Any) -> Any:
+        return {name: kind.from_default(value.get(name, self._defaults[name])) for name, kind in self._fields.items()}
+
+    def convert(self, array: pa.Array) -> pa.Array:
+        children = [kind.convert(child) for kind, child in zip(self._fields.values(), children_of(array), strict=True)]
+        return with_children(array, self.column.storage, children)
+
+
+def _wire_record(fields: list[Any], names: Names) -> Any:
+    return {"type": "record", "name": next(names), "fields": [{"name": next(names), "type": one} for one in fields]}
+
+
+def _field_column(field: dict[str, Any], kind: _Type) -> Column:
+    default, aliases = None, field.get("aliases")
+    if field.get("default") is not None:
+        try:
+            default = kind.convert(pa.array([kind.from_default(field["default"])], kind.read_type))
+        except (ArithmeticError, AttributeError, TypeError, ValueError, pa.ArrowException):
+            default = None  # Registries accept invalid defaults, which do not keep the records from being read.
+    aliases = frozenset(map(str, aliases)) if isinstance(aliases, list) else frozenset()
+    return replace(kind.column, name=field["name"], aliases=aliases, default=default)
+
+
+class _Optional(_Type):
+    """A union with one branch other than null."""
+
+    def __init__(self, branches: list[_Type], value: _Type) -> None:
+        self._branches, self._value = branches, value
+        self.read_type, self.column = value.read_type, value.column
+
+    def wire_schema(self, names: Names) -> Any:
+        if len(self._branches) == 1:
+            raise _NoWireSchema
+        return [branch.wire_schema(names) for branch in self._branches]
+
+    def read(self, data: _Input) -> Any:
+        return data.choose(self._branches).read(data)
+
+    def from_default(self, value: Any) -> Any:
+        return None if value is None else self._value.from_default(value)
+
+    def convert(self, array: pa.Array) -> pa.Array:
+        return self._value.convert(array)
+
+
+class _Union(_Type):
+    def __init__(self, branches: list[_Type]) -> None:
+        names = [branch.column.type_name for branch in branches]
+        # Two named types can differ only in their namespaces.
+        names = [f"{name}_{index}" if name in names[:index] else name for index, name in enumerate(names)]
+        self._branches = list(zip(names, branches, strict=True))
+        self._values = {name: branch for name, branch in self._branches if not _is_null(branch)}
+        self.read_type = pa.struct([(name, branch.read_type) for name, branch in self._values.items()])
+        self.column = Column(Kind.UNION, children=tuple(one.column.named(name) for name, one in self._values.items()))
+
+    def wire_schema(self, names: Names) -> Any:
+        # Two branches can have the same wire type, which is allowed only inside different records.
+        return [
+            "null" if _is_null(branch) else _wire_record([branch.wire_schema(names)], names)
+            for _, branch in self._branches
+        ]
+
+    def read(self, data: _Input) -> Any:
+        name, branch = data.choose(self._branches)
+        return None if _is_null(branch) else {name: branch.read(data)}
+
+    def from_default(self, value: Any) -> Any:
+        name, branch = next(iter(self._values.items()))
+        return None if value is None else {name: branch.from_default(value)}
+
+    def convert(self, array: pa.Array) -> pa.Array:
+        if pa.types.is_struct(array.type):
+            pairs = zip(self._values.values(), children_of(array), strict=True)
+            return with_children(array, self.column.storage, [branch.convert(child) for branch, child in pairs])
+        chosen, children = fixed_width_values(array, np.dtype(np.int8)), []
+        is_null = np.ones(len(array), np.bool_)
+        for index, (_, branch) in enumerate(self._branches):
+            if not _is_null(branch):
+                is_null &= chosen != index
+                rows = pa.array(np.arange(len(array)), mask=chosen != index)
+                children.append(branch.convert(array.field(index).field(0)).take(rows))
+        return pa.StructArray.from_arrays(children, type=self.column.storage, mask=boolean_array(is_null))
+
+
+def _is_null(kind: _Type) -> bool:
+    return kind.column.kind is Kind.LEAF and not kind.takes_bytes
+
+
+class _Recursion(_Type):
+    """The use of a record inside its own definition. Arrow has no recursive types, so the value becomes JSON."""
+
+    def __init__(self, find_record: Callable[[], _Type], name: str) -> None:
+        self._find_record = find_record
+        self.read_type = pa.string()
+        self.column = replace(JSON_COLUMN, type_name=name)
+
+    def wire_schema(self, names: Names) -> Any:
+        raise _NoWireSchema
+
+    def read(self, data: _Input) -> Any:
+        data.count_items(1)
+        if data.is_in_json:
+            return self._find_record().read(data)
+        data.is_in_json = True
+        value = self._find_record().read(data)
+        data.is_in_json = False
+        return msgspec.json.encode(value).decode()
+
+    def from_default(self, value: Any) -> Any:
+        return msgspec.json.encode(value).decode()
+
+    def convert(self, array: pa.Array) -> pa.Array:
+        return array
+
+
+class _Compiler:
+    """Turns a valid schema into a tree with one `_Type` for each use of a type."""
+
+    def __init__(self) -> None:
+        self._counter = FieldCounter()
+        self._definitions: dict[str, dict[str, Any]] = {}
+        # Each record that is being compiled has a list, which receives the result.
+        self._open_records: dict[str, list[_Type]] = {}
+
+    def compile(self, schema: Any, namespace: str, depth: int) -> _Type:
+        self._counter.add(depth)
+        if isinstance(schema, list):
+            return self._union(schema, namespace, depth)
+        if isinstance(schema, str) and schema not in _PRIMITIVES:
+            schema = self._definitions.get(f"{namespace}.{schema}") or self._definitions[schema]
+        elif isinstance(schema, str):
+            schema = {"type": schema}
+        match schema["type"]:
+            case "array":
+                return _Array(self.compile(schema["items"], namespace, depth + 1))
+            case "map":
+                return _Map(self.compile(schema["values"], namespace, depth + 1))
+            case "record" | "error" | "enum" | "fixed":
+                return self._named(schema, namespace, depth)
+        return _Primitive(schema)
+
+    def _union(self, schemas: list[Any], namespace: str, depth: int) -> _Type:
+        depth += len(schemas) - schemas.count("null") > 1
+        branches = [self.compile(schema, namespace, depth) for schema in schemas]
+        values = [branch for branch in branches if not _is_null(branch)]
+        if len(values) > 1:
+            return _Union(branches)
+        return _Optional(branches, values[0] if values else _Primitive({"type": "null"}))
+
+    def _named(self, schema: dict[str, Any], namespace: str, depth: int) -> _Type:
+        prefix, _, name = schema["name"].rpartition(".")
+        namespace = prefix or (namespace if schema.get("namespace") is None else schema["namespace"])
+        full_name = f"{namespace}.{name}" if namespace else name
+        self._definitions[full_name] = {**schema, "name": name, "namespace": namespace}
+        if schema["type"] == "enum":
+            return _Enum(schema["symbols"], name)
+        if schema["type"] == "fixed":
+            return _Fixed(schema, name)
+        if full_name in self._open_records:
+            return _Recursion(partial(self._open_records[full_name].__getitem__, 0), name)
+        self._open_records[full_name] = []
+        record = _Record([(one, self.compile(one["type"], namespace, depth + 1)) for one in schema["fields"]], name)
+        self._open_records.pop(full_name).append(record)
+        return record
+
+
+class AvroWriter(BinaryWriter):
+    """Decodes the values of one Avro schema.
+
+    Args:
+        schema: The result of `parse_avro`.
+
+    Raises:
+        InvalidSchema: The schema has too many fields.
+    """
+
+    def __init__(self, schema: Any) -> None:
+        root = _Compiler().compile(schema, "", -1)
+        # A record is encoded like the sequence of its fields.
+        self._root = root if isinstance(root, _Record) else _Record([({"name": VALUE}, root)], "")
+        super().__init__(self._root.column)
+        try:
+            self._wire_schema = json.dumps(self._root.wire_schema(map("n{}".format, itertools.count())))
+        except _NoWireSchema:
+            self._wire_schema = ""
+
+    def read(self, payloads: list[bytes], max_items: int) -> pa.Array:
+        # With a wire schema, each item takes at least one byte.
+        if self._wire_schema and max(map(len, payloads)) <= max_items:
+            try:
+                return self._root.convert(pyruhvro.deserialize_array(payloads, self._wire_schema).to_struct_array())
+            except ValueError:
+                if len(payloads) > 1:  # For a single value, the code below has the last word and the better error.
+                    raise
+            except BaseException as error:
+                if not is_panic(error):
+                    raise
+                self._wire_schema = ""
+        values = [self._root.read(_Input(payload, max_items)) for payload in payloads]
+        return self._root.convert(pa.array(values, self._root.read_type))

@@ -1,0 +1,84 @@
+"""The compiled schemas that one client knows."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
+
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.client.network.scheduler import Operation, Task
+from rayqueue.config.clients import DeserializingConfig
+from rayqueue.decoding import SchemasNeeded
+from rayqueue.decoding.registries import ClusterRegistry, HttpRegistry, Registry, compile_schema, in_thread
+from rayqueue.decoding.writers import WriterSchema
+from rayqueue.errors import RayQueueError, SchemaRegistryUnavailable
+
+T = TypeVar("T")
+
+# Values that are not framed can look like any number of ids, so one lookup has only this many.
+MAX_LOOKUP_IDS = 32
+# A schema can be imported after its records, so an unknown id is looked up again after this time.
+UNKNOWN_ID_TTL_S = 60.0
+
+
+class SchemaCatalog:
+    """Caches the schemas of a registry. Only the scheduler changes it.
+
+    Attributes:
+        subjects: The schema ids of each subject that was looked up, oldest first.
+    """
+
+    def __init__(self, metadata: ClusterMetadata, config: DeserializingConfig) -> None:
+        self.subjects: dict[str, list[int]] = {}
+        self._metadata = metadata
+        self._scheduler = metadata.scheduler
+        self._registry: Registry = (
+            ClusterRegistry(metadata) if config.schema_registry_url is None else HttpRegistry(metadata.network, config)
+        )
+        self._schemas: dict[int, WriterSchema | str] = {}
+        self._unknown_until: dict[int, float] = {}
+        self._lookup: Task[None] | None = None
+
+    def get(self, schema_id: int) -> WriterSchema | str | None:
+        """Returns a schema, or the reason why its values cannot be decoded, or None if it must be looked up."""
+        if self._scheduler.now() < self._unknown_until.get(schema_id, -math.inf):
+            return f"The schema registry has no schema with the id {schema_id}"
+        return self._schemas.get(schema_id)
+
+    def look_up(self, needed: SchemasNeeded) -> Task[None]:
+        """Starts a lookup unless one is running, and returns that. The task outlives a caller that stops waiting.
+
+        The task fails with `SchemaRegistryUnavailable` if the registry does not respond within `request.timeout.ms`.
+        """
+        if self._lookup is None or self._lookup.done:
+            self._lookup = self._scheduler.start(self._look_up(needed))
+        return self._lookup
+
+    async def _look_up(self, needed: SchemasNeeded) -> None:
+        now = self._scheduler.now()
+        self._unknown_until = {key: until for key, until in self._unknown_until.items() if until > now}
+        for schema_id in needed.ids[:MAX_LOOKUP_IDS]:
+            await self._load(schema_id)
+        subject, found = needed.subject, self._schemas.keys() & needed.ids
+        if subject is not None and (subject not in self.subjects or not found <= set(self.subjects[subject])):
+            ids = await self._retry(partial(self._registry.subject_ids, subject))
+            for schema_id in ids:
+                await self._load(schema_id)
+            self.subjects[subject] = ids
+
+    async def _load(self, schema_id: int) -> None:
+        if self.get(schema_id) is None:
+            if (schema := await self._retry(partial(self._registry.schema, schema_id))) is None:
+                self._unknown_until[schema_id] = self._scheduler.now() + UNKNOWN_ID_TTL_S
+            else:
+                self._schemas[schema_id] = await in_thread(self._metadata.network, partial(compile_schema, schema))
+
+    async def _retry(self, attempt: Callable[[], Operation[T]]) -> T:
+        try:
+            return await self._metadata.with_default_timeout(self._metadata.network.retry(attempt))
+        except RayQueueError as error:
+            if not error.retriable or isinstance(error, SchemaRegistryUnavailable):
+                raise
+            raise SchemaRegistryUnavailable(f"The schema registry has not responded in time. {error}") from error

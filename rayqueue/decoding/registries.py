@@ -1,0 +1,207 @@
+"""Fetches schemas from the cluster's registry or from an external one, and compiles them.
+
+The coroutines run on a client's scheduler. HTTP requests and compilation run on threads, so they block neither the
+client's I/O thread nor an event loop.
+"""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import ssl
+import urllib.error
+import urllib.request
+from collections.abc import Callable
+from functools import cached_property, partial
+from typing import Protocol, TypeVar
+from urllib.parse import quote, unquote, urlsplit
+
+import msgspec
+
+from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.network.client import NetworkClient
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.config.clients import DeserializingConfig
+from rayqueue.decoding.json_values import JsonSchema
+from rayqueue.decoding.writers import SingleWriterSchema, WriterSchema
+from rayqueue.errors import (
+    AuthenticationError,
+    AuthorizationError,
+    ConfigError,
+    InvalidSchema,
+    SchemaNotFound,
+    SchemaRegistryUnavailable,
+    SubjectNotFound,
+)
+from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_json_schema, parse_protobuf
+
+T = TypeVar("T")
+
+# Only this many of a subject's latest versions contribute columns before a record uses them.
+MAX_VERSIONS = 100
+_MAX_RESPONSE_BYTES = 16 << 20
+_MAX_REFERENCE_DEPTH = 100
+# The error codes for an unknown subject, version and schema. Any other 404 means that the URL is wrong.
+_NOT_FOUND_CODES = (40401, 40402, 40403)
+
+
+class Registry(Protocol):
+    """A source of schemas. If it cannot answer, it raises a `RayQueueError` and never returns an empty result."""
+
+    async def schema(self, schema_id: int) -> ResolvedSchema | None:
+        """Returns a schema, or None if the registry has none with this id."""
+
+    async def subject_ids(self, subject: str) -> list[int]:
+        """Returns the schema ids of a subject's latest `MAX_VERSIONS` versions, oldest first."""
+
+
+class ClusterRegistry:
+    """The registry of the cluster that the client is connected to."""
+
+    def __init__(self, metadata: ClusterMetadata) -> None:
+        self._admin = AdminCore(metadata)
+
+    async def schema(self, schema_id: int) -> ResolvedSchema | None:
+        try:
+            return await self._admin.get_schema(schema_id)
+        except SchemaNotFound:
+            return None
+
+    async def subject_ids(self, subject: str) -> list[int]:
+        try:
+            description = await self._admin.describe_subject(subject)
+        except SubjectNotFound:
+            return []
+        return [version.schema_id for version in description.versions[-MAX_VERSIONS:]]
+
+
+class _Reference(msgspec.Struct):
+    name: str
+    subject: str
+    version: int
+
+
+class _SchemaResponse(msgspec.Struct, rename="camel"):
+    schema: str
+    id: int = 0
+    schema_type: SchemaType | None = None
+    references: list[_Reference] | None = None
+
+
+class _ErrorResponse(msgspec.Struct):
+    error_code: int = 0
+
+
+class HttpRegistry:
+    """A registry with Confluent's REST API. After a failed request, it continues with the next of its URLs."""
+
+    def __init__(self, network: NetworkClient, config: DeserializingConfig) -> None:
+        self._network = network
+        self._config = config
+        self._urls = [urlsplit(url) for url in (config.schema_registry_url or "").split(",")]
+        self._failures = 0
+        self._versions: dict[tuple[str, int], tuple[int, ResolvedSchema]] = {}
+
+    async def schema(self, schema_id: int) -> ResolvedSchema | None:
+        response = await self._get(f"/schemas/ids/{schema_id}", _SchemaResponse)
+        return None if response is None else await self._resolve(response, 0)
+
+    async def subject_ids(self, subject: str) -> list[int]:
+        versions = await self._get(f"/subjects/{quote(subject, safe='')}/versions", list[int]) or []
+        found = [await self._version(subject, version, 0) for version in sorted(versions)[-MAX_VERSIONS:]]
+        return [schema_id for schema_id, _ in found]
+
+    async def _version(self, subject: str, version: int, depth: int) -> tuple[int, ResolvedSchema]:
+        if (subject, version) not in self._versions:
+            path = f"/subjects/{quote(subject, safe='')}/versions/{version}?deleted=true"
+            if depth > _MAX_REFERENCE_DEPTH or (response := await self._get(path, _SchemaResponse)) is None:
+                raise SchemaRegistryUnavailable(
+                    f"The schema registry names version {version} of the subject {subject!r}, but it lacks that "
+                    "version, or the version refers to itself. Check the subject in the registry."
+                )
+            self._versions[subject, version] = response.id, await self._resolve(response, depth)
+        return self._versions[subject, version]
+
+    async def _resolve(self, response: _SchemaResponse, depth: int) -> ResolvedSchema:
+        references = [
+            (one.name, (await self._version(one.subject, one.version, depth + 1))[1])
+            for one in response.references or ()
+        ]
+        return ResolvedSchema(response.schema_type or SchemaType.AVRO, response.schema, tuple(references))
+
+    async def _get(self, path: str, result_type: type[T]) -> T | None:
+        return await in_thread(self._network, partial(self._request, path, result_type))
+
+    def _request(self, path: str, result_type: type[T]) -> T | None:
+        url = self._urls[self._failures % len(self._urls)]
+        base = f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path.rstrip('/')}"
+        request = urllib.request.Request(base + path, headers={"Accept": "application/vnd.schemaregistry.v1+json"})
+        if user_info := self._config.basic_auth_user_info or unquote(url.netloc.rpartition("@")[0]):
+            request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(user_info.encode()).decode()}")
+        # A silent server must leave time for the other ones.
+        timeout = self._config.request_timeout_ms / 1000 / (len(self._urls) + 1)
+        context = self._tls_context if url.scheme == "https" else None
+        try:
+            try:
+                with urllib.request.urlopen(request, timeout=timeout, context=context) as response:
+                    return msgspec.json.decode(response.read(_MAX_RESPONSE_BYTES), type=result_type)
+            except urllib.error.HTTPError as error:
+                with error:
+                    _check_not_found(base, error)
+                return None
+        except (OSError, http.client.HTTPException, msgspec.DecodeError) as error:
+            self._failures += 1
+            raise SchemaRegistryUnavailable(
+                f"Failed to get {path} from the schema registry at {base}: {error}. Check that the registry is "
+                "running, and check schema.registry.url and the schema.registry.ssl.* settings."
+            ) from error
+
+    @cached_property
+    def _tls_context(self) -> ssl.SSLContext:
+        config = self._config
+        try:
+            context = ssl.create_default_context(cafile=config.schema_registry_ssl_ca_location)
+            if (certificate := config.schema_registry_ssl_certificate_location) is not None:
+                context.load_cert_chain(certificate, config.schema_registry_ssl_key_location, password="")
+        except OSError as error:
+            raise ConfigError(f"Failed to load the files of the schema.registry.ssl.* settings: {error}") from error
+        return context
+
+
+def _check_not_found(base: str, error: urllib.error.HTTPError) -> None:
+    """Raises an error unless the response states that the registry lacks a subject or a schema."""
+    problem = f"The schema registry at {base} has responded with {error.code} {error.reason}."
+    if error.code == http.HTTPStatus.UNAUTHORIZED:
+        raise AuthenticationError(f"{problem} Set basic.auth.user.info to a valid 'name:password'.")
+    if error.code == http.HTTPStatus.FORBIDDEN:
+        raise AuthorizationError(f"{problem} Allow the user to read the topic's subject and its references.")
+    if error.code != http.HTTPStatus.NOT_FOUND:
+        raise error
+    try:
+        code = msgspec.json.decode(error.read(_MAX_RESPONSE_BYTES), type=_ErrorResponse).error_code
+    except msgspec.DecodeError:
+        code = 0
+    if code not in _NOT_FOUND_CODES:
+        raise ConfigError(f"{problem} Check that schema.registry.url is the address of a schema registry.")
+
+
+def compile_schema(schema: ResolvedSchema) -> WriterSchema | str:
+    """Returns a schema that decodes values, or the reason why it cannot. It imports the format's library."""
+    try:
+        if schema.schema_type is SchemaType.AVRO:
+            from rayqueue.decoding.avro import AvroWriter
+
+            return SingleWriterSchema(AvroWriter(parse_avro(schema)))
+        if schema.schema_type is SchemaType.PROTOBUF:
+            from rayqueue.decoding.protobuf import ProtobufSchema
+
+            return ProtobufSchema(parse_protobuf(schema))
+        return JsonSchema(*parse_json_schema(schema))
+    except (InvalidSchema, OverflowError, RecursionError, ValueError) as error:
+        return f"The value's schema cannot be converted to columns. {error}"
+
+
+async def in_thread(network: NetworkClient, function: Callable[[], T]) -> T:
+    """Returns the result of a function that runs on another thread. A cancellation does not stop the function."""
+    assert network.run_blocking is not None
+    return await network.run_blocking(function)

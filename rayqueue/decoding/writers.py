@@ -1,0 +1,91 @@
+"""The interface between the decoder and the formats."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator
+
+import pyarrow as pa
+
+from rayqueue.decoding.columns import MAX_FIELDS, Column
+from rayqueue.errors import InvalidSchema
+from rayqueue.format.column_types import MAX_DEPTH
+
+# The memory that the columns of one record, or of the records that are decoded together, may take.
+MAX_DECODED_BYTES = 256 << 20
+TOO_MANY_ITEMS = "The value has too many items for its size, or would take too much memory"
+
+
+class Writer:
+    """The type with which a producer has written values.
+
+    Attributes:
+        row: Its columns.
+        name: The name of its Protobuf message, or "" for the other formats.
+        item_width: The most bytes that one item of a list or a map, or one recursive field, takes in memory.
+    """
+
+    def __init__(self, row: Column, name: str = "") -> None:
+        self.row = row
+        self.name = name
+        has_json = any(column.is_json for column in row.walk())
+        self.item_width = row.item_width + (row.width if has_json else 0)
+
+
+class BinaryWriter(Writer, ABC):
+    """A writer whose values can be decoded only with its own schema."""
+
+    @abstractmethod
+    def read(self, payloads: list[bytes], max_items: int) -> pa.Array:
+        """Returns the values with the storage type of `row`.
+
+        Args:
+            payloads: The values without their frames.
+            max_items: The most items that the lists and maps of one value may have.
+
+        Raises:
+            ValueError: A value is invalid or has too many items.
+        """
+
+
+class WriterSchema(ABC):
+    """A compiled schema of the registry."""
+
+    @abstractmethod
+    def split(self, rows: list[int], payloads: list[bytes]) -> Iterator[tuple[Writer | str, list[int], list[bytes]]]:
+        """Groups the bytes after the schema id by their writer, or by the reason why they have none."""
+
+    @abstractmethod
+    def writers(self, names: Collection[str]) -> list[Writer]:
+        """Returns the writers that contribute columns to a topic whose records have used writers with these names."""
+
+
+class SingleWriterSchema(WriterSchema):
+    """A schema that defines one type."""
+
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
+
+    def split(self, rows: list[int], payloads: list[bytes]) -> Iterator[tuple[Writer | str, list[int], list[bytes]]]:
+        yield self._writer, rows, payloads
+
+    def writers(self, names: Collection[str]) -> list[Writer]:
+        return [self._writer]
+
+
+class FieldCounter:
+    """Limits the expansion of a schema's named types."""
+
+    def __init__(self) -> None:
+        self._count = 0
+
+    def add(self, depth: int) -> None:
+        """Counts one field, or raises `InvalidSchema`. A column has the depth 0."""
+        self._count += 1
+        if self._count > MAX_FIELDS or depth > MAX_DEPTH:
+            raise InvalidSchema(f"It has more than {MAX_FIELDS} fields, or more than {MAX_DEPTH} levels of them.")
+
+
+def is_panic(error: BaseException) -> bool:
+    """Returns whether Rust code has panicked. Each library has its own class for that, which is not an `Exception`."""
+    return type(error).__name__ == "PanicException"

@@ -1,0 +1,32 @@
+"""A cluster, and an external schema registry whose responses the tests control."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from rayqueue.testing import InProcessCluster
+from tests.acceptance.support import Env
+from tests.acceptance.tiering_support import SETTINGS
+from tests.decoding.external_registry import ExternalRegistry
+
+
+@pytest.fixture(scope="package")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessCluster]:
+    config = SETTINGS | {"remote.storage.uri": tmp_path_factory.mktemp("store")}
+    with InProcessCluster(tmp_path_factory.mktemp("cluster"), config=config, console=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def env(cluster: InProcessCluster) -> Iterator[Env]:
+    with closing(Env(cluster)) as env:
+        yield env
+
+
+@pytest.fixture
+def external() -> Iterator[ExternalRegistry]:
+    with closing(ExternalRegistry()) as registry:
+        yield registry

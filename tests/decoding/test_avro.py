@@ -1,0 +1,240 @@
+"""The columns of Avro values, compared with fastavro."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import json
+import uuid
+from collections.abc import Iterator
+from datetime import UTC
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import fastavro
+import pyarrow as pa
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rayqueue.decoding.avro import AvroWriter
+from rayqueue.errors import UndecodableValue
+from tests.decoding.support import avro, bad_rows, decode, decode_steps, encode_avro, frame, record
+
+INT32, INT64 = st.integers(-(2**31), 2**31 - 1), st.integers(-(2**63), 2**63 - 1)
+TIMES = st.datetimes(timezones=st.just(UTC))
+SIMPLE_TYPES = [
+    ("boolean", st.booleans()),
+    ("int", INT32),
+    ("long", INT64),
+    ("float", st.floats(width=32, allow_nan=False)),
+    ("double", st.floats(allow_nan=False)),
+    ("bytes", st.binary(max_size=5)),
+    ("string", st.text(max_size=5)),
+    ({"type": "int", "logicalType": "date"}, st.dates()),
+    ({"type": "int", "logicalType": "time-millis"}, st.times()),
+    ({"type": "long", "logicalType": "time-micros"}, st.times()),
+    ({"type": "long", "logicalType": "timestamp-millis"}, TIMES),
+    ({"type": "long", "logicalType": "timestamp-micros"}, TIMES),
+    ({"type": "long", "logicalType": "local-timestamp-micros"}, st.datetimes()),
+    ({"type": "long", "logicalType": "unknown"}, INT64),
+    ({"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}, st.decimals(-999, 999, places=2)),
+    ({"type": "bytes", "logicalType": "decimal", "precision": 50}, st.integers(-(10**49), 10**49).map(Decimal)),
+]
+
+
+class Sample(NamedTuple):
+    """A schema, the name of its branch in a union, and its values as fastavro writes them."""
+
+    schema: Any
+    branch: str
+    values: st.SearchStrategy[Any]
+
+
+@st.composite
+def samples(draw: st.DrawFn, names: Iterator[str], depth: int, kinds: tuple[str, ...] = ()) -> Sample:
+    nested = ("record", "array", "map", "union", "union") if depth else ()
+    kind, name = draw(st.sampled_from(kinds or ("simple", "simple", "enum", *nested, "fixed", "null"))), next(names)
+    if kind == "simple":
+        schema, values = draw(st.sampled_from(SIMPLE_TYPES))
+        return Sample(schema, schema if isinstance(schema, str) else schema["type"], values)
+    if kind == "null":
+        return Sample("null", "null", st.none())
+    if kind == "enum":
+        return Sample({"type": "enum", "name": name, "symbols": list("ABC")}, name, st.sampled_from("ABC"))
+    if kind == "fixed":
+        return Sample({"type": "fixed", "name": name, "size": 3}, name, st.binary(min_size=3, max_size=3))
+    if kind in ("array", "map"):
+        item = draw(samples(names, depth - 1))
+        if kind == "array":
+            return Sample({"type": kind, "items": item.schema}, kind, st.lists(item.values, max_size=3))
+        values = st.dictionaries(st.text(max_size=2), item.values, max_size=3)
+        return Sample({"type": kind, "values": item.schema}, kind, values)
+    parts = draw(st.lists(samples(names, depth - 1), min_size=1, max_size=4))
+    if kind == "record":
+        fields = {next(names): part for part in parts}
+        schema = record(name, **{field: part.schema for field, part in fields.items()})
+        return Sample(schema, name, st.fixed_dictionaries({field: part.values for field, part in fields.items()}))
+    branches = {part.branch: part for part in parts if part.branch} | {"null": Sample("null", "null", st.none())}
+    ordered = draw(st.permutations(list(branches.values())))[: draw(st.integers(1, 5))]
+    values = st.one_of([st.tuples(st.just(part.branch), part.values) for part in ordered])
+    return Sample([part.schema for part in ordered], "", values)
+
+
+def expected_value(schema: Any, written: Any, read: Any) -> Any:
+    """Converts what fastavro has read to the documented form. Only the written value names the branch of a union."""
+    if isinstance(schema, list):
+        names = [one if isinstance(one, str) else one.get("name", one["type"]) for one in schema]
+        value = expected_value(schema[names.index(written[0])], written[1], read)
+        others = [name for name in names if name != "null"]
+        return value if len(others) < 2 or written[0] == "null" else dict.fromkeys(others) | {written[0]: value}
+    match schema:
+        case {"type": "record", "fields": fields}:
+            return {f["name"]: expected_value(f["type"], written[f["name"]], read[f["name"]]) for f in fields}
+        case {"type": "array", "items": items}:
+            return [expected_value(items, *pair) for pair in zip(written, read, strict=True)]
+        case {"type": "map", "values": values}:
+            return [(key, expected_value(values, written[key], value)) for key, value in read.items()]
+    return read
+
+
+def rows() -> st.SearchStrategy[Sample]:
+    return st.builds(lambda: map("n{}".format, itertools.count())).flatmap(lambda names: samples(names, 3, ("record",)))
+
+
+@given(st.data())
+def test_columns_equal_the_values_of_fastavro(capfd: pytest.CaptureFixture[str], data: st.DataObject) -> None:
+    schema, _, values = data.draw(rows())
+    written = data.draw(st.lists(values, min_size=1, max_size=4))
+    payloads = [encode_avro(schema, value) for value in written]
+    read = [fastavro.schemaless_reader(io.BytesIO(payload), schema) for payload in payloads]
+    expected = list(map(expected_value, itertools.repeat(schema), written, read))
+    assert decode([avro(schema)], [frame(0, payload) for payload in payloads]).to_pylist() == expected
+    # The decoder would hide a failure of the batch decoding, because it then reads each value by itself.
+    assert AvroWriter(schema).read(payloads * 2, 10_000).to_pylist() == expected * 2
+    assert "panicked" not in capfd.readouterr().err
+
+
+@given(st.data())
+def test_damaged_values_affect_only_their_own_rows(data: st.DataObject) -> None:
+    schema, _, values = data.draw(rows())
+    payload = encode_avro(schema, data.draw(values))
+    position = data.draw(st.integers(0, len(payload)))
+    noise = data.draw(st.binary(max_size=4) | st.sampled_from([b"\xff" * 9 + b"\x01", b"\xfe\xff\xff\xff\xff\x01"]))
+    good, damaged = frame(0, payload), frame(0, payload[:position] + noise + payload[position + 1 :])
+    table = decode([avro(schema)], [good, damaged, good], on_bad_value="rescue").take([0, 2])
+    assert table.drop_columns(["rescued_value", "rescued_error"]) == decode([avro(schema)], [good, good])
+
+
+def test_documented_types() -> None:
+    def logical(base: str, name: str, /, **more: Any) -> dict[str, Any]:
+        return {"type": base, "logicalType": name, **more}
+
+    identifier = uuid.uuid4()
+    cases = {
+        "nanos": (logical("long", "timestamp-nanos"), 1000, pa.timestamp("ns", "UTC")),
+        "local": (logical("long", "local-timestamp-millis"), 5, pa.timestamp("ms")),
+        "text_id": (logical("string", "uuid"), str(identifier), pa.string()),
+        "id": (logical("fixed", "uuid", name="Id", size=16), identifier.bytes, pa.uuid()),
+        "price": (logical("fixed", "decimal", name="P", size=5, precision=9), Decimal(-7), pa.decimal128(9, 0)),
+        "period": (logical("fixed", "duration", name="D", size=12), b"\1\0\0\0" * 3, pa.month_day_nano_interval()),
+        "either": (["null", "int", "string"], 1, pa.struct({"int": pa.int32(), "string": pa.string()})),
+        "counts": ({"type": "map", "values": "float"}, {}, pa.map_(pa.string(), pa.float32())),
+        "nothing": (record("Empty"), {}, pa.struct([])),
+    }
+    schema = record(**{name: case[0] for name, case in cases.items()})
+    table = decode([avro(schema)], [frame(0, encode_avro(schema, {name: case[1] for name, case in cases.items()}))])
+    assert table.schema == pa.schema({name: case[2] for name, case in cases.items()})
+    values = table.select(["id", "price", "period"]).to_pylist()
+    assert values == [{"id": identifier, "price": -7, "period": (1, 1, 1_000_000)}]
+
+
+def test_value_that_is_not_a_record_has_one_column() -> None:
+    assert decode([avro("string")], [frame(0, b"\x02a"), None]).to_pydict() == {"value": ["a", None]}
+
+
+def test_recursive_field_is_json_and_deep_recursion_is_undecodable() -> None:
+    schema = record("Node", n="int", next=["null", "Node"])
+    chain = {"n": 1, "next": {"n": 2, "next": {"n": 3, "next": None}}}
+    good = frame(0, encode_avro(schema, chain))
+    (row,) = decode([avro(schema)], [good]).to_pylist()
+    assert (row["n"], json.loads(row["next"])) == (1, chain["next"])
+    assert bad_rows([avro(schema)], [frame(0, b"\2\2" * 400_000 + b"\2\0"), good]) == [0]
+
+
+def test_versions_resolve_like_a_reader_schema_and_keep_removed_fields() -> None:
+    old = record(n="int", km="float", note="string", code=["null", "int"], at=record("Place", x="int"))
+    new = record(
+        n="long",
+        distance=("double", {"aliases": ["km"]}),
+        code=["null", "int", "string"],
+        at=record("Place", x="int", tags=({"type": "array", "items": "bytes"}, {"default": ["\xff"]})),
+        city=("string", {"default": "Oslo"}),
+    )
+    first = encode_avro(old, {"n": 1, "km": 0.5, "note": "a", "code": 7, "at": {"x": 2}})
+    second = encode_avro(new, {"n": 2**40, "distance": 2.0, "code": "x", "at": {"x": 3, "tags": []}, "city": "Rome"})
+    expected = [fastavro.schemaless_reader(io.BytesIO(data), kind, new) for data, kind in [(first, old), (second, new)]]
+    expected[0] |= {"note": "a", "code": {"int": 7, "string": None}}
+    expected[1] |= {"note": None, "code": {"int": None, "string": "x"}}
+    table = decode([avro(old), avro(new)], [frame(1, second), frame(0, first), frame(1, second)])
+    assert table.to_pylist() == [expected[1], expected[0], expected[1]]
+    assert table.column_names == ["n", "distance", "note", "code", "at", "city"]
+
+
+def test_field_of_an_incompatible_version_fails_only_where_it_has_a_value() -> None:
+    old, new = record(a=["null", {"type": "array", "items": "int"}]), record(a="int")
+    values = [frame(0, encode_avro(old, {"a": value})) for value in (None, [1], None)]
+    assert bad_rows([avro(old), avro(new)], values) == [1]
+
+
+def test_value_schema_selects_and_converts_fields() -> None:
+    schema = record(a="int", b="string", v={"type": "array", "items": "float"})
+    columns = pa.schema({"v": pa.list_(pa.float32(), 2), "a": pa.int8(), "other": pa.string()})
+    values = [frame(0, encode_avro(schema, {"a": a, "b": "", "v": [1, 2]})) for a in (1, 1000)]
+    table = decode([avro(schema)], values[:1], value_schema=columns)
+    assert (table.schema, table.to_pylist()) == (columns, [{"v": [1, 2], "a": 1, "other": None}])
+    with pytest.raises(UndecodableValue) as raised:
+        decode([avro(schema)], values, value_schema=columns)
+    assert (raised.value.topic, raised.value.partition, raised.value.offset) == ("t", 3, 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "good", "bad"),
+    [
+        ({"type": "array", "items": "null"}, b"\x06\0", b"\xfe\xff\xff\xff\xff\x01"),
+        ({"type": "array", "items": record("Empty", a="null")}, b"\x06\0", b"\xfd\xff\xff\xff\xff\x01\0"),
+        ({"type": "array", "items": {"type": "fixed", "name": "F", "size": 0}}, b"\0", b"\xfe\xff\xff\xff\xff\x01"),
+        ({"type": "array", "items": "long"}, b"\0", b"\xfe\xff\xff\xff\xff\x01"),
+        ("int", b"\x02", b"\x80\x80\x80\x80\x80\x01"),
+        ("string", b"\x02a", b"\x02\xff"),
+        ("bytes", b"\x02\xff", b"\x01"),
+        ({"type": "enum", "name": "E", "symbols": ["A"]}, b"\0", b"\x01"),
+        (["null", "int", "string"], b"\0", b"\x01"),
+        ({"type": "bytes", "logicalType": "decimal", "precision": 2}, b"\x02\x63", b"\x02\x64"),
+        ({"type": "int", "logicalType": "time-millis"}, b"\x02", b"\x01"),
+    ],
+)
+def test_hostile_value_is_undecodable(kind: Any, good: bytes, bad: bytes) -> None:
+    values = [frame(0, good), frame(0, bad), frame(0, good), b"", b"plain text", frame(9, good), None]
+    assert bad_rows([avro(record(a=kind))], values) == [1, 3, 4, 5]
+
+
+def test_nulls_of_a_wide_type_cannot_exhaust_the_memory() -> None:
+    wide = {"type": "fixed", "name": "Wide", "size": 1 << 20}
+    schema = avro(record(a={"type": "array", "items": ["null", wide]}))
+    few, many = (frame(0, encode_avro("long", count) + bytes(count + 1)) for count in (2, 100_000))
+    assert bad_rows([schema], [few, many, few]) == [1]
+
+
+def test_schema_that_expands_exponentially_is_undecodable() -> None:
+    schema = record("R0", a="int")
+    for level in range(1, 14):
+        schema = record(f"R{level}", a=schema, **dict.fromkeys("bcdefgh", f"R{level - 1}"))
+    assert bad_rows([avro(schema)], [frame(0, b"\0")]) == [0]
+
+
+def test_many_bad_records_are_divided_into_steps() -> None:
+    values = [frame(0, b"\x02" if row % 3 else b"") for row in range(300)]
+    tables = decode_steps([avro(record(a="int"))], values, on_bad_value="rescue")
+    assert len(tables) > 1
+    assert pa.concat_tables(tables)["a"].to_pylist() == [1 if row % 3 else None for row in range(300)]

@@ -1,0 +1,302 @@
+"""`value_format` in the consumers, the range readers and the command line, with an external registry."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import ssl
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import trustme
+
+import rayqueue
+from rayqueue import TopicPartition, aio, errors
+from rayqueue.testing import wait_until
+from tests.acceptance.cli_support import Cli
+from tests.acceptance.support import TIMEOUT, Env, take, unique_name
+from tests.acceptance.tiering_support import TIERED, wait_until_only_remote
+from tests.decoding.external_registry import ExternalRegistry
+from tests.decoding.support import encode_avro, frame, record
+
+OLD, NEW = record(n="int"), record(n="long", city=("string", {"default": "Oslo"}))
+BAD = b"not framed"
+
+
+class Orders:
+    """A topic with Avro values, and the settings that decode it."""
+
+    def __init__(self, env: Env, registry: ExternalRegistry, partitions: int = 1, **options: Any) -> None:
+        self.topic = env.topic(partitions, **options)
+        self.settings = {"value_format": "registry", "schema_registry_url": registry.url}
+        self._env, self._registry, self._ids = env, registry, dict[str, int]()
+
+    def write(self, *values: int | dict[str, Any] | bytes | None, partition: int = 0) -> Orders:
+        """Writes a number with the schema `OLD`, and a dict with `NEW`."""
+        column = pa.array([self._encode(value) for value in values], pa.binary())
+        keys = [b"k%d" % index for index in range(len(values))]
+        self._env.write_table(self.topic, pa.table({"key": keys, "value": column}), partition=partition)
+        return self
+
+    def _encode(self, value: int | dict[str, Any] | bytes | None) -> bytes | None:
+        if not isinstance(value, int | dict):
+            return value
+        schema, row = (OLD, {"n": value}) if isinstance(value, int) else (NEW, value)
+        if str(schema) not in self._ids:
+            self._ids[str(schema)] = self._registry.register(f"{self.topic}-value", schema)
+        return frame(self._ids[str(schema)], encode_avro(schema, row))
+
+
+@pytest.fixture
+def orders(env: Env, external: ExternalRegistry) -> Orders:
+    return Orders(env, external)
+
+
+@pytest.mark.parametrize("mapped_reads", [True, False])
+def test_consumer_returns_columns_that_grow_with_the_subject(env: Env, orders: Orders, mapped_reads: bool) -> None:
+    consumer = env.consumer(orders.topic, mapped_reads=mapped_reads, **orders.settings)
+    assert consumer.consume_arrow(timeout=0, columns=["offset", "n"]).column_names == ["offset", "n"]
+    orders.write(1, None, 2)
+    first = consumer.consume_arrow(2, TIMEOUT, ["offset", "n", "key", "tombstone"])
+    assert first.to_pydict() == {"offset": [0, 1], "n": [1, None], "key": [b"k0", b"k1"], "tombstone": [False, True]}
+    assert consumer.poll(TIMEOUT).value == {"n": 2}
+
+    orders.write({"n": 2**40, "city": "Rome"}, 3)
+    second = consumer.consume_arrow(timeout=TIMEOUT)
+    assert second.column_names == ["topic", "partition", "offset", "timestamp", "n", "city"]
+    assert second.select(["n", "city"]).to_pydict() == {"n": [2**40, 3], "city": ["Rome", "Oslo"]}
+    assert [message.value for message in env.read(orders.topic, **orders.settings)][:2] == [
+        {"n": 1, "city": "Oslo"},
+        None,
+    ]
+
+
+def test_topics_with_different_columns_come_in_separate_tables(env: Env) -> None:
+    first, second, typed = env.topic(), env.topic(), env.topic(schema=pa.schema({"c": pa.int8()}))
+    for topic, value in [(first, b'{"a": 1}'), (second, b'{"offset": 2}'), (typed, {"c": 3})]:
+        env.default_producer.produce(topic, value).result(TIMEOUT)
+    tables = env.consumer(first, second, typed, value_format="json").iter_batches(stop_at="latest")
+    assert sorted(table.column_names[2:] for table in tables) == [
+        ["_offset", "timestamp", "offset"],
+        ["offset", "timestamp", "a"],
+        ["offset", "timestamp", "c"],
+    ]
+
+
+def test_bad_record_stops_its_partition_after_the_earlier_records(env: Env, orders: Orders) -> None:
+    group = unique_name("g")
+    consumer = env.consumer(orders.write(0, 1, frame(77, b"\0"), 3).topic, group_id=group, **orders.settings)
+    assert [message.value["n"] for message in take(consumer, 2)] == [0, 1]
+    for _ in range(2):
+        with pytest.raises(errors.UndecodableValue) as raised:
+            consumer.consume_arrow(timeout=TIMEOUT)
+        assert (raised.value.topic, raised.value.partition, raised.value.offset) == (orders.topic, 0, 2)
+    assert [one.offset for one in consumer.commit()] == [2]
+    consumer.seek(TopicPartition(orders.topic, 0, 3))
+    assert consumer.poll(TIMEOUT).value == {"n": 3}
+
+
+def test_bad_records_are_rescued_on_request(env: Env, orders: Orders) -> None:
+    unknown = [frame(1000 + number, b"") for number in range(40)]
+    orders.write(0, BAD, *unknown, 1)
+    settings = orders.settings | {"on_bad_value": "rescue"}
+    table = pa.concat_tables(env.consumer(orders.topic, **settings).iter_batches(stop_at="latest"))
+    assert table["rescued_value"].to_pylist() == [None, BAD, *unknown, None]
+    assert (table["n"].drop_null().to_pylist(), table["rescued_error"].null_count) == ([0, 1], 2)
+    assert env.read(orders.topic, **settings)[1].rescued_value == BAD
+
+
+@pytest.mark.parametrize(
+    ("status", "error"),
+    [(503, errors.SchemaRegistryUnavailable), (404, errors.ConfigError), (403, errors.AuthorizationError)],
+)
+def test_failure_of_the_registry_is_not_a_bad_record(
+    env: Env, external: ExternalRegistry, orders: Orders, status: int, error: type[Exception]
+) -> None:
+    external.failure = status
+    consumer = env.consumer(orders.write(0, 1).topic, on_bad_value="rescue", request_timeout_ms=1000, **orders.settings)
+    with pytest.raises(error):
+        consumer.poll(TIMEOUT)
+    external.failure = None
+    assert [(message.value, message.rescued_error) for message in take(consumer, 2)] == [
+        ({"n": 0}, None),
+        ({"n": 1}, None),
+    ]
+
+
+def test_asyncio_consumer_keeps_its_loop_running_during_a_lookup(
+    env: Env, external: ExternalRegistry, orders: Orders
+) -> None:
+    orders.write(5)
+    external.may_respond.clear()
+
+    async def main() -> None:
+        settings = {"bootstrap_servers": env.servers, "auto_offset_reset": "earliest", **orders.settings}
+        async with aio.Consumer(orders.topic, **settings) as consumer:
+            reading = asyncio.create_task(consumer.consume_arrow(timeout=TIMEOUT))
+            assert await asyncio.to_thread(external.has_request.wait, TIMEOUT) and not reading.done()
+            external.may_respond.set()
+            assert (await reading)["n"].to_pylist() == [5]
+
+    asyncio.run(main())
+
+
+def test_registry_with_tls_credentials_and_several_urls(env: Env, tmp_path: Path) -> None:
+    authority, context = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    authority.issue_cert("127.0.0.1").configure_cert(context)
+    authority.configure_trust(context)
+    context.verify_mode = ssl.CERT_REQUIRED
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    authority.issue_cert("reader").private_key_and_cert_chain_pem.write_to_path(tmp_path / "client.pem")
+    with closing(ExternalRegistry(context)) as registry:
+        registry.authorization = f"Basic {base64.b64encode(b'ann:p@ss').decode()}"
+        topic = Orders(env, registry).write(1).topic
+        settings = {
+            "value.format": "registry",
+            "schema.registry.url": f"http://127.0.0.1:1, {registry.url}",
+            "schema.registry.ssl.ca.location": tmp_path / "ca.pem",
+            "schema.registry.ssl.certificate.location": tmp_path / "client.pem",
+        }
+        with pytest.raises(errors.AuthenticationError):
+            env.read(topic, **settings)
+        assert env.read(topic, basic_auth_user_info="ann:p@ss", **settings)[0].value == {"n": 1}
+        settings["schema.registry.url"] = registry.url.replace("//", "//ann:p%40ss@")
+        assert env.read(topic, **settings)[0].value == {"n": 1}
+        del settings["schema.registry.ssl.ca.location"]
+        with pytest.raises(errors.SchemaRegistryUnavailable) as raised:
+            env.read(topic, request_timeout_ms=1000, **settings)
+        assert "p%40ss" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"value_format": "avro"},
+        {"on_bad_value": "rescue"},
+        {"value_format": "json", "value_deserializer": "json"},
+        {"value_format": "json", "value_schema": {"a": "int"}},
+        {"value_format": "registry", "schema_registry_url": "file:///etc/passwd"},
+        {"value_format": "registry", "basic_auth_user_info": "a:b"},
+    ],
+)
+def test_invalid_settings_are_rejected(env: Env, settings: dict[str, Any]) -> None:
+    with pytest.raises(errors.ConfigError):
+        env.consumer(**settings)
+
+
+def test_share_consumer_counts_deliveries_only_for_the_bad_record(
+    env: Env, external: ExternalRegistry, orders: Orders
+) -> None:
+    group, dead_letters = unique_name("g"), env.topic(config={"errors.deadletterqueue.group.enable": True})
+    config = {"share.auto.offset.reset": "earliest", "share.delivery.count.limit": 2}
+    env.admin.alter_group_config(group, config | {"errors.deadletterqueue.topic.name": dead_letters})
+    orders.write(0, BAD, {"n": 2, "city": "Rome"})
+    external.failure = 500
+    with rayqueue.ShareConsumer(
+        orders.topic, group_id=group, bootstrap_servers=env.servers, **orders.settings
+    ) as consumer:
+        wait_until(lambda: not consumer.consume_arrow(timeout=0.1).num_rows and external.has_request.is_set(), TIMEOUT)
+        external.failure = None
+        rows, failures = [], []
+        while len(rows) < 2 or len(failures) < 2:
+            try:
+                table = consumer.consume_arrow(timeout=TIMEOUT)
+            except errors.UndecodableValue as error:
+                failures.append(error.offset)
+            else:
+                rows += table.select(["delivery_count", "n", "city"]).to_pylist()
+                consumer.acknowledge(table)
+        orders.write(3)
+        assert consumer.poll(TIMEOUT).value == {"n": 3, "city": "Oslo"}
+    assert sorted(tuple(row.values()) for row in rows) == [(1, 0, "Oslo"), (1, 2, "Rome")]
+    assert failures == [1, 1]
+    assert len(wait_until(lambda: env.read(dead_letters), TIMEOUT)) == 1
+
+
+def test_range_has_one_schema_and_reports_a_field_that_the_sample_lacks(env: Env) -> None:
+    topic, settings = env.topic(), {"value_format": "json", "bootstrap_servers": env.servers}
+    values = [b'{"a": 1}'] * 600 + [b'{"a": 1, "rare": 1}'] + [b'{"a": 1}'] * 600 + [b'{"a": 0.5, "late": true}']
+    env.write_table(topic, pa.table({"value": values}))
+    with rayqueue.train_iterator(topic, 600, **settings) as iterator:
+        batches = iter(iterator)
+        assert next(batches).select([4, 5]).schema == pa.schema({"a": pa.float64(), "late": pa.bool_()})
+        with pytest.raises(errors.UndecodableValue) as raised:
+            next(batches)
+    assert raised.value.offset == 600
+    (batch,) = rayqueue.train_iterator(topic, 2000, value_schema=pa.schema({"rare": pa.int8()}), **settings)
+    assert batch["rare"].drop_null().to_pylist() == [1]
+
+
+def test_history_in_the_object_store_is_decoded(env: Env, external: ExternalRegistry) -> None:
+    orders = Orders(env, external, config=TIERED).write(0, BAD, {"n": 2, "city": "Rome"})
+    wait_until_only_remote(env, orders.topic)
+    settings = {"bootstrap_servers": env.servers, "on_bad_value": "rescue", **orders.settings}
+    (table,) = rayqueue.train_iterator(orders.topic, columns=["offset", "city", "key", "rescued_value"], **settings)
+    assert table.to_pydict() == {
+        "offset": [0, 1, 2],
+        "city": ["Oslo", None, "Rome"],
+        "key": [b"k0", b"k1", b"k2"],
+        "rescued_value": [None, BAD, None],
+    }
+
+
+def test_command_line_prints_and_exports_columns(
+    env: Env, external: ExternalRegistry, orders: Orders, tmp_path: Path
+) -> None:
+    cli, topic = Cli(env.servers), orders.write(1, BAD).topic
+    command = ["topic", "consume", topic, "-e", "--value-format", "registry", "--schema-registry-url", external.url]
+    assert cli.lines(*command, status=1) == ['{"n":1}']
+    command += ["--on-bad-value", "rescue"]
+    assert cli.lines(*command) == ['{"n":1}', BAD.decode()]
+    assert [json.loads(line)["key"] for line in cli.lines(*command, "--json")] == ["k0", "k1"]
+    cli(*command, "--output-file", tmp_path / "orders.parquet")
+    assert pq.read_table(tmp_path / "orders.parquet")["n"].to_pylist() == [1, None]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+@pytest.mark.usefixtures("ray_connection")
+class TestOnRay:
+    def test_all_tasks_of_a_dataset_have_one_schema(self, env: Env, external: ExternalRegistry) -> None:
+        orders = Orders(env, external, 2).write(*range(1000)).write({"n": 2**40, "city": "Rome"}, None, partition=1)
+        settings = {"bootstrap_servers": env.servers, **orders.settings}
+        dataset = rayqueue.read_topic(orders.topic, override_num_blocks=2, **settings)
+        external.register(f"{orders.topic}-value", record(n="long", later=["null", "int"]))
+        assert (dataset.count(), dataset.schema().names[4:]) == (1002, ["n", "city"])
+        blocks = list(dataset.iter_batches(batch_size=None, batch_format="pyarrow"))
+        assert {block.schema for block in blocks} == {dataset.schema().base_schema}
+        assert dataset.sum("n") == sum(range(1000)) + 2**40
+
+        orders.write(BAD, partition=1)
+        with pytest.raises(errors.UndecodableValue) as raised:
+            rayqueue.read_topic(orders.topic, **settings).materialize()
+        assert (raised.value.partition, raised.value.offset) == (1, 2)
+        columns = ["city", "rescued_value"]
+        stream = rayqueue.stream_topic(
+            orders.topic, unique_name("g"), "available_now", columns, on_bad_value="rescue", **settings
+        )
+        rows = [row for dataset in stream for row in dataset.take_all()]
+        assert len(rows) == 1003 and {"city": None, "rescued_value": BAD} in rows
+
+    def test_stage_sends_a_bad_record_to_its_dead_letters_or_stops(self, env: Env, orders: Orders) -> None:
+        target, dead_letters = env.topic(schema=pa.schema({"n": pa.int64()})), env.topic()
+        options = {"num_cpus": 0, "bootstrap_servers": env.servers, "group_id": unique_name("g"), **orders.settings}
+        orders.write(0, BAD, 2, BAD)
+        with pytest.raises(errors.StageFailed):
+            rayqueue.map_topic(lambda table: table.select(["n"]), orders.topic, target, **options).wait(120)
+        assert [message.value["n"] for message in env.read(target)] == [0]
+
+        options |= {"dead_letter_topic": dead_letters, "columns": ["key", "n"]}
+        stage = rayqueue.map_topic(lambda table: table.drop_columns("key"), orders.topic, target, **options)
+        try:
+            wait_until(lambda: len(env.read(dead_letters)) == 2, 120)
+        finally:
+            stage.stop()
+        assert [message.value["n"] for message in env.read(target)] == [0, 2]
+        assert [message.value for message in env.read(dead_letters)] == [BAD, BAD]
+        assert env.consumer(group_id=options["group_id"]).committed(TopicPartition(orders.topic, 0)) == 4
