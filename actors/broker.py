@@ -39,6 +39,7 @@ from rayqueue.server.coordination.metadata import ClusterState, Record, describe
 from rayqueue.server.data_files import read_json, write_json
 from rayqueue.server.kafka.handlers import serve_kafka_clients
 from rayqueue.server.options import BrokerOptions
+from rayqueue.server.registry.reader import RegistryReader
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from rayqueue.server.tiering.manager import RemoteLogManager
 from rayqueue.server.tunnels import TunnelService
@@ -93,6 +94,7 @@ class Broker(BrokerActor):
         self._cluster = ClusterService(self)
         self._health = HealthService(self)
         self._tunnels = TunnelService(self)
+        self._registry_reader = RegistryReader(self)
         self._tiering: RemoteLogManager | None = None
         self.server.register(DESCRIBE_HEALTH, self._handle_describe_health)
         self.server.register_with_caller(rpc.METADATA, self._handle_metadata)

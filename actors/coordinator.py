@@ -48,7 +48,7 @@ from rayqueue.net.framing import Buffer
 from rayqueue.net.server import ServerConnection
 from rayqueue.net.tls import load_contexts
 from rayqueue.protocol import controller as rpc
-from rayqueue.protocol import security, tiering
+from rayqueue.protocol import registry, security, tiering
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.health import ControllerReport, ProcessReport
 from rayqueue.server.address_book import AddressBook
@@ -136,6 +136,12 @@ COMMAND_APIS: tuple[Api[Any, Any], ...] = (
     tiering.COMMIT_REMOTE_LOG,
     tiering.FINISH_REMOTE_DELETION,
     tiering.ATTACH_TOPIC,
+    registry.SYNC_REGISTRY,
+    registry.REGISTER_SCHEMA,
+    registry.DELETE_VERSIONS,
+    registry.SET_COMPATIBILITY,
+    registry.SET_MODE,
+    registry.RESTORE_SCHEMAS,
 )
 
 

@@ -32,6 +32,7 @@ from rayqueue.client.admin.restores import RestoredPartition, TopicRestore
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.admin.subjects import SubjectDescription, SubjectSummary, SubjectVersionDescription
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import PartitionLike, PartitionMap
 from rayqueue.client.network.drivers import BlockingDriver
@@ -40,6 +41,7 @@ from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
+from rayqueue.registry.schemas import ResolvedSchema
 from rayqueue.security.acls import Acl
 from rayqueue.types import TopicPartition
 
@@ -56,9 +58,13 @@ __all__ = [
     "QueueDescription",
     "QuotaDescription",
     "ResendResult",
+    "ResolvedSchema",
     "RestoredPartition",
     "SchemaVersion",
     "StageDescription",
+    "SubjectDescription",
+    "SubjectSummary",
+    "SubjectVersionDescription",
     "TopicDescription",
     "TopicRestore",
     "TransactionDescription",
@@ -492,6 +498,37 @@ class AdminClient:
             OffsetOutOfRange: An offset is beyond the end of its partition. The other partitions may have been changed.
         """
         return self._run(AdminCore.delete_records, _evaluated(offsets))
+
+    # The schema registry
+
+    def list_subjects(self) -> list[SubjectSummary]:
+        """Returns the subjects of the schema registry that you may read, in the order of their names."""
+        return self._run(AdminCore.list_subjects)
+
+    def describe_subject(self, subject: str, deleted: bool = False) -> SubjectDescription:
+        """Returns a subject of the schema registry with its versions.
+
+        Args:
+            subject: The name of the subject. The values of the topic `orders` usually have the subject `orders-value`.
+            deleted: Whether to include the versions that have been deleted, but not permanently.
+
+        Raises:
+            SubjectNotFound: The subject has no such versions.
+        """
+        return self._run(AdminCore.describe_subject, subject, deleted)
+
+    def get_schema(self, schema_id: int, as_source: bool = False) -> ResolvedSchema:
+        """Returns a schema of the schema registry, with all the schemas that it refers to.
+
+        Args:
+            schema_id: The id, which is in bytes 1 to 4 of a record from one of Confluent's serializers.
+            as_source: Whether a Protobuf schema is returned as `.proto` source. The default is a
+                `FileDescriptorProto` in base64, which needs no compiler.
+
+        Raises:
+            SchemaNotFound: The registry has no schema with this id.
+        """
+        return self._run(AdminCore.get_schema, schema_id, as_source)
 
     # Brokers and leaders
 

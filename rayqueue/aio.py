@@ -43,6 +43,7 @@ from rayqueue.client.admin.restores import TopicRestore
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.admin.subjects import SubjectDescription, SubjectSummary
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import (
     PartitionLike,
@@ -83,6 +84,7 @@ from rayqueue.config.clients import AdminConfig, ConsumerConfig, ShareConsumerCo
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.health.status import ClusterStatus
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
+from rayqueue.registry.schemas import ResolvedSchema
 from rayqueue.security.acls import Acl
 from rayqueue.types import ConsumerGroupMetadata, RecordMetadata, TopicPartition, Watermarks
 
@@ -306,6 +308,20 @@ class AdminClient:
     async def delete_records(self, offsets: PartitionMap[int] | Iterable[PartitionLike]) -> dict[TopicPartition, int]:
         """Deletes all records before the given offsets. See `rayqueue.AdminClient.delete_records`."""
         return await self._run(AdminCore.delete_records, offsets)
+
+    # The schema registry
+
+    async def list_subjects(self) -> list[SubjectSummary]:
+        """Returns the subjects of the schema registry. See `rayqueue.AdminClient.list_subjects`."""
+        return await self._run(AdminCore.list_subjects)
+
+    async def describe_subject(self, subject: str, deleted: bool = False) -> SubjectDescription:
+        """Returns a subject with its versions. See `rayqueue.AdminClient.describe_subject`."""
+        return await self._run(AdminCore.describe_subject, subject, deleted)
+
+    async def get_schema(self, schema_id: int, as_source: bool = False) -> ResolvedSchema:
+        """Returns a schema with its references. See `rayqueue.AdminClient.get_schema`."""
+        return await self._run(AdminCore.get_schema, schema_id, as_source)
 
     # Brokers and leaders
 

@@ -223,6 +223,31 @@ class SubjectVersionNotFound(SchemaRegistryError):
     code = 1104
 
 
+class SchemaConflict(SchemaRegistryError):
+    """An imported or restored schema has an id or a version that stands for another schema. Nothing was changed."""
+
+    code = 1105
+
+
+class SchemaInUse(SchemaRegistryError):
+    """A version of a subject cannot be deleted, because another schema refers to it."""
+
+    code = 1106
+
+
+class SchemaOperationNotPermitted(SchemaRegistryError):
+    """The mode of a subject, or a limit of the schema registry, does not allow the change."""
+
+    code = 1107
+
+
+class SubjectChanged(SchemaRegistryError):
+    """A subject has changed while a broker checked a new version. This error is internal to the cluster. Retriable."""
+
+    code = 1108
+    retriable = True
+
+
 class SerializationError(RayQueueError, TypeError):
     """A key or value could not be serialized or deserialized."""
 

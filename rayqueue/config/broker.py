@@ -429,6 +429,12 @@ class BrokerConfig(Config, kind="broker"):
         "Maximum rate at which compaction reads and writes in each replica actor, in bytes per second.",
     )
     max_partitions: int = setting(100_000, integer(1), "Maximum number of partitions in the cluster.")
+    schema_registry_max_bytes: int = setting(
+        16 * 1024 * 1024,
+        byte_size(0, 128 << 20),
+        "Maximum size of all schemas in the schema registry, in bytes. Every process of the cluster keeps them in "
+        "memory. With 0, the registry accepts no new schemas.",
+    )
     remote_storage_uri: str | None = setting(
         None,
         optional(storage_uri),

@@ -93,9 +93,13 @@ class Authorizer:
         if operation is Operation.CREATE and kind is ResourceType.TOPIC:
             return self._is_allowed(user, host, operation, ResourceType.CLUSTER, CLUSTER_NAME)
         if operation is Operation.IDEMPOTENT_WRITE:
-            names = (name for index in self._indexes_of(user, ResourceType.TOPIC) for _, name in index.by_pattern)
-            return any(self._is_allowed(user, host, Operation.WRITE, ResourceType.TOPIC, name) for name in names)
+            return self.authorize_any_topic(user, host, Operation.WRITE)
         return False
+
+    def authorize_any_topic(self, user: str, host: str | None, operation: Operation) -> bool:
+        """Returns whether there is a name of a topic on which a user may perform an operation."""
+        names = (name for index in self._indexes_of(user, ResourceType.TOPIC) for _, name in index.by_pattern)
+        return any(self._is_allowed(user, host, operation, ResourceType.TOPIC, name) for name in names)
 
     def _is_allowed(self, user: str, host: str | None, operation: Operation, kind: ResourceType, name: str) -> bool:
         is_allowed = False

@@ -94,6 +94,10 @@ class Caller:
         resolved = metadata.topic_name(name) if isinstance(name, bytes) else name
         return resolved is not None and metadata.authorizer.authorize(self.user, self.host, operation, kind, resolved)
 
+    def may_on_any_topic(self, operation: Operation) -> bool:
+        """Returns whether the user may perform an operation on at least one topic, which need not exist."""
+        return self._metadata().authorizer.authorize_any_topic(self.user, self.host, operation)
+
     def require(self, operation: Operation, kind: ResourceType, name: str | bytes = CLUSTER_NAME) -> None:
         """Checks an action of a request. It accepts the id of a deleted topic, which the handler then reports.
 
@@ -138,9 +142,12 @@ class Caller:
             if topic is None:
                 raise UnresolvedTopicId(f"This process does not know the topic id {topic_id.hex()}.")
             name = topic if self.may(Operation.DESCRIBE, kind, topic) else topic_id.hex()
-        error = _ERRORS[kind](describe_denial(self.user, operation, kind, name))
+        raise self.record_denial(_ERRORS[kind](describe_denial(self.user, operation, kind, name)))
+
+    def record_denial(self, error: AuthorizationError) -> AuthorizationError:
+        """Adds a denied request to the audit log, and returns its error."""
         self._on_denied(error)
-        raise error
+        return error
 
 
 def describe_denial(user: str | None, operation: Operation, kind: ResourceType, name: str) -> str:

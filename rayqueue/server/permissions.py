@@ -14,7 +14,18 @@ from msgspec.structs import replace
 from rayqueue.config.group import DEAD_LETTER_SETTING
 from rayqueue.config.names import INTERNAL_TOPICS, dead_letter_queue_name
 from rayqueue.net.access import Permission
-from rayqueue.protocol import controller, groups, health, replica, security, share, tiering, transactions, tunnels
+from rayqueue.protocol import (
+    controller,
+    groups,
+    health,
+    registry,
+    replica,
+    security,
+    share,
+    tiering,
+    transactions,
+    tunnels,
+)
 from rayqueue.protocol.api import Api
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action, Caller
@@ -301,6 +312,10 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     controller.ALTER_SCHEMA: Permission(_named_topic(ALTER), audit=_fields("name", "base_version", "validate_only")),
     controller.ALTER_CONFIG: Permission(_named_topic(ALTER_CONFIGS), audit=_setting_names("name")),
     tiering.RESTORE_TOPIC: Permission(_restore_topic, audit=_fields("name")),
+    # The schema registry. The handlers apply the rules of `server.registry.access`.
+    registry.GET_SCHEMA: Permission(_nothing),
+    registry.LIST_SUBJECTS: Permission(_nothing),
+    registry.DESCRIBE_SUBJECT: Permission(_nothing),
     # Records. A request can be for several topics, so `ReplicaManager` checks each batch, and `ConsumerSession` checks
     # each subscription. The handler of SHARE_MEMORY offers a user no memory.
     replica.PRODUCE: Permission(_nothing),

@@ -103,6 +103,8 @@ class Builder:
             return "127.0.0.1"
         if path[-1] == "principal":
             return f"User:unknown-{number}"
+        if path[-1] == "subject":
+            return f"{self.target.topic}-value"
         if number or self.api_name == "DeleteTopics":
             return f"unknown-{number}"
         if "transactional_id" in path[-1]:

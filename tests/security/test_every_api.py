@@ -77,6 +77,8 @@ NEEDS = {
     **dict.fromkeys(["DescribeClusterConfig", "ListConfigResources"], ("describe_configs cluster",)),
     **dict.fromkeys(["DescribeQuotas", "DescribeClientQuotas"], ("describe_configs cluster",)),
     **dict.fromkeys(["AlterClusterConfig", "AlterQuota", "AlterClientQuotas"], ("alter_configs cluster",)),
+    **dict.fromkeys(["GetSchema", "ListSubjects"], ()),  # `tests/registry/test_security.py` checks their results.
+    "DescribeSubject": ["describe topic"],
     "RestoreTopic": ["alter cluster", "create topic"],
     **dict.fromkeys(["ElectLeaders", "ReassignPartitions", "AlterPartitionReassignments"], ("alter cluster",)),
     **dict.fromkeys(["WriteTxnMarkers", "CreateAcls", "DeleteAcls"], ("alter cluster",)),

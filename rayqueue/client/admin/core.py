@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, TypeVar
 import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.admin import descriptions, queues, settings, stages, transactions
+from rayqueue.client.admin import descriptions, queues, settings, stages, subjects, transactions
 from rayqueue.client.admin.descriptions import (
     INTERNAL_PREFIX,
     ClusterDescription,
@@ -101,7 +101,7 @@ from rayqueue.format.schemas import (
 )
 from rayqueue.health.model import HealthModel
 from rayqueue.health.status import ClusterStatus
-from rayqueue.protocol import security
+from rayqueue.protocol import registry, security
 from rayqueue.protocol import transactions as transaction_rpc
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import (
@@ -181,6 +181,8 @@ from rayqueue.protocol.share import (
     StartOffset,
 )
 from rayqueue.protocol.tiering import RESTORE_TOPIC, RestoreTopicRequest
+from rayqueue.registry.schemas import ResolvedSchema
+from rayqueue.registry.subjects import resolve
 from rayqueue.security.acls import Acl, AclFilter, check_user_name
 from rayqueue.security.quotas import QuotaEntity, QuotaType, check_limit
 from rayqueue.security.scram import SALT_BYTES, ScramCredential, ScramMechanism
@@ -918,6 +920,26 @@ class AdminCore:
         response = await self._ask_coordinator(security.DESCRIBE_QUOTAS, security.DescribeQuotasRequest())
         quotas = (descriptions.describe_quota(*quota) for quota in response.quotas)
         return sorted(quotas, key=lambda quota: (quota.user or "", quota.client_id or ""))
+
+    # The schema registry
+
+    async def list_subjects(self) -> list[subjects.SubjectSummary]:
+        response = await self._ask_registry(registry.LIST_SUBJECTS, Empty())
+        return [subjects.summarize_subject(info) for info in response.subjects]
+
+    async def describe_subject(self, subject: str, deleted: bool = False) -> subjects.SubjectDescription:
+        request = registry.DescribeSubjectRequest(check_text(subject, "The subject"), bool(deleted))
+        return subjects.describe_subject(await self._ask_registry(registry.DESCRIBE_SUBJECT, request))
+
+    async def get_schema(self, schema_id: int, as_source: bool = False) -> ResolvedSchema:
+        number = as_int64(schema_id)
+        if number is None:
+            raise ConfigError(f"A schema id must be an integer, not {schema_id!r}.")
+        response = await self._ask_registry(registry.GET_SCHEMA, registry.GetSchemaRequest(number, bool(as_source)))
+        return resolve(response.schemas)[number]
+
+    async def _ask_registry(self, api: Api[Any, T], request: Any) -> T:
+        return await self._bounded(self._metadata.call_broker(api, request))
 
     # Requests to coordinators
 

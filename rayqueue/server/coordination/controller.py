@@ -34,6 +34,7 @@ from rayqueue.errors import (
     RequestTimeout,
 )
 from rayqueue.protocol import controller as messages
+from rayqueue.protocol import registry as registry_messages
 from rayqueue.protocol import security as security_messages
 from rayqueue.protocol import tiering as tiering_messages
 from rayqueue.protocol.api import Empty
@@ -45,6 +46,7 @@ from rayqueue.server.coordination import (
     partitions,
     queues,
     recovery,
+    registry,
     security,
     settings,
     tiering,
@@ -217,6 +219,12 @@ COMMANDS: dict[type, _Handler] = {
     security_messages.DescribeAclsRequest: _with_state(security.describe_acls),
     security_messages.AlterQuotaRequest: _with_state(security.alter_quota),
     security_messages.DescribeQuotasRequest: _with_state(security.describe_quotas),
+    registry_messages.SyncRegistryRequest: _with_state(registry.sync_registry),
+    registry_messages.RegisterSchemaRequest: _with_state(registry.register_schema),
+    registry_messages.DeleteVersionsRequest: _with_state(registry.delete_versions),
+    registry_messages.SetCompatibilityRequest: _with_state(registry.set_compatibility),
+    registry_messages.SetModeRequest: _with_state(registry.set_mode),
+    registry_messages.RestoreSchemasRequest: _with_state(registry.restore_schemas),
     messages.DescribeClusterConfigRequest: _with_state(settings.describe_cluster_config),
     messages.AlterClusterConfigRequest: _with_state(settings.alter_cluster_config),
     settings.StartSettings: _with_state(settings.start_running_cluster),

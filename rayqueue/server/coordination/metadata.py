@@ -37,6 +37,7 @@ from rayqueue.protocol.controller import (
     TopicInfo,
 )
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
+from rayqueue.registry.subjects import Registry, StoredSchema, SubjectSettings, SubjectVersion
 from rayqueue.security.acls import Acl, PermissionType
 from rayqueue.security.authorizer import Authorizer
 from rayqueue.security.quotas import QuotaEntity, QuotaType
@@ -288,6 +289,39 @@ class QuotaRecord(_Record, frozen=True, tag=43):
     limits: dict[QuotaType, float]
 
 
+class RegistrySchemaRecord(_Record, frozen=True, tag=50):
+    """Adds a schema to the schema registry. Its first version is in the same command."""
+
+    schema_id: int
+    schema: StoredSchema
+
+
+class SubjectVersionRecord(_Record, frozen=True, tag=51):
+    """Adds a version to a subject of the schema registry, or marks it as deleted."""
+
+    version: SubjectVersion
+
+
+class RemoveSubjectVersionRecord(_Record, frozen=True, tag=52):
+    """Deletes a version permanently, and its schema unless another version has it."""
+
+    subject: str
+    version: int
+
+
+class SubjectSettingsRecord(_Record, frozen=True, tag=53):
+    """Replaces the settings of a subject, or the defaults of the schema registry."""
+
+    subject: str
+    settings: SubjectSettings
+
+
+class RegistryIdsRecord(_Record, frozen=True, tag=54):
+    """Records that the schema ids below `next_id` may be in use, even if the registry does not have them."""
+
+    next_id: int
+
+
 class RemoteLogRecord(_Record, frozen=True, tag=32):
     """Gives a topic a directory in the object store, or ends its tiering if `uri` is "".
 
@@ -494,6 +528,11 @@ Record = (
     | RemoveUserRecord
     | AclRecord
     | QuotaRecord
+    | RegistrySchemaRecord
+    | SubjectVersionRecord
+    | RemoveSubjectVersionRecord
+    | SubjectSettingsRecord
+    | RegistryIdsRecord
     | RemoteLogRecord
     | RemotePointerRecord
     | RemoteDeletionRecord
@@ -665,6 +704,7 @@ class ClusterState:
         quotas: The limits of each entity that has any.
         revocations: The number of replayed records that can take a permission away. It is not a part of a snapshot.
         quota_changes: The same for the records that change a quota.
+        registry: The schema registry.
         remote_logs: The directory of each tiered topic, by topic id.
         remote_deletions: The directories whose files have not been deleted yet, by their location.
         lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
@@ -702,6 +742,7 @@ class ClusterState:
         self.quotas: dict[QuotaEntity, dict[QuotaType, float]] = {}
         self.revocations = 0
         self.quota_changes = 0
+        self.registry = Registry()
         self.remote_logs: dict[bytes, RemoteLogRecord] = {}
         self.remote_deletions: dict[str, RemoteDeletionRecord] = {}
         self.lowered_min_isr: dict[bytes, LoweredMinIsrRecord] = {}
@@ -794,6 +835,16 @@ class ClusterState:
                 if record.limits:
                     self.quotas[record.entity] = record.limits
                 self.quota_changes += 1
+            case RegistrySchemaRecord():
+                self.registry.add_schema(record.schema_id, record.schema)
+            case SubjectVersionRecord():
+                self.registry.put_version(record.version)
+            case RemoveSubjectVersionRecord():
+                self.registry.remove_version(record.subject, record.version)
+            case SubjectSettingsRecord():
+                self.registry.put_settings(record.subject, record.settings)
+            case RegistryIdsRecord():
+                self.registry.next_id = max(self.registry.next_id, record.next_id)
             case RemoteLogRecord():
                 self._created_topic(record.topic_id).remote_pointers.clear()
                 self.remote_logs.pop(record.topic_id, None)
@@ -927,6 +978,12 @@ class ClusterState:
         records += [UserRecord(*user) for user in self.users.items()]
         records += [AclRecord(acl) for acl in self.authorizer.acls]
         records += [QuotaRecord(*quota) for quota in self.quotas.items()]
+        records += [RegistrySchemaRecord(*schema) for schema in self.registry.schemas.items()]
+        for versions in self.registry.subjects.values():
+            records += map(SubjectVersionRecord, versions.values())
+        records += [SubjectSettingsRecord(*settings) for settings in self.registry.settings.items()]
+        if self.registry.next_id > 1:
+            records.append(RegistryIdsRecord(self.registry.next_id))
         records += self.lowered_min_isr.values()
         if self.size:
             records.append(ClusterSizeRecord(self.size))

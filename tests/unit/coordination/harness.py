@@ -72,6 +72,8 @@ def dump(state: ClusterState) -> dict[str, Any]:
     derived = ("sessions", "descriptions", "revocations", "quota_changes")
     replayed = {name: value for name, value in vars(state).items() if name not in derived}
     replayed["authorizer"] = list(state.authorizer.acls)
+    registry = state.registry
+    replayed["registry"] = registry.schemas, registry.subjects, registry.settings, registry.next_id, registry.size
     replayed["replica_counts"] = set((+state.replica_counts).items())
     return {name: repr(sorted(value) if isinstance(value, set) else value) for name, value in replayed.items()}
 

@@ -19,7 +19,7 @@ from rayqueue.errors import (
     RequestTimeout,
     UnsupportedVersion,
 )
-from rayqueue.protocol import security
+from rayqueue.protocol import registry, security
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
@@ -40,6 +40,8 @@ from rayqueue.protocol.controller import (
     RegisterReplicaActor,
     TopicsResponse,
 )
+from rayqueue.registry.schemas import SchemaType
+from rayqueue.registry.subjects import Compatibility, StoredSchema
 from rayqueue.security.acls import Acl, AclFilter
 from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.server.coordination.brokers import RetireCoordinators, SessionTimeouts
@@ -55,6 +57,7 @@ from rayqueue.server.coordination.metadata import (
     RemoteDeletionRecord,
     RemoteLogRecord,
     RemotePointerRecord,
+    RemoveSubjectVersionRecord,
     RemoveUserRecord,
     SchemaRecord,
     UnregisterCoordinatorRecord,
@@ -425,6 +428,14 @@ def change_topics(harness: Harness, request: object) -> None:
     assert isinstance(harness.responses[call], TopicsResponse)
 
 
+def change_registry(harness: Harness, subject: str, number: int) -> None:
+    schema = StoredSchema(SchemaType.AVRO, f"text{number % 5}", "", (), b"%d" % (number % 5), "guid")
+    harness.send(registry.SetCompatibilityRequest(subject, Compatibility.FULL if number % 3 else None))
+    harness.send(registry.RegisterSchemaRequest(subject, schema, harness.state.registry.digest_of_check(subject, ())))
+    for is_permanent in (True, False):
+        harness.send(registry.DeleteVersionsRequest(subject, [1, 3], is_permanent))
+
+
 def random_cluster(seed: int, steps: int = 40) -> Harness:
     """Returns a cluster with a random history of all kinds of changes."""
     rng = random.Random(seed)
@@ -453,6 +464,7 @@ def random_cluster(seed: int, steps: int = 40) -> Harness:
                 harness.send(security.AlterQuotaRequest(QuotaEntity(user), {QuotaType.FETCH: number % 4 * 1.0 or None}))
                 harness.send(security.DeleteUserRequest(other))
                 harness.send(security.DeleteAclsRequest(AclFilter(other)))
+                change_registry(harness, f"s{number % 2}", number)
             case 4 if names:
                 change_topics(harness, DeleteTopicsRequest([rng.choice(names)]))
             case 5 if names:
@@ -515,6 +527,7 @@ def test_random_snapshots_cover_every_record_type() -> None:
     # A snapshot has the schema changes of a topic in its TopicRecord.
     kinds: set[type] = {UnregisterCoordinatorRecord, LoweredMinIsrRecord, RemoveUserRecord, SchemaRecord}
     kinds |= {RemoteLogRecord, RemotePointerRecord, RemoteDeletionRecord}  # test_tiering covers these.
+    kinds.add(RemoveSubjectVersionRecord)
     for seed in range(25):
         kinds |= {type(record) for record in random_cluster(seed).state.snapshot_records()}
     assert {kind.__name__ for kind in get_args(Record)} == {kind.__name__ for kind in kinds}

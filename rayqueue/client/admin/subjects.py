@@ -1,0 +1,85 @@
+"""The results of `AdminClient.list_subjects` and `AdminClient.describe_subject`."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from rayqueue.protocol.registry import DescribeSubjectResponse, SubjectInfo
+
+
+@dataclass(frozen=True)
+class SubjectSummary:
+    """A subject of the schema registry.
+
+    Attributes:
+        subject: The name of the subject, such as `"orders-value"`.
+        schema_type: The type of its latest version: `"AVRO"`, `"PROTOBUF"` or `"JSON"`.
+        latest_version: The number of that version.
+        latest_id: The id of that version's schema.
+        version_count: The number of versions.
+        compatibility: The level that a new version must meet, such as `"BACKWARD"`.
+        mode: `"READWRITE"`, `"READONLY"` or `"IMPORT"`.
+    """
+
+    subject: str
+    schema_type: str
+    latest_version: int
+    latest_id: int
+    version_count: int
+    compatibility: str
+    mode: str
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
+
+
+@dataclass(frozen=True)
+class SubjectVersionDescription:
+    """A version of a subject.
+
+    Attributes:
+        version: The number of the version.
+        schema_id: The id of its schema, which records carry. Pass it to `AdminClient.get_schema`.
+        schema_type: `"AVRO"`, `"PROTOBUF"` or `"JSON"`.
+        is_deleted: Whether the version has been deleted, but not permanently.
+    """
+
+    version: int
+    schema_id: int
+    schema_type: str
+    is_deleted: bool
+
+
+@dataclass(frozen=True)
+class SubjectDescription(SubjectSummary):
+    """A `SubjectSummary` with the subject's versions.
+
+    Attributes:
+        versions: The versions in ascending order.
+    """
+
+    versions: list[SubjectVersionDescription]
+
+
+def summarize_subject(info: SubjectInfo) -> SubjectSummary:
+    """Converts an entry of a broker's response."""
+    return SubjectSummary(
+        subject=info.subject,
+        schema_type=info.schema_type.value,
+        latest_version=info.latest_version,
+        latest_id=info.latest_id,
+        version_count=info.version_count,
+        compatibility=info.compatibility.value,
+        mode=info.mode.value,
+    )
+
+
+def describe_subject(response: DescribeSubjectResponse) -> SubjectDescription:
+    """Converts a broker's response."""
+    versions = [
+        SubjectVersionDescription(one.version, one.schema_id, schema_type.value, one.is_deleted)
+        for one, schema_type in response.versions
+    ]
+    return SubjectDescription(**summarize_subject(response.info).to_dict(), versions=versions)
