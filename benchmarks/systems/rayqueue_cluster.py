@@ -51,10 +51,13 @@ class RayqueueSystem(System):
 
     Attributes:
         connection: The keyword arguments with which any rayqueue client connects.
+        schema_registry: The settings with which confluent-kafka's client connects to the cluster's schema registry.
     """
 
     def __init__(self, cluster: Cluster, admin: rayqueue.AdminClient, nodes: list[Node], brokers: int) -> None:
         self.connection: dict[str, Any] = {"bootstrap_servers": cluster.bootstrap_servers, "token": cluster.token}
+        credentials = {} if cluster.token is None else {"basic.auth.user.info": f"token:{cluster.token}"}
+        self.schema_registry = {"url": cluster.schema_registry_url, **credentials}
         clients = RayqueueClients(self.connection, mapped_reads=brokers == 1)
         super().__init__(RAYQUEUE, brokers, clients, KafkaClients(cluster.bootstrap_servers, cluster.token))
         self._cluster = cluster

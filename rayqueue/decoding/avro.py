@@ -33,6 +33,8 @@ from rayqueue.format.column_types import boolean_array, children_of, fixed_width
 
 # A value may have one item for each of its bytes, and this many more.
 _MAX_EMPTY_ITEMS = 1000
+# A default that could take more memory is ignored.
+_MAX_DEFAULT_BYTES = 64 << 10
 _MAX_DECIMAL_DIGITS = {pa.decimal128: 38, pa.decimal256: 76}
 _LOGICAL_TYPES = {
     ("int", "date"): pa.date32(),
@@ -112,12 +114,10 @@ class _Type(ABC):
     Attributes:
         column: The result of `convert`.
         read_type: The Arrow type for the results of `read`.
-        takes_bytes: Whether each value takes at least one byte.
     """
 
     column: Column
     read_type: pa.DataType
-    takes_bytes = True
 
     @abstractmethod
     def wire_schema(self, names: Names) -> Any:
@@ -156,9 +156,10 @@ class _Primitive(_Type):
         decimal = _decimal_type(schema) if name == "bytes" else None
         logical = _LOGICAL_TYPES.get((name, str(schema.get("logicalType"))), decimal)
         self.column = Column.leaf(self.read_type if logical is None else logical, name)
-        self.takes_bytes = name != "null"
 
     def wire_schema(self, names: Names) -> Any:
+        if _is_null(self):
+            raise _NoWireSchema
         return self._wire_type
 
     def read(self, data: _Input) -> Any:
@@ -224,7 +225,7 @@ class _Enum(_Type):
     def __init__(self, symbols: list[str], name: str) -> None:
         self._symbols = symbols
         self.read_type = pa.string()
-        self.column = Column.leaf(pa.string(), name)
+        self.column = Column.of_symbols(symbols, name)
 
     def wire_schema(self, names: Names) -> Any:
         return "long"
@@ -246,8 +247,6 @@ class _Array(_Type):
         self.column = Column(Kind.LIST, children=(item.column,), type_name="array")
 
     def wire_schema(self, names: Names) -> Any:
-        if not self._item.takes_bytes:
-            raise _NoWireSchema
         return {"type": "array", "items": self._item.wire_schema(names)}
 
     def read(self, data: _Input) -> Any:
@@ -288,7 +287,6 @@ class _Record(_Type):
         self._defaults = {field["name"]: field.get("default") for field, _ in fields}
         self.read_type = pa.struct([(name, kind.read_type) for name, kind in self._fields.items()])
         self.column = Column(Kind.STRUCT, children=tuple(itertools.starmap(_field_column, fields)), type_name=name)
-        self.takes_bytes = any(kind.takes_bytes for kind in self._fields.values())
 
     def wire_schema(self, names: Names) -> Any:
         if not self._fields:
@@ -312,7 +310,8 @@ def _wire_record(fields: list[Any], names: Names) -> Any:
 
 def _field_column(field: dict[str, Any], kind: _Type) -> Column:
     default, aliases = None, field.get("aliases")
-    if field.get("default") is not None:
+    size = kind.column.width + kind.column.item_width * len(str(field.get("default")))
+    if field.get("default") is not None and size <= _MAX_DEFAULT_BYTES:
         try:
             default = kind.convert(pa.array([kind.from_default(field["default"])], kind.read_type))
         except (ArithmeticError, AttributeError, TypeError, ValueError, pa.ArrowException):
@@ -331,7 +330,7 @@ class _Optional(_Type):
     def wire_schema(self, names: Names) -> Any:
         if len(self._branches) == 1:
             raise _NoWireSchema
-        return [branch.wire_schema(names) for branch in self._branches]
+        return ["null" if _is_null(branch) else branch.wire_schema(names) for branch in self._branches]
 
     def read(self, data: _Input) -> Any:
         return data.choose(self._branches).read(data)
@@ -383,7 +382,7 @@ class _Union(_Type):
 
 
 def _is_null(kind: _Type) -> bool:
-    return kind.column.kind is Kind.LEAF and not kind.takes_bytes
+    return isinstance(kind, _Primitive) and kind.read_type == pa.null()
 
 
 class _Recursion(_Type):
@@ -437,7 +436,8 @@ class _Compiler:
                 return _Map(self.compile(schema["values"], namespace, depth + 1))
             case "record" | "error" | "enum" | "fixed":
                 return self._named(schema, namespace, depth)
-        return _Primitive(schema)
+            case _:
+                return _Primitive(schema)
 
     def _union(self, schemas: list[Any], namespace: str, depth: int) -> _Type:
         depth += len(schemas) - schemas.count("null") > 1

@@ -7,7 +7,7 @@ the counterpart of a field with `_match`. Every column and every nested field is
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -46,6 +46,7 @@ class Column:
         numbers: The Protobuf field numbers, each with the name of its message.
         aliases: The other names of the field.
         default: One value with the storage type, for the records of schemas that lack the field. None means null.
+        symbol_bytes: The length of an enum's longest symbol, which one byte of a value can select.
     """
 
     kind: Kind
@@ -56,11 +57,17 @@ class Column:
     numbers: frozenset[tuple[str, int]] = frozenset()
     aliases: frozenset[str] = frozenset()
     default: pa.Array | None = None
+    symbol_bytes: int = 0
 
     @classmethod
     def leaf(cls, kind: pa.DataType, type_name: str = "") -> Column:
         """Returns a column without nested fields."""
         return cls(Kind.LEAF, kind, type_name=type_name)
+
+    @classmethod
+    def of_symbols(cls, symbols: Iterable[str], type_name: str = "") -> Column:
+        """Returns the column for an enum."""
+        return cls(Kind.LEAF, pa.string(), type_name=type_name, symbol_bytes=max(map(len, symbols), default=0))
 
     @classmethod
     def from_type(cls, kind: pa.DataType) -> Column:
@@ -99,10 +106,11 @@ class Column:
 
     @cached_property
     def width(self) -> float:
-        """About how many bytes a value takes, without its strings and the items of its lists. A null takes as many."""
+        """About how many bytes a value can take, apart from its own strings and items. A null can take as many."""
+        size = self.symbol_bytes + (0 if self.default is None else self.default.nbytes)
         if self.kind in (Kind.STRUCT, Kind.UNION):
-            return _MIN_FIELD_BYTES + sum(child.width for child in self.children)
-        return max(_MIN_FIELD_BYTES, null_size(self.storage))
+            return size + _MIN_FIELD_BYTES + sum(child.width for child in self.children)
+        return size + max(_MIN_FIELD_BYTES, null_size(self.storage))
 
     @cached_property
     def item_width(self) -> float:

@@ -274,13 +274,12 @@ class TopicDecoder:
                 missing.append(schema_id)
                 step.count = min(step.count, rows[0])
                 continue
-            for writer, *part in (
-                [(schema, rows, payloads)] if isinstance(schema, str) else schema.split(rows, payloads)
-            ):
+            parts = [(schema, rows, payloads)] if isinstance(schema, str) else schema.split(rows, payloads)
+            for writer, own_rows, own_payloads in parts:
                 if isinstance(writer, str):
-                    step.reasons |= dict.fromkeys(part[0], writer)
+                    step.reasons |= dict.fromkeys(own_rows, writer)
                 else:
-                    groups.append(_Group(writer, *part))
+                    groups.append(_Group(writer, own_rows, own_payloads))
         if not step.count:
             raise SchemasNeeded(missing, self._subject)
         return groups

@@ -110,7 +110,7 @@ class _Compiler:
             raise InvalidSchema(f"The field {field.full_name} is a group, which is not supported.")
         if field.enum_type is not None:
             names = {value.number: value.name for value in reversed(field.enum_type.values)}
-            return _Type(Column.leaf(pa.string()), partial(_convert_enum, names), FieldDescriptor.TYPE_INT32)
+            return _Type(Column.of_symbols(names.values()), partial(_convert_enum, names), FieldDescriptor.TYPE_INT32)
         if message is None:
             return _Type(Column.leaf(_scalar_type(field)), lambda array: array, field.type)
         if message in parents or message.file.name == _JSON_FILE:

@@ -28,8 +28,9 @@ class Writer:
     def __init__(self, row: Column, name: str = "") -> None:
         self.row = row
         self.name = name
-        has_json = any(column.is_json for column in row.walk())
-        self.item_width = row.item_width + (row.width if has_json else 0)
+        self.item_width = row.item_width
+        if any(column.is_json for column in row.walk()):  # The JSON of a recursive field repeats the names.
+            self.item_width += row.width + sum(len(column.name) for column in row.walk())
 
 
 class BinaryWriter(Writer, ABC):

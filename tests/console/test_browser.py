@@ -169,6 +169,21 @@ def test_messages_are_paged_filtered_and_exported(page, rides):
     expect(page.get_by_role("dialog")).to_contain_text(f'"id": {2**60 + 5}')
 
 
+def test_values_are_decoded_and_filtered_by_a_field(env, page):
+    topic = env.topic()
+    env.write_table(topic, pa.table({"value": [b'{"city": "Oslo"}', b'{"city": "Rome"}', b"text"]}))
+    page.goto(f"/messages?topic={topic}")
+    page.get_by_label("Values").select_option("json")
+    page.get_by_label("Filter by").select_option("column")
+    page.get_by_label("Path, such as").fill("city")
+    page.get_by_label("Filter value").fill("rome")
+    click(page, "Search")
+    expect(page.get_by_role("columnheader", name="city")).to_be_visible()
+    expect(page.locator("tbody tr")).to_have_count(1)
+    click(page, "1")
+    expect(page.get_by_role("dialog")).to_contain_text('"city": "Rome"')
+
+
 def test_test_message_is_produced_and_new_ones_are_tailed(env, page):
     topic = env.topic()
     page.goto(f"/messages?topic={topic}")

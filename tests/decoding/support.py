@@ -9,6 +9,7 @@ from typing import Any
 
 import fastavro
 import pyarrow as pa
+from google.protobuf import message_factory
 
 from rayqueue.client.values.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.config.clients import ConsumerConfig
@@ -18,7 +19,7 @@ from rayqueue.decoding.registries import compile_schema
 from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.format.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.registry.schemas import ResolvedSchema, SchemaType
+from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_protobuf
 
 
 def record(name: str = "Row", /, **fields: Any) -> dict[str, Any]:
@@ -38,6 +39,14 @@ def avro(schema: Any) -> ResolvedSchema:
 def json_schema(schema: Any, **references: Any) -> ResolvedSchema:
     linked = tuple((name, json_schema(one)) for name, one in references.items())
     return ResolvedSchema(SchemaType.JSON, json.dumps(schema), linked)
+
+
+def proto_source(text: str) -> ResolvedSchema:
+    return ResolvedSchema(SchemaType.PROTOBUF, f'syntax = "proto3"; {text}')
+
+
+def message_class(schema: ResolvedSchema, name: str = "M") -> Any:
+    return message_factory.GetMessageClass(parse_protobuf(schema).pool.FindMessageTypeByName(name))
 
 
 def frame(schema_id: int, payload: bytes) -> bytes:

@@ -219,9 +219,13 @@ def test_hostile_value_is_undecodable(kind: Any, good: bytes, bad: bytes) -> Non
     assert bad_rows([avro(record(a=kind))], values) == [1, 3, 4, 5]
 
 
-def test_nulls_of_a_wide_type_cannot_exhaust_the_memory() -> None:
-    wide = {"type": "fixed", "name": "Wide", "size": 1 << 20}
-    schema = avro(record(a={"type": "array", "items": ["null", wide]}))
+@pytest.mark.parametrize(
+    "item",
+    [["null", {"type": "fixed", "name": "F", "size": 1 << 20}], {"type": "enum", "name": "E", "symbols": ["A" * 9999]}],
+    ids=["null", "symbol"],
+)
+def test_wide_items_of_one_byte_cannot_exhaust_the_memory(item: Any) -> None:
+    schema = avro(record(a={"type": "array", "items": item}))
     few, many = (frame(0, encode_avro("long", count) + bytes(count + 1)) for count in (2, 100_000))
     assert bad_rows([schema], [few, many, few]) == [1]
 

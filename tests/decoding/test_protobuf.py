@@ -14,8 +14,8 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_protobuf
-from tests.decoding.support import bad_rows, decode, frame
+from rayqueue.registry.schemas import ResolvedSchema, SchemaType
+from tests.decoding.support import bad_rows, decode, frame, message_class, proto_source
 
 INT32, INT64 = st.integers(-(2**31), 2**31 - 1), st.integers(-(2**63), 2**63 - 1)
 UINT32, UINT64 = st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1)
@@ -35,14 +35,6 @@ SCALARS = KEYS | {
 }
 WELL_KNOWN = {"timestamp": "Timestamp", "duration": "Duration", "wrappers": "Int64Value", "empty": "Empty"}
 MAX_DURATION = timedelta(days=3_000_000)
-
-
-def source(text: str) -> ResolvedSchema:
-    return ResolvedSchema(SchemaType.PROTOBUF, f'syntax = "proto3"; {text}')
-
-
-def message_class(schema: ResolvedSchema, name: str = "M") -> Any:
-    return message_factory.GetMessageClass(parse_protobuf(schema).pool.FindMessageTypeByName(name))
 
 
 def framed(schema_id: int, message: Any, indexes: bytes = b"\0") -> bytes:
@@ -160,7 +152,7 @@ def test_damaged_values_affect_only_their_own_rows(data: st.DataObject) -> None:
 
 def test_well_known_and_recursive_types() -> None:
     imports = "".join(f'import "google/protobuf/{name}.proto";' for name in ("any", "struct", "timestamp", "wrappers"))
-    schema = source(
+    schema = proto_source(
         imports + "enum E { A = 0; } message M { google.protobuf.Struct s = 1; M parent = 2; E e = 3;"
         "google.protobuf.Any a = 4; google.protobuf.Timestamp t = 5; google.protobuf.BytesValue b = 6; uint32 u = 7; }"
     )
@@ -190,8 +182,10 @@ def test_well_known_and_recursive_types() -> None:
 
 
 def test_versions_are_matched_by_number_and_other_messages_add_columns() -> None:
-    old = source("message M { int32 km = 1; string note = 2; } message Outer { message Inner { bool flag = 1; } }")
-    new = source("message M { int64 distance = 1; int32 tip = 3; }")
+    old = proto_source(
+        "message M { int32 km = 1; string note = 2; } message Outer { message Inner { bool flag = 1; } }"
+    )
+    new = proto_source("message M { int64 distance = 1; int32 tip = 3; }")
     values = [
         framed(0, message_class(old)(km=4, note="a")),
         framed(1, message_class(new)(distance=2**40, tip=1)),
@@ -207,6 +201,6 @@ def test_versions_are_matched_by_number_and_other_messages_add_columns() -> None
 
 def test_empty_items_of_a_wide_message_cannot_exhaust_the_memory() -> None:
     fields = "".join(f"double f{number} = {number};" for number in range(1, 1001))
-    schema = source(f"message M {{ repeated Wide items = 1; bytes data = 2; }} message Wide {{ {fields} }}")
+    schema = proto_source(f"message M {{ repeated Wide items = 1; bytes data = 2; }} message Wide {{ {fields} }}")
     large = framed(0, message_class(schema)(items=[{}], data=bytes(100_000)))
     assert bad_rows([schema], [large, frame(0, b"\0" + b"\x0a\0" * 100_000)]) == [1]
