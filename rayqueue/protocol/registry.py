@@ -56,9 +56,9 @@ class DescribeSubjectResponse(ApiMessage):
     versions: list[tuple[SubjectVersion, SchemaType]]
 
 
-GET_SCHEMA = Api(10_800, "GetSchema", GetSchemaRequest, GetSchemaResponse)
-LIST_SUBJECTS = Api(10_801, "ListSubjects", Empty, ListSubjectsResponse)
-DESCRIBE_SUBJECT = Api(10_802, "DescribeSubject", DescribeSubjectRequest, DescribeSubjectResponse)
+GET_SCHEMA = Api(10_900, "GetSchema", GetSchemaRequest, GetSchemaResponse)
+LIST_SUBJECTS = Api(10_901, "ListSubjects", Empty, ListSubjectsResponse)
+DESCRIBE_SUBJECT = Api(10_902, "DescribeSubject", DescribeSubjectRequest, DescribeSubjectResponse)
 
 # From a broker to the controller. Each request can be repeated.
 
@@ -119,17 +119,17 @@ class RestoreSchemasRequest(ApiMessage):
     next_id: int
 
 
-SYNC_REGISTRY = Api(10_810, "SyncRegistry", SyncRegistryRequest, ChangeResponse, members_only=True, forwarded=True)
+SYNC_REGISTRY = Api(10_910, "SyncRegistry", SyncRegistryRequest, ChangeResponse, members_only=True, forwarded=True)
 REGISTER_SCHEMA = Api(
-    10_811, "RegisterSchema", RegisterSchemaRequest, RegisterSchemaResponse, members_only=True, forwarded=True
+    10_911, "RegisterSchema", RegisterSchemaRequest, RegisterSchemaResponse, members_only=True, forwarded=True
 )
 DELETE_VERSIONS = Api(
-    10_812, "DeleteVersions", DeleteVersionsRequest, ChangeResponse, members_only=True, forwarded=True
+    10_912, "DeleteVersions", DeleteVersionsRequest, ChangeResponse, members_only=True, forwarded=True
 )
 SET_COMPATIBILITY = Api(
-    10_813, "SetCompatibility", SetCompatibilityRequest, ChangeResponse, members_only=True, forwarded=True
+    10_913, "SetCompatibility", SetCompatibilityRequest, ChangeResponse, members_only=True, forwarded=True
 )
-SET_MODE = Api(10_814, "SetMode", SetModeRequest, ChangeResponse, members_only=True, forwarded=True)
+SET_MODE = Api(10_914, "SetMode", SetModeRequest, ChangeResponse, members_only=True, forwarded=True)
 RESTORE_SCHEMAS = Api(
-    10_815, "RestoreSchemas", RestoreSchemasRequest, ChangeResponse, members_only=True, forwarded=True
+    10_915, "RestoreSchemas", RestoreSchemasRequest, ChangeResponse, members_only=True, forwarded=True
 )
