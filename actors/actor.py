@@ -549,7 +549,11 @@ class Actor(ABC, Generic[Options]):
             evictions=server.memory.evictions,
             audit_events={str(event): server.access.audit.counts[event] for event in AuditEvent},
             throttled_s={str(kind): seconds for kind, seconds in server.quotas.throttled_s.items()},
-            requests={"native": dict(server.request_durations), "kafka": dict(server.kafka_request_durations)},
+            requests={
+                "native": dict(server.request_durations),
+                "kafka": dict(server.kafka_request_durations),
+                "http": dict(server.http_request_durations),
+            },
         )
         await self.add_metrics(metrics)
         return metrics

@@ -1,7 +1,8 @@
 """The `Broker` actor: the address that clients bootstrap from, and the supervisor of its node's other processes.
 
 A broker answers metadata requests from its own copy of the metadata, so clients keep working while no coordinator is
-active. Producers and consumers use its replica actors. The broker also uploads the tiered partitions that they lead.
+active. Producers and consumers use its replica actors. The broker also uploads the tiered partitions that they lead,
+and serves the schema registry.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import uuid
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -43,6 +44,9 @@ from rayqueue.server.registry.reader import RegistryReader
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from rayqueue.server.tiering.manager import RemoteLogManager
 from rayqueue.server.tunnels import TunnelService
+
+if TYPE_CHECKING:
+    from rayqueue.server.registry.rest import RestApi
 
 log = logging.getLogger(__name__)
 
@@ -95,6 +99,8 @@ class Broker(BrokerActor):
         self._health = HealthService(self)
         self._tunnels = TunnelService(self)
         self._registry_reader = RegistryReader(self)
+        self._registry_api: RestApi | None = None
+        self.server.accept_http = self._accept_http
         self._tiering: RemoteLogManager | None = None
         self.server.register(DESCRIBE_HEALTH, self._handle_describe_health)
         self.server.register_with_caller(rpc.METADATA, self._handle_metadata)
@@ -135,6 +141,11 @@ class Broker(BrokerActor):
     def stop(self) -> None:
         self._console_supervisor.stop()
         super().stop()
+
+    async def close(self) -> None:
+        if self._registry_api is not None:
+            self._registry_api.close()
+        await super().close()
 
     def _load_identity(self) -> BrokerIdentity:
         """Reads the directory's identity, or creates one for a new directory.
@@ -272,6 +283,13 @@ class Broker(BrokerActor):
         """Rejects requests while the metadata is incomplete, because existing topics would appear to be missing."""
         if not self.registered:
             raise BrokerNotAvailable(f"Broker {self.options.broker_id} is starting. Retry later.")
+
+    def _accept_http(self, connection: ServerConnection, data: bytes) -> None:
+        if self._registry_api is None:
+            from rayqueue.server.registry.rest import RestApi  # The import would delay the start of every actor.
+
+            self._registry_api = RestApi(self, self._registry_reader)
+        self._registry_api.accept(connection, data)
 
     async def _handle_metadata(self, caller: ServerConnection, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         self._check_registered()

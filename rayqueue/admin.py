@@ -195,7 +195,12 @@ class AdminClient:
         self._run(AdminCore.delete_topic, name)
 
     def restore_topic(
-        self, name: str, uri: str | os.PathLike[str] | None = None, *, replication_factor: int | None = None
+        self,
+        name: str,
+        uri: str | os.PathLike[str] | None = None,
+        *,
+        replication_factor: int | None = None,
+        schemas: bool = True,
     ) -> TopicRestore:
         """Attaches a tiered topic from an object store to this cluster, without copying its records.
 
@@ -207,6 +212,7 @@ class AdminClient:
             uri: The `remote.storage.uri` of the old cluster, or the topic's directory in it. The default is this
                 cluster's `remote.storage.uri`.
             replication_factor: The number of replicas. The default is the old one, as far as there are enough brokers.
+            schemas: Whether to add the topic's schemas to the schema registry, with their ids.
 
         Returns:
             How far the records of each partition reach, and which groups were restored.
@@ -215,10 +221,11 @@ class AdminClient:
             UnknownTopicOrPartition: The store has no such topic.
             TopicAlreadyExists: This cluster has a topic with the name, or a topic that uses the same files.
             ConfigError: The store has several topics with the name. The message lists their directories.
+            SchemaConflict: The schema registry uses one of the topic's ids or versions for another schema.
             RemoteStorageError: The store cannot be reached. You can repeat the call.
             CorruptRemoteObject: An object of the topic is missing or corrupt.
         """
-        return self._run(AdminCore.restore_topic, name, uri, replication_factor)
+        return self._run(AdminCore.restore_topic, name, uri, replication_factor, schemas)
 
     def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic (KIP-195).

@@ -192,10 +192,15 @@ class AdminClient:
         await self._run(AdminCore.delete_topic, name)
 
     async def restore_topic(
-        self, name: str, uri: str | os.PathLike[str] | None = None, *, replication_factor: int | None = None
+        self,
+        name: str,
+        uri: str | os.PathLike[str] | None = None,
+        *,
+        replication_factor: int | None = None,
+        schemas: bool = True,
     ) -> TopicRestore:
         """Attaches a tiered topic from an object store. See `rayqueue.AdminClient.restore_topic`."""
-        return await self._run(AdminCore.restore_topic, name, uri, replication_factor)
+        return await self._run(AdminCore.restore_topic, name, uri, replication_factor, schemas)
 
     async def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic. See `rayqueue.AdminClient.create_partitions`."""

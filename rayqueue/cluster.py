@@ -67,6 +67,8 @@ class Cluster:
         bootstrap_servers: The broker addresses, for the `bootstrap.servers` setting of any client. They are those of
             the external listener if the cluster has one.
         internal_bootstrap_servers: The addresses of the internal listener, for clients on the cluster's network.
+        schema_registry_url: The URLs of the schema registry, for the `url` setting of Confluent's clients. There is one
+            for each address in `bootstrap_servers`, and they are separated by commas.
         token: The access token for clients outside Ray, or `None` if the cluster does not require one.
         data_dir: The data directory on the coordinator's node.
     """
@@ -79,6 +81,7 @@ class Cluster:
         self.cluster_id = overview.metadata.cluster_id
         self.bootstrap_servers = overview.external_bootstrap_servers or overview.bootstrap_servers
         self.internal_bootstrap_servers = overview.bootstrap_servers
+        self.schema_registry_url = overview.schema_registry_url
         self.token = overview.options.token
         self.data_dir = overview.options.data_dir
         discovery.remember(self.name, self.cluster_id, overview.bootstrap_servers, self.token, overview.options.config)

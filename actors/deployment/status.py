@@ -65,6 +65,7 @@ def collect_status(name: str) -> ClusterStatus:
         needs_token=cluster.options.token is not None,
         data_dir=cluster.options.data_dir,
         console_url=cluster.console_url,
+        schema_registry_url=cluster.schema_registry_url,
     )
 
 

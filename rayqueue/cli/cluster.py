@@ -157,12 +157,14 @@ def _print_started(cluster: Cluster, as_json: bool) -> None:
         output.info(f"Warning: {error}")
     if as_json:
         fields = ("name", "cluster_id", "bootstrap_servers", "internal_bootstrap_servers", "token", "data_dir")
-        output.write_json({field: getattr(cluster, field) for field in fields} | {"console_url": console_url})
+        urls = {"schema_registry_url": cluster.schema_registry_url, "console_url": console_url}
+        output.write_json({field: getattr(cluster, field) for field in fields} | urls)
         return
     output.write(f"Cluster {cluster.name} is running.")
     output.write(f"  Bootstrap servers  {cluster.bootstrap_servers}")
     if cluster.internal_bootstrap_servers != cluster.bootstrap_servers:
         output.write(f"  Internal servers   {cluster.internal_bootstrap_servers}")
+    output.write(f"  Schema registry    {cluster.schema_registry_url}")
     if console_url:
         output.write(f"  Console            {console_url}")
     output.write(f"  Data directory     {cluster.data_dir}")

@@ -29,6 +29,7 @@ from rayqueue.cli.proxy import proxy
 from rayqueue.cli.queue import queue_commands
 from rayqueue.cli.quota import quota_commands
 from rayqueue.cli.stage import stage_commands
+from rayqueue.cli.subject import subject_commands
 from rayqueue.cli.topic import topic_commands
 from rayqueue.cli.transaction import transaction_commands
 from rayqueue.cli.user import user_commands
@@ -44,6 +45,7 @@ _COMMAND_EQUIVALENTS = {
     "brokers": "broker list",
     "transactions": "transaction list",
     "stages": "stage list",
+    "subjects": "subject list",
     "users": "user list",
     "acls": "acl list",
     "quotas": "quota list",
@@ -188,6 +190,7 @@ for _command in (
     queue_commands,
     transaction_commands,
     stage_commands,
+    subject_commands,
     user_commands,
     acl_commands,
     quota_commands,

@@ -332,10 +332,16 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
     type=click.IntRange(min=1),
     help="Number of replicas. The default is the old number, as far as there are enough brokers.",
 )
+@click.option("--no-schemas", is_flag=True, help="Do not add the topic's schemas to the schema registry.")
 @json_option
 @connection_options
 def restore(
-    name: str, uri: str | None, replication_factor: int | None, as_json: bool, connection: ConnectionOptions
+    name: str,
+    uri: str | None,
+    replication_factor: int | None,
+    no_schemas: bool,
+    as_json: bool,
+    connection: ConnectionOptions,
 ) -> None:
     """Attach a tiered topic from an object store to this cluster.
 
@@ -349,7 +355,7 @@ def restore(
         rayqueue topic restore clicks s3://events/history
     """
     with connection.admin() as admin:
-        restored = admin.restore_topic(name, uri, replication_factor=replication_factor)
+        restored = admin.restore_topic(name, uri, replication_factor=replication_factor, schemas=not no_schemas)
     if as_json:
         output.write_json(restored.to_dict())
         return
@@ -358,6 +364,8 @@ def restore(
     output.table(("PARTITION", "START", "END", "LAST UPLOAD"), rows, right=("START", "END"))
     if restored.groups:
         output.write(f"\nRestored the offsets of {', '.join(restored.groups)}.")
+    if restored.subjects:
+        output.write(f"\nRestored the schemas of {', '.join(restored.subjects)}.")
     for group, reason in restored.skipped_groups.items():
         output.info(f"Warning: the offsets of group {group} were not restored: {reason}")
 

@@ -505,6 +505,11 @@ class BrokerConfig(Config, kind="broker"):
         return self.advertised_host is not None
 
     @property
+    def clients_use_tls(self) -> bool:
+        """Whether the listener of `Cluster.bootstrap_servers` is encrypted."""
+        return (self.external_tls if self.has_external_listener else self.internal_tls) is not None
+
+    @property
     def internal_tls(self) -> TlsSettings | None:
         """The TLS settings of the internal listener, or None if it is not encrypted."""
         if self.ssl_certificate_location is None:

@@ -17,6 +17,7 @@ from rayqueue.console import (
     sampler,
     schemas,
     security,
+    subjects,
     views,
 )
 from rayqueue.console.connection import overload_middleware
@@ -43,6 +44,7 @@ def create_app(context: ConsoleContext) -> web.Application:
     export.setup(app)
     query.setup(app)
     schemas.setup(app)
+    subjects.setup(app)
     rescued.setup(app)
     views.setup(app)
     administration.setup(app)

@@ -386,6 +386,21 @@ RAYQUEUE_FAMILIES = (
         "Number of corrupt logs that the broker keeps until it has replicated the partition again.",
         _quarantined_replicas,
     ),
+    _cluster(
+        "rayqueue_schema_registry_subjects",
+        "Number of subjects in the schema registry, including deleted ones until their permanent deletion.",
+        lambda sample: sample.registry_size.subjects,
+    ),
+    _cluster(
+        "rayqueue_schema_registry_versions",
+        "Number of versions in the schema registry, including deleted ones until their permanent deletion.",
+        lambda sample: sample.registry_size.versions,
+    ),
+    _cluster(
+        "rayqueue_schema_registry_bytes",
+        "Size of all schemas in the schema registry, which schema.registry.max.bytes limits.",
+        lambda sample: sample.registry_size.schema_bytes,
+    ),
     _replica(
         "rayqueue_leader_elections_total",
         "counter",
@@ -520,7 +535,7 @@ RAYQUEUE_FAMILIES = (
         "rayqueue_request_duration_seconds",
         "histogram",
         ("protocol", "request"),
-        "Time from the arrival of a request to its response. The protocol is native or kafka.",
+        "Time from the arrival of a request to its response. The protocol is native, kafka or http.",
         lambda metrics: (
             ((protocol, name), durations)
             for protocol, by_name in metrics.requests.items()
@@ -552,7 +567,7 @@ RAYQUEUE_FAMILIES = (
         "rayqueue_connections",
         "gauge",
         ("peer",),
-        "Number of accepted connections. The peer is a native client, a kafka client or a member of the cluster. "
+        "Number of accepted connections. The peer is a native, kafka or http client, or a member of the cluster. "
         "A tunnel is a native connection that a broker forwards for a proxy.",
         lambda metrics: (((peer,), count) for peer, count in metrics.connections.items()),
     ),

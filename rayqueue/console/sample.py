@@ -15,6 +15,7 @@ from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.health import Process
 from rayqueue.protocol.metrics import ProcessMetrics
+from rayqueue.registry.subjects import RegistrySize
 
 
 class Rates(NamedTuple):
@@ -158,6 +159,7 @@ class Sample:
         logs: The leader's description of each partition, or the reason why there is none.
         skipped: The numbers of markers and aborted records that the descriptions of these logs need.
         offline_replicas: The number of replicas on each broker that are fenced or cannot open their log.
+        registry_size: The size of the schema registry.
     """
 
     time_ms: int
@@ -175,6 +177,7 @@ class Sample:
     logs: descriptions.Logs
     skipped: descriptions.Skipped
     offline_replicas: dict[int, int]
+    registry_size: RegistrySize
 
     @property
     def health(self) -> str:

@@ -215,6 +215,7 @@ class Sampler:
             logs=logs,
             skipped=self._skipped,
             offline_replicas=view.offline_replicas,
+            registry_size=view.registry_size,
         )
 
     async def _poll(self, process: Process) -> ProcessMetrics | None:
@@ -301,6 +302,7 @@ class MetadataView:
             if not state.is_online(one, broker_id)
         )
         self.offline_replicas = {broker.broker_id: offline[broker.broker_id] for broker in self.brokers}
+        self.registry_size = state.registry.size
         self._health = HealthModel(self._metadata)
 
     def logs(self, responses: Responses) -> descriptions.Logs:

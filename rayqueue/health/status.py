@@ -316,6 +316,7 @@ class ClusterStatus:
         long_transactions: The transactions that have been open for a minute or longer, oldest first. They do not affect
             `healthy`, because a large write can take that long.
         transactions_error: The reason why the transactions could not be listed, or `""`.
+        schema_registry_url: The URLs of the schema registry at the addresses of `bootstrap_servers`.
     """
 
     name: str
@@ -338,6 +339,7 @@ class ClusterStatus:
     feature_level: int = 0
     long_transactions: list[TransactionStatus] = field(default_factory=list)
     transactions_error: str = ""
+    schema_registry_url: str = ""
 
     @property
     def problems(self) -> list[str]:
@@ -483,6 +485,7 @@ class ClusterStatus:
         counts = [f"{len(found)} {label}" for label, found in problem_counts.items() if found]
         fields = {
             "Bootstrap servers": self.bootstrap_servers or "none",
+            "Schema registry": self.schema_registry_url,
             "Console": self._console_summary(),
             "Token": "required" if self.needs_token else "",
             "Data directory": self.data_dir,
@@ -496,8 +499,9 @@ class ClusterStatus:
                 fields["Voters"] = f"coordinators {format_ids(self.voters)} ({(len(self.voters) - 1) // 2} can fail)"
         for label, value in fields.items():
             prefix = f"  {label:<19}"
-            # The bootstrap servers stay on one line if they fit, so that they can be copied.
-            text = value.replace(",", ", ") if label == "Bootstrap servers" and len(prefix + value) > WIDTH else value
+            # A list of addresses stays on one line if it fits, so that it can be copied.
+            is_addresses = label in ("Bootstrap servers", "Schema registry")
+            text = value.replace(",", ", ") if is_addresses and len(prefix + value) > WIDTH else value
             lines += _wrap(text, prefix, " " * len(prefix))
 
         lines += self._process_details() if verbose else self._process_summary()

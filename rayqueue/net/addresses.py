@@ -48,6 +48,11 @@ def format_addresses(addresses: list[tuple[str, int]]) -> str:
     return ",".join(format_address(*address) for address in addresses)
 
 
+def format_urls(servers: str, uses_tls: bool) -> str:
+    """Returns the HTTP URLs of the addresses in a value for `bootstrap.servers`, separated by commas."""
+    return ",".join(f"{'https' if uses_tls else 'http'}://{address}" for address in servers.split(",") if address)
+
+
 def is_loopback_host(host: str) -> bool:
     """Returns whether `host` is "localhost" or a loopback address."""
     try:

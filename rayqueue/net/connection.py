@@ -100,6 +100,10 @@ class FramedConnection(asyncio.BufferedProtocol, ABC):
     def frame_rejected(self, error: RayQueueError) -> None:
         """Closes the connection because the peer violated the protocol."""
 
+    def switch_protocol(self, data: memoryview) -> bool:
+        """Receives bytes that are not a frame. Returns whether it has handed the connection over for them."""
+        return False
+
     def frame_capacity(self, size: int, received: int) -> int:
         """Returns the memory to allocate for a large frame of which `received` bytes have arrived, or 0 to wait."""
         return size
@@ -127,6 +131,8 @@ class FramedConnection(asyncio.BufferedProtocol, ABC):
             while end - start >= SIZE.size and not self._pauses and not self.closed:
                 (size,) = SIZE.unpack_from(data, start)
                 if not 0 < size <= self.max_frame_bytes:
+                    if self.switch_protocol(data[start:]):
+                        return
                     raise ProtocolError(
                         f"Received a frame size of {size} bytes, but the limit is {self.max_frame_bytes}. Either a "
                         "request exceeds socket.request.max.bytes, or the peer uses another protocol."

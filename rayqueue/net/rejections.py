@@ -25,7 +25,10 @@ _ROUTINE = (
     errors.IllegalGeneration,
     errors.OutOfOrderSequence,
     errors.RebalanceInProgress,
+    errors.SchemaNotFound,
     errors.StaleMemberEpoch,
+    errors.SubjectNotFound,
+    errors.SubjectVersionNotFound,
     errors.TopicAlreadyExists,
     errors.UnknownMember,
 )

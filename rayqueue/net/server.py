@@ -68,6 +68,9 @@ MAX_HANDSHAKE_BYTES = 4096
 MAX_UNAUTHENTICATED_REQUESTS = 16
 MAX_UNAUTHENTICATED = 10_000
 MAX_UNAUTHENTICATED_WITH_TLS = 2_000  # An incomplete TLS handshake takes about 50 KB.
+# The first four bytes of an HTTP request. As a size, each exceeds the limit for the first frame of a connection.
+HTTP_PREFIXES = (b"GET ", b"PUT ", b"POST", b"HEAD", b"DELE", b"OPTI", b"PATC")
+MAX_FIRST_FRAME_BYTES = 1 << 30
 
 # A throttled request notices within this time that its quota has changed, or that its client has disconnected.
 QUOTA_CHECK_INTERVAL_S = 0.5
@@ -130,8 +133,11 @@ class Server:
         requires_token: Whether clients must present a token.
         open_kafka_session: Returns the handler for the frames of a connection whose first request is one of Kafka's.
             It is None if this process serves no Kafka clients.
+        accept_http: Takes over a connection whose first bytes are an HTTP request, and receives those bytes. It is
+            None if this process serves no HTTP clients.
         request_durations: The time from the arrival of a request to its response, by the name of the API.
         kafka_request_durations: The same for the requests of Kafka clients.
+        http_request_durations: The same for HTTP requests, by their route.
         rejections: The rejected requests of the clients of both protocols.
     """
 
@@ -174,8 +180,10 @@ class Server:
         self.register_callback(AUTHENTICATE, self._authenticate)
         self.requires_token = bool(client_token)
         self.open_kafka_session: Callable[[ServerConnection], FrameHandler] | None = None
+        self.accept_http: Callable[[ServerConnection, bytes], None] | None = None
         self.request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
         self.kafka_request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
+        self.http_request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
         self.rejections = RejectionCounter()
         self._accepted = 0
         self._connections: dict[ServerConnection, None] = {}
@@ -286,11 +294,10 @@ class Server:
         return task
 
     def count_connections(self) -> dict[str, int]:
-        """Returns the number of open connections of native clients, of Kafka clients and of cluster members."""
-        counts = {"native": 0, "kafka": 0, "member": 0}
+        """Returns the number of open connections by their `kind`."""
+        counts = {"native": 0, "kafka": 0, "member": 0} | ({"http": 0} if self.accept_http else {})
         for connection in self._connections:
-            is_member = connection.principal is Principal.MEMBER
-            counts["member" if is_member else "kafka" if connection.is_kafka else "native"] += 1
+            counts[connection.kind] += 1
         return counts
 
     def new_connection(self, listener: Listener | None = None) -> ServerConnection:
@@ -457,9 +464,8 @@ class ServerConnection(FramedConnection):
     """
 
     def __init__(self, server: Server, number: int, listener: Listener) -> None:
-        super().__init__(
-            MAX_HANDSHAKE_BYTES if server.requires_token else server.max_client_frame_bytes, server.allocate
-        )
+        first_frame_bytes = min(server.max_client_frame_bytes, MAX_FIRST_FRAME_BYTES)
+        super().__init__(MAX_HANDSHAKE_BYTES if server.requires_token else first_frame_bytes, server.allocate)
         self.number = number
         self.listener = listener
         self.host = ""
@@ -510,6 +516,11 @@ class ServerConnection(FramedConnection):
     def is_kafka(self) -> bool:
         """Whether the peer speaks Kafka's protocol."""
         return self._kafka_session is not None
+
+    @property
+    def kind(self) -> str:
+        """The protocol of a client ("native", "kafka" or "http"), or "member" for a process of the cluster."""
+        return "member" if self.principal is Principal.MEMBER else "kafka" if self.is_kafka else "native"
 
     @property
     def is_local(self) -> bool:
@@ -769,6 +780,14 @@ class ServerConnection(FramedConnection):
 
     # Receiving
 
+    def switch_protocol(self, data: memoryview) -> bool:
+        accept = self._server.accept_http
+        is_new = self.principal is Principal.NONE and not self._unauthenticated_requests
+        if accept is None or not is_new or data[: SIZE.size] not in HTTP_PREFIXES:
+            return False
+        accept(self, data.tobytes())
+        return True
+
     def frame_received(self, frame: memoryview, copy: bool) -> None:
         # This is `FairScheduler.run`, without the cost of further calls on the record path.
         scheduler, memory, is_member = self.scheduler, self._server.memory, self.principal is Principal.MEMBER
@@ -869,12 +888,17 @@ class ServerConnection(FramedConnection):
         level = logging.DEBUG if self.principal is Principal.NONE else logging.INFO
         log.log(level, "Closed the connection of %r: %s", self, error)
         if self._kafka_session is None:
-            # Closing a socket with unread data resets the connection, and the peer could lose the error. So the
-            # connection discards its input until the peer disconnects.
             self.fail(self._correlation_id, error)
         else:
             self.count_rejection("", error)
             self.transport.close()  # Kafka's protocol has no response for such an error.
+        self.linger()
+
+    def linger(self) -> None:
+        """Discards the peer's input until it disconnects, or for at most `LINGER_S`.
+
+        Closing a socket with unread data resets the connection, and the peer could lose the last response.
+        """
         self.closed = True
         self._large_frame = None
         self.charges.close()

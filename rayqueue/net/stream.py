@@ -88,9 +88,9 @@ class ScheduledStream(asyncio.BufferedProtocol, asyncio.Transport):
             self.socket_transport.resume_reading()
 
     def _deliver(self) -> None:
-        protocol = self._protocol
         try:
             while not self._is_paused and not self.is_closing():
+                protocol = self._protocol  # The previous bytes may have replaced it.
                 if not (size := self.read_into(cast(memoryview, protocol.get_buffer(-1)))):
                     return
                 protocol.buffer_updated(size)

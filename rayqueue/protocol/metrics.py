@@ -94,9 +94,9 @@ class ProcessMetrics(ApiMessage):
 
     Attributes:
         loop_delay: The delays of a periodic timer on the event loop.
-        connections: The number of open connections by kind: "native", "kafka" or "member". A broker also counts each
-            "tunnel" of a proxy, which is one of its native connections.
-        requests: The durations of the requests by protocol ("native" or "kafka") and by the name of the API.
+        connections: The number of open connections by kind: "native", "kafka" or "member". A broker also counts its
+            "http" connections, and each "tunnel" of a proxy, which is one of its native connections.
+        requests: The durations of the requests by protocol ("native", "kafka" or "http") and by the name of the API.
         client_bytes: The memory that clients are charged for, by direction: "requests" or "responses".
         evictions: The number of clients that were disconnected because they had stalled while that memory was short.
         audit_events: The number of events for the audit log, by their kind.

@@ -142,12 +142,14 @@ class RestoreTopicRequest(ApiMessage):
         uri: The root of the store or the topic's directory, or "" for the cluster's `remote.storage.uri`.
         topic_id: 16 random bytes, which make a retry idempotent.
         replication_factor: The number of replicas, or -1 to keep the topic's as far as there are enough brokers.
+        schemas: Whether to add its schemas to the schema registry.
     """
 
     name: Name
     uri: Name
     topic_id: TopicId
     replication_factor: int = -1
+    schemas: bool = True
 
 
 class RestoreTopicResponse(ChangeResponse):
@@ -157,11 +159,13 @@ class RestoreTopicResponse(ChangeResponse):
         uri: The topic's directory.
         pointers: The state of each partition.
         groups: For each group in the store, the reason why its offsets were not restored, or "".
+        subjects: The subjects of the schema registry that were stored with it.
     """
 
     uri: str
     pointers: list[RemotePointer]
     groups: dict[str, str]
+    subjects: list[str] = []
 
 
 CHECK_STORE = Api(10_620, "CheckStore", CheckStoreRequest, Empty, members_only=True)

@@ -9,19 +9,14 @@ from __future__ import annotations
 import enum
 import json
 import warnings
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from rayqueue.errors import InvalidSchema
+from rayqueue.registry import avro_names
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import FileDescriptor
-
-_AVRO_PRIMITIVES = frozenset({"null", "boolean", "int", "long", "float", "double", "bytes", "string"})
-_AVRO_NAMED_TYPES = ("record", "error", "enum", "fixed")
-# The key under which each type of container has the type of its elements.
-_AVRO_ELEMENT_KEYS = {"array": "items", "map": "values"}
 
 
 class SchemaType(enum.StrEnum):
@@ -74,8 +69,8 @@ def parse_avro(schema: ResolvedSchema) -> Any:
     import avro.schema
 
     try:
-        inliner = _AvroInliner([_load_avro(reference.text) for reference in schema.all_references().values()])
-        inlined = inliner.inline(_load_avro(schema.text), "")
+        references = [_load_avro(reference.text) for reference in schema.all_references().values()]
+        inlined = avro_names.inline_references(_load_avro(schema.text), references)
         with warnings.catch_warnings():
             # Avro requires readers to ignore unknown and invalid logical types.
             warnings.simplefilter("ignore", avro.errors.IgnoredLogicalType)
@@ -133,7 +128,7 @@ def _load_json_schema(text: str) -> Any:
 
 
 def _load_avro(text: str) -> Any:
-    return text if text in _AVRO_PRIMITIVES else _load_json(text)
+    return text if text in avro_names.PRIMITIVES else _load_json(text)
 
 
 def _load_json(text: str) -> Any:
@@ -144,72 +139,3 @@ def _describe(error: Exception) -> str:
     if isinstance(error, RecursionError):
         return "It is nested too deeply."
     return f"The attribute {error} is missing." if isinstance(error, KeyError) else str(error)
-
-
-class _AvroInliner:
-    """Copies an Avro schema, and replaces the first use of each type from its references with the definition."""
-
-    def __init__(self, references: list[Any]) -> None:
-        self._available = dict(found for reference in references for found in _avro_definitions(reference, ""))
-        self._defined: set[str] = set()
-
-    def inline(self, node: Any, namespace: str) -> Any:
-        if isinstance(node, list):
-            return [self.inline(branch, namespace) for branch in node]
-        if isinstance(node, str):
-            return self._inline_name(node, namespace)
-        if not isinstance(node, dict):
-            raise ValueError(f"{node!r} is not a type.")
-        kind = node["type"]
-        if kind in _AVRO_NAMED_TYPES:
-            return self._inline_definition(node, namespace)
-        if isinstance(kind, str) and kind in _AVRO_ELEMENT_KEYS:
-            key = _AVRO_ELEMENT_KEYS[kind]
-            return {**node, key: self.inline(node[key], namespace)}
-        if isinstance(kind, str) and kind in _AVRO_PRIMITIVES:
-            return node
-        return self.inline(kind, namespace)
-
-    def _inline_name(self, name: str, namespace: str) -> Any:
-        if name in _AVRO_PRIMITIVES:
-            return name
-        for candidate in (_qualify(name, namespace), name):
-            if candidate in self._defined:
-                return name
-            if candidate in self._available:
-                return self.inline(self._available[candidate], namespace)
-        raise ValueError(f"The type {name!r} is not defined. Define it, or add a reference to it.")
-
-    def _inline_definition(self, node: dict[str, Any], namespace: str) -> Any:
-        name = _avro_name(node, namespace)
-        if name in self._defined and name in self._available:
-            return name  # Two references contain the type.
-        self._defined.add(name)
-        if node["type"] in ("enum", "fixed"):
-            return node
-        inner = name.rpartition(".")[0]
-        return {**node, "fields": [{**field, "type": self.inline(field["type"], inner)} for field in node["fields"]]}
-
-
-def _avro_definitions(node: Any, namespace: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields the full name and the definition of each named type. The definitions state their namespace."""
-    if isinstance(node, list):
-        for branch in node:
-            yield from _avro_definitions(branch, namespace)
-    elif isinstance(node, dict):
-        if node["type"] in _AVRO_NAMED_TYPES:
-            name = _avro_name(node, namespace)
-            namespace, _, short_name = name.rpartition(".")
-            yield name, {**node, "name": short_name, "namespace": namespace}
-            yield from _avro_definitions([field["type"] for field in node.get("fields", ())], namespace)
-        else:
-            yield from _avro_definitions([node["type"], *map(node.get, _AVRO_ELEMENT_KEYS.values())], namespace)
-
-
-def _avro_name(definition: dict[str, Any], namespace: str) -> str:
-    own_namespace = definition.get("namespace")
-    return _qualify(definition["name"], namespace if own_namespace is None else own_namespace)
-
-
-def _qualify(name: str, namespace: str) -> str:
-    return name if "." in name or not namespace else f"{namespace}.{name}"

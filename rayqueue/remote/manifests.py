@@ -8,6 +8,7 @@
             topic/<sequence>.json                   `TopicDescriptor`: the owner, the settings and the group offsets
             manifests/<partition>/<sequence>.json   `Manifest`: the files of one partition
             data/<partition>/<first offset>-<sequence>-<random id>.parquet
+            subjects/<sequence>.json                `StoredSubjects`: its schemas from the schema registry
             iceberg/<sequence>.json                 `TableState`: the Iceberg table's name, and the files that it needs
             iceberg/<random id>/metadata/           the metadata of that table
 
@@ -45,6 +46,7 @@ import msgspec
 
 from rayqueue.errors import CorruptRemoteObject, RemoteLogFenced, RemoteStorageError, UnsupportedVersion
 from rayqueue.format.schema_changes import UNTYPED, SchemaDefinition
+from rayqueue.registry.subjects import RegistryExtract
 from rayqueue.remote.store import ObjectExists, ObjectMissing, ObjectStore, intended_name, open_store
 
 VERSION = 1
@@ -178,6 +180,23 @@ class TopicDescriptor(_Stored, frozen=True):
     version: int = VERSION
 
 
+class StoredSubjects(_Stored, frozen=True):
+    """The schemas that the records of a topic can have. See `server.tiering.subjects`.
+
+    Attributes:
+        generation: The generation of the cluster that wrote the entry.
+        metadata_index: The position in that cluster's metadata log at which the registry had this content.
+        next_id: The ids below this one were in use, possibly by the records of other topics.
+    """
+
+    sequence: int
+    generation: int
+    metadata_index: int
+    extract: RegistryExtract
+    next_id: int
+    version: int = VERSION
+
+
 class TableState(_Stored, frozen=True):
     """The Iceberg table of a topic. The first entry is written before the table is created.
 
@@ -207,7 +226,7 @@ class TableState(_Stored, frozen=True):
         return file.sequence > self.oldest_manifest(partition) or self.is_tagged(partition, file)
 
 
-Entry = TypeVar("Entry", Manifest, TopicDescriptor, TableState)
+Entry = TypeVar("Entry", Manifest, TopicDescriptor, StoredSubjects, TableState)
 
 
 class Journal(Generic[Entry]):
@@ -294,6 +313,7 @@ class RemoteTopic:
     Attributes:
         uri: The location of the directory.
         descriptors: The journal of the topic.
+        subjects: The journal of its schemas from the schema registry. It is empty if it has never had any.
         table_states: The journal of its Iceberg table. It is empty without a table.
     """
 
@@ -301,6 +321,7 @@ class RemoteTopic:
         self.store = store
         self.uri = f"{store.uri}/{directory}"
         self.descriptors = Journal(store, f"{directory}/topic", TopicDescriptor)
+        self.subjects = Journal(store, f"{directory}/subjects", StoredSubjects)
         self.table_states = Journal(store, f"{directory}/iceberg", TableState)
         self._directory = directory
 
@@ -405,6 +426,7 @@ class RemoteTopic:
         for partition in self.stored_partitions():
             self._delete_directory(f"{self._directory}/manifests/{partition}", _ENTRY_NAME)
             self._delete_directory(f"{self._directory}/data/{partition}", _DATA_NAME)
+        self._delete_directory(f"{self._directory}/subjects", _ENTRY_NAME)
         self._delete_directory(f"{self._directory}/topic", _ENTRY_NAME)
         for directory in (f"{self._directory}/manifests", f"{self._directory}/data", self._directory):
             self.store.delete_directory(directory)

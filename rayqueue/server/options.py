@@ -14,7 +14,7 @@ import msgspec
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.listeners import is_first_port, value_for_node
-from rayqueue.net.addresses import format_address, format_addresses
+from rayqueue.net.addresses import format_address, format_addresses, format_urls
 from rayqueue.protocol.controller import MetadataResponse
 from rayqueue.protocol.health import ControllerReport
 from rayqueue.server.coordination.metadata import BrokerRecord, CoordinatorRecord, ReplicaActorRecord, SettingsRecord
@@ -261,6 +261,12 @@ class ClusterOverview(msgspec.Struct):
     def external_bootstrap_servers(self) -> str:
         """The advertised addresses of the brokers' external listeners, or "" if they have none."""
         return format_addresses([broker.external for broker in self.brokers if broker.external])
+
+    @property
+    def schema_registry_url(self) -> str:
+        """The URLs of the schema registry, on the external listeners if the brokers have them."""
+        servers = self.external_bootstrap_servers or self.bootstrap_servers
+        return format_urls(servers, self.options.config.clients_use_tls)
 
 
 def coordinator_name(cluster: str, coordinator_id: int) -> str:

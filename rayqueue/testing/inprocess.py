@@ -28,7 +28,7 @@ from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, s
 from rayqueue.config.settings import to_text
 from rayqueue.errors import RequestTimeout
 from rayqueue.format.ipc import PREFIX
-from rayqueue.net.addresses import format_addresses
+from rayqueue.net.addresses import format_addresses, format_urls
 from rayqueue.protocol.controller import TokenSource
 from rayqueue.server.coordination.metadata import SettingsRecord
 from rayqueue.server.coordination.settings import StartSettings
@@ -138,6 +138,11 @@ class InProcessCluster:
     def internal_bootstrap_servers(self) -> str:
         """The addresses of the internal listeners of the running brokers."""
         return format_addresses([(HOST, broker.port) for _, broker in sorted(self._brokers.items())])
+
+    @property
+    def schema_registry_url(self) -> str:
+        """The URLs of the schema registry at the addresses of `bootstrap_servers`, separated by commas."""
+        return format_urls(self.bootstrap_servers, self._settings.config().clients_use_tls)
 
     @property
     def console_url(self) -> str | None:

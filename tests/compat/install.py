@@ -42,6 +42,8 @@ CONDA_KCAT = "kafkacat=1.7.1"
 CONDA_SEAWEEDFS = "seaweedfs=4.18"
 PYSPARK = "pyspark==4.1.4"
 ICEBERG_FOR_SPARK = "org.apache.iceberg:iceberg-spark-runtime-4.1_2.13:1.12.0"
+# Confluent's registry client is not on Maven Central, but this library of Flink contains it.
+CONFLUENT_CLIENT = ("org.apache.flink:flink-sql-avro-confluent-registry:2.2.0", "org.slf4j:slf4j-api:1.7.36")
 
 # The fixtures replace this with a function that writes to the terminal.
 report_progress: Callable[[str], None] = print
@@ -151,6 +153,18 @@ def spark() -> tuple[Path, Path]:
 
     directory = _cached("spark", [PYSPARK, ICEBERG_FOR_SPARK], install)
     return directory / "bin/python", next(directory.glob("iceberg-*.jar"))
+
+
+def confluent_client() -> list[str]:
+    """Returns the command that starts a JVM with Confluent's registry client on its class path."""
+
+    def install(directory: Path) -> None:
+        _require("mvn", "On Debian or Ubuntu, run: sudo apt install default-jdk-headless maven")
+        for artifact in CONFLUENT_CLIENT:
+            _run(["mvn", "--quiet", "dependency:copy", f"-Dartifact={artifact}", "-DoutputDirectory=."], directory)
+
+    directory = _cached("confluent-client", CONFLUENT_CLIENT, install)
+    return [str(kafka_install.java_executable()), "-XX:TieredStopAtLevel=1", "-cp", f"{directory}/*"]
 
 
 def _from_conda_forge(name: str, package: str) -> Path:

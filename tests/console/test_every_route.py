@@ -19,6 +19,7 @@ from tests.acceptance.queue_support import reject
 from tests.acceptance.support import unique_name
 from tests.acceptance.transaction_support import commit_stage_progress
 from tests.console.support import Api
+from tests.registry.support import Rest, basic
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
 
 
@@ -64,6 +65,10 @@ def queue(env: SecureEnv, name: str) -> None:
     items.put(1)
     reject(items, 1)
     items.shutdown()
+
+
+def subject(env: SecureEnv, name: str) -> None:
+    Rest(env.cluster.schema_registry_url, basic("any", TOKEN)).register(f"{name}-value", '"string"')
 
 
 def user(env: SecureEnv, name: str) -> None:
@@ -135,6 +140,8 @@ CASES = {
         {},
     ),
     "POST /api/transactions/abort": Case(["write transactional_id NAME"], transaction),
+    "GET /api/subjects": Case([]),
+    "GET /api/subject": Case(["describe topic NAME"], subject, query={"id": "NAME-value"}),
     "GET /api/users": Case(["describe cluster"]),
     "POST /api/users": Case(["alter cluster"], body={"name": "NAME", "password": PASSWORD}),
     "PATCH /api/users": Case(["alter cluster"], user, {"password": PASSWORD}),
@@ -152,7 +159,8 @@ def call(api: Api, route: str, name: str) -> tuple[int, bytes]:
     method, path = route.split()
     path = path.format(topic=name, queue=name, partition=0, offset=0)
     body = json.loads(json.dumps(CASES[route].body).replace("NAME", name))
-    with api.open(method, path, body, id=name, **CASES[route].query) as response:
+    query = {key: value.replace("NAME", name) for key, value in {"id": "NAME", **CASES[route].query}.items()}
+    with api.open(method, path, body, **query) as response:
         is_stream = response.headers["Content-Type"] == "text/event-stream"
         return response.status, response.readline() if is_stream else response.read()
 
@@ -196,7 +204,7 @@ def test_route_needs_exactly_its_permissions(secure: SecureEnv, visitor: tuple[s
         assert call(api, route, name)[0] == 403, permission
         secure.allow(user, permission)
 
-    if route.startswith("GET") and case.create is not nothing:  # An empty change takes a new sample.
+    if route.startswith("GET") and case.create not in (nothing, subject):  # An empty change takes a new sample.
         assert Api(api.url, TOKEN).request("PATCH", f"/api/topics/{name}", {}).status == 200
     status, body = call(api, route, name)
     assert status == case.status and b"event: failure" not in body, body

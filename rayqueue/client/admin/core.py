@@ -101,6 +101,7 @@ from rayqueue.format.schemas import (
 )
 from rayqueue.health.model import HealthModel
 from rayqueue.health.status import ClusterStatus
+from rayqueue.net.addresses import format_urls
 from rayqueue.protocol import registry, security
 from rayqueue.protocol import transactions as transaction_rpc
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty
@@ -266,13 +267,14 @@ class AdminCore:
             _check_results(response.results, "delete")
 
     async def restore_topic(
-        self, name: str, uri: str | os.PathLike[str] | None, replication_factor: int | None
+        self, name: str, uri: str | os.PathLike[str] | None, replication_factor: int | None, schemas: bool
     ) -> TopicRestore:
         request = RestoreTopicRequest(
             check_text(name, "The name of the topic"),
             "" if uri is None else check_text(os.fspath(uri) if isinstance(uri, os.PathLike) else uri, "The URI"),
             uuid.uuid4().bytes,
             -1 if replication_factor is None else positive_int(replication_factor, "replication_factor"),
+            bool(schemas),
         )
         # All clients choose the same broker, which runs one restore at a time.
         alive = [broker for broker in (await self._refresh([])).brokers if broker.alive]
@@ -427,7 +429,9 @@ class AdminCore:
         report = await self._bounded(self._metadata.call_broker(DESCRIBE_HEALTH, Empty(), wait_s=2 * REPORT_TIMEOUT_S))
         index = max(self._change_index, report.controller.metadata_index if report.controller else -1)
         metadata = await self._bounded(self._metadata.refresh(None, index))
-        return HealthModel(metadata).status(report, wall_ms())
+        status = HealthModel(metadata).status(report, wall_ms())
+        url = format_urls(status.bootstrap_servers, uses_tls=self._network.security.tls)
+        return dataclasses.replace(status, schema_registry_url=url)
 
     async def elect_leaders(self, partitions: Iterable[PartitionLike] | None, unclean: bool) -> int:
         if partitions is None:

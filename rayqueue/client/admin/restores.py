@@ -36,6 +36,7 @@ class TopicRestore:
         partitions: The partitions, in order.
         groups: The groups whose offsets were restored.
         skipped_groups: For each other group in the store, the reason. A group that has members rejects the offsets.
+        subjects: The subjects whose schemas were added to the schema registry with their ids, unless it had them.
     """
 
     name: str
@@ -43,6 +44,7 @@ class TopicRestore:
     partitions: list[RestoredPartition]
     groups: list[str]
     skipped_groups: dict[str, str]
+    subjects: list[str]
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
@@ -62,4 +64,5 @@ def describe_restore(name: str, response: RestoreTopicResponse) -> TopicRestore:
         ],
         groups=[group for group, reason in response.groups.items() if not reason],
         skipped_groups={group: reason for group, reason in response.groups.items() if reason},
+        subjects=response.subjects,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from rayqueue.errors import SubjectVersionNotFound
 from rayqueue.protocol.registry import DescribeSubjectResponse, SubjectInfo
 
 
@@ -61,6 +62,19 @@ class SubjectDescription(SubjectSummary):
     """
 
     versions: list[SubjectVersionDescription]
+
+    def schema_id_of(self, version: int | None = None) -> int:
+        """Returns the id of a version's schema, by default of the latest one.
+
+        Raises:
+            SubjectVersionNotFound: `versions` does not have the version.
+        """
+        for one in self.versions:
+            if one.version == (self.latest_version if version is None else version):
+                return one.schema_id
+        raise SubjectVersionNotFound(
+            f"Subject {self.subject!r} has no version {version}. Its latest version is {self.latest_version}."
+        )
 
 
 def summarize_subject(info: SubjectInfo) -> SubjectSummary:

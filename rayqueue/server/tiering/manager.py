@@ -34,6 +34,7 @@ from rayqueue.errors import (
     RemoteLogFenced,
     RemoteStorageError,
     SchemaMismatch,
+    SchemaRegistryError,
     UnsupportedVersion,
     from_code,
 )
@@ -41,15 +42,17 @@ from rayqueue.net.scheduler import in_steps
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import RemotePointer
+from rayqueue.protocol.registry import RESTORE_SCHEMAS, RestoreSchemasRequest
 from rayqueue.remote.manifests import Manifest, RemoteTopic, TopicDescriptor
 from rayqueue.remote.store import ObjectExists
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService
 from rayqueue.server.coordination.metadata import MIN_INSYNC_REPLICAS, ClusterState, RemoteLogRecord, Topic
+from rayqueue.server.coordination.registry import records_for
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import lower_thread_priority
 from rayqueue.server.shard_client import ShardClient
-from rayqueue.server.tiering import restore
+from rayqueue.server.tiering import restore, subjects
 from rayqueue.server.tiering.committer import TableCommitter, check_catalog_on_broker, drop_table
 from rayqueue.server.tiering.group_offsets import GroupProgress
 from rayqueue.server.tiering.store_check import check_on_broker
@@ -99,6 +102,7 @@ class RemoteLogManager:
         self._peers = PeerConnections(process)
         coordinators = ShardClient(process, cluster, self._peers, GROUPS_TOPIC)
         self._groups = GroupProgress(coordinators, lambda: process.metadata.state)
+        self._subjects = subjects.SubjectUploader(process.metadata, self.run)
         self._pool = ThreadPoolExecutor(THREADS, "tiering", initializer=lower_thread_priority)
         self._catalog_pool = ThreadPoolExecutor(CATALOG_THREADS, "iceberg", initializer=lower_thread_priority)
         self._upload_slots = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS)
@@ -137,6 +141,7 @@ class RemoteLogManager:
                 jobs = {*await self._schedule_uploads(), *self._schedule_descriptors()}
                 jobs.update(self._schedule_tables(), self._schedule_deletions())
                 self._failures = {key: failure for key, failure in self._failures.items() if key in jobs}
+                self._subjects.forget_other_topics()
                 timer = self._process.loop.call_later(POLL_INTERVAL_S, self._wake.set)
                 await self._wake.wait()
                 self._wake.clear()
@@ -226,12 +231,18 @@ class RemoteLogManager:
             current = UploadState(state.topic_config(topic), pointer, descriptor, status, is_disk_low)
             if uploader.has_work(current):
                 action = f"upload partition {topic.name}-{status.partition}, whose records stay on the local disks"
-                self._start(key, action, partial(self._upload, remote, uploader, current))
+                self._start(key, action, partial(self._upload, topic, remote, uploader, current))
         return uploader
 
-    async def _upload(self, remote: RemoteLogRecord, uploader: PartitionUploader, state: UploadState) -> None:
+    async def _upload(
+        self, topic: Topic, remote: RemoteLogRecord, uploader: PartitionUploader, state: UploadState
+    ) -> None:
+        async def write() -> None:
+            await self._subjects.upload(topic, remote, state.descriptor)  # A restore needs them for the new records.
+            await uploader.step(state)
+
         async with self._upload_slots:
-            await self._write_to(remote, partial(uploader.step, state))
+            await self._write_to(remote, write)
         if state.status.pending_bytes:
             self._wake.set()  # A backlog needs several steps.
 
@@ -291,6 +302,7 @@ class RemoteLogManager:
             except RayQueueError as error:
                 log.info("The store keeps the previous group offsets of topic %s: %s", topic.name, error)
                 groups = stored.groups
+        await self._subjects.upload(topic, remote, described)
         wanted = replace(described, sequence=stored.sequence, generation=stored.generation, groups=groups)
         if wanted != stored:
             await self.run(directory.descriptors.append, replace(wanted, sequence=stored.sequence + 1))
@@ -375,13 +387,14 @@ class RemoteLogManager:
     async def _run_restore(self, request: rpc.RestoreTopicRequest) -> rpc.RestoreTopicResponse | RayQueueError:
         try:
             async with self._restoring:
-                if request.topic_id not in self._metadata.state.remote_logs:  # Otherwise the request is a retry.
-                    await self._attach(request)
-                return await self._finish_restore(request.topic_id)
+                is_retry = request.topic_id in self._metadata.state.remote_logs
+                restored_subjects = [] if is_retry else await self._attach(request)
+                return replace(await self._finish_restore(request.topic_id), subjects=restored_subjects)
         except RayQueueError as error:
             return error
 
-    async def _attach(self, request: rpc.RestoreTopicRequest) -> None:
+    async def _attach(self, request: rpc.RestoreTopicRequest) -> list[str]:
+        """Creates the topic, and returns its restored subjects."""
         uri = request.uri or self._metadata.state.config.remote_storage_uri
         if not uri:
             raise ConfigError("This cluster has no remote.storage.uri. Pass the URI of the store that has the topic.")
@@ -394,13 +407,38 @@ class RemoteLogManager:
         stored = await self.run(restore.describe_stored, directory)
         await self._create_topic(request, directory, stored, [Manifest()] * stored.partitions, validate_only=True)
         await self._for_each_partition(stored, partial(restore.check_files, directory))
+        await self._restore_schemas(request, directory, stored.name)
         taken = await self.run(restore.take_topic, directory)
         take = partial(restore.take_partition, directory, generation=taken.generation)
         manifests = await self._for_each_partition(taken, take)
         descriptor = replace(restore.with_manifests(taken, manifests), sequence=taken.sequence + 1)
         await self.run(directory.descriptors.append, descriptor)
+        # The old cluster may have stored more schemas for the records that it has uploaded in the meantime.
+        restored_subjects = await self._restore_schemas(request, directory, stored.name)
         await self._create_topic(request, directory, descriptor, manifests, validate_only=False)
         log.info("Restored topic %s from %s", request.name, directory.uri)
+        return restored_subjects
+
+    async def _restore_schemas(
+        self, request: rpc.RestoreTopicRequest, directory: RemoteTopic, old_name: str
+    ) -> list[str]:
+        """Adds the stored schemas that the registry lacks, and returns the subjects of all stored schemas."""
+        stored = await self.run(directory.subjects.newest) if request.schemas else None
+        if stored is None:
+            return []
+        extract = await self.run(subjects.with_new_name, stored.extract, old_name, request.name)
+        try:
+            records_for(self._metadata.state, extract)  # A conflict must not leave a part of the schemas behind.
+            for part in subjects.split(extract):
+                change = RestoreSchemasRequest(part, stored.next_id)
+                response = await self._process.coordinator.call(RESTORE_SCHEMAS, change, ATTACH_TIMEOUT_S)
+                await self._metadata.wait_for(response.index, METADATA_WAIT_S)
+        except SchemaRegistryError as error:
+            raise type(error)(
+                f"Failed to restore the schemas of topic {request.name!r}. {error} Restore the topic in a new cluster. "
+                "If its records do not need the schemas, pass schemas=False or --no-schemas instead."
+            ) from error
+        return sorted({version.subject for version in extract.versions})
 
     async def _for_each_partition(self, descriptor: TopicDescriptor, function: Callable[[int], T]) -> list[T]:
         results: list[T] = []

@@ -10,6 +10,7 @@ import { overviewPage } from "./pages/overview.js";
 import { queryPage } from "./pages/query.js";
 import { queuePage, queuesPage } from "./pages/queues.js";
 import { stagesPage } from "./pages/stages.js";
+import { subjectPage, subjectsPage } from "./pages/subjects.js";
 import { topicPage, topicsPage } from "./pages/topics.js";
 import { transactionsPage } from "./pages/transactions.js";
 import { withPrefix } from "./root.js";
@@ -21,6 +22,7 @@ const SECTIONS = {
   topics: "Topics",
   messages: "Messages",
   query: "Query",
+  subjects: "Subjects",
   groups: "Groups",
   queues: "Queues",
   stages: "Stages",
@@ -44,6 +46,7 @@ function page(signal) {
   if (section === "topics") return name ? topicPage(name, signal) : topicsPage(signal);
   if (section === "messages") return messagesPage(signal);
   if (section === "query") return queryPage(signal);
+  if (section === "subjects") return parameters().id ? subjectPage(parameters().id, signal) : subjectsPage(signal);
   if (section === "groups") return parameters().id ? groupPage(parameters().id, signal) : groupsPage(signal);
   if (section === "queues") return name ? queuePage(name, signal) : queuesPage(signal);
   if (section === "stages") return stagesPage(signal);

@@ -1,0 +1,101 @@
+"""Malformed HTTP, and schemas that are expensive to check."""
+
+import json
+import re
+import socket
+from contextlib import closing
+
+import psutil
+import pytest
+
+from rayqueue.net.http import MAX_BODY_BYTES
+from rayqueue.server.registry import checker
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.registry.support import TIMEOUT_S, Rest, record
+from tests.security.support import TOKEN
+
+HEADERS = f"HTTP/1.1\r\nHost: registry\r\nAuthorization: Bearer {TOKEN}\r\n"
+POST = f"POST /subjects/raw-value/versions {HEADERS}"
+LAST = f"GET / {HEADERS}Connection: close\r\n\r\n"
+BODY = '{"schema": "\\"int\\""}'
+CHUNKS = "".join(f"1\r\n{character}\r\n" for character in BODY)
+
+
+def statuses(rest: Rest, *pieces: str) -> list[int]:
+    """Sends bytes, and returns the statuses up to that of the response which ends the connection."""
+    with socket.create_connection(rest.address, TIMEOUT_S) as connection:
+        for piece in pieces:
+            connection.sendall(piece.encode())
+        received = b""
+        while b"Connection: close" not in received:
+            received += (data := connection.recv(65536))
+            assert data, received
+    return [int(status) for status in re.findall(rb"HTTP/1.1 (\d+) ", received)]
+
+
+@pytest.mark.parametrize(
+    ("request_text", "expected"),
+    [
+        pytest.param(f"GET / {HEADERS}\r\n" * 200 + LAST, [200] * 201, id="pipelined"),
+        pytest.param(f"HEAD / {HEADERS}\r\n{LAST}", [405, 200], id="head"),
+        pytest.param(f"{POST}Transfer-Encoding: chunked\r\n\r\n{CHUNKS}0\r\n\r\n{LAST}", [200, 200], id="chunked"),
+        pytest.param("GET nonsense\r\n\r\n", [400], id="malformed"),
+        pytest.param(f"GET / {HEADERS}Padding: {'x' * 200_000}", [431], id="long header"),
+        pytest.param(f"{POST}Content-Length: {MAX_BODY_BYTES + 1}\r\n\r\n", [413], id="declared body"),
+        pytest.param(f"{POST}Transfer-Encoding: chunked\r\n\r\nffffff\r\n{'x' * (5 << 20)}", [413], id="long chunk"),
+        pytest.param(f"{POST}Origin: https://example.com\r\nContent-Length: 1\r\n\r\n", [403], id="web page"),
+        pytest.param("POST / HTTP/1.1\r\nHost: h\r\nContent-Length: 1000000\r\n\r\n", [401], id="body before login"),
+        pytest.param("PUT / HTTP/1.1\r\nHost: h\r\nAuthorization: Basic a\r\n\r\n", [401], id="malformed login"),
+    ],
+)
+def test_raw_request(rest, request_text, expected):
+    assert statuses(rest, request_text) == expected
+
+
+def test_request_can_arrive_byte_by_byte_and_wait_for_permission_to_continue(rest):
+    with socket.create_connection(rest.address, TIMEOUT_S) as connection, connection.makefile("rb") as responses:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for byte in f"{POST}Expect: 100-continue\r\nContent-Length: {len(BODY)}\r\n\r\n".encode():
+            connection.sendall(bytes([byte]))
+        assert responses.readline().startswith(b"HTTP/1.1 100") and responses.readline() == b"\r\n"
+        connection.sendall(BODY.encode())
+        assert responses.readline().startswith(b"HTTP/1.1 200")
+
+
+def test_abandoned_requests_release_their_memory(rest, cluster):
+    server = cluster._brokers[0].server
+    with closing(socket.create_connection(rest.address)) as connection:
+        connection.sendall(f"{POST}Content-Length: 1000000\r\n\r\n{'x' * 500_000}".encode())
+        wait_until(lambda: server.memory.request_bytes >= 500_000)
+    wait_until(lambda: server.memory.request_bytes == 0)
+
+
+def doubling_json_schema(levels: int) -> str:
+    """Returns a small schema in which 2 ** `levels` paths lead to the last definition."""
+    definitions = {str(n): {"allOf": [{"$ref": f"#/definitions/{n + 1}"}] * 2} for n in range(levels)}
+    return json.dumps({"$ref": "#/definitions/0", "definitions": definitions | {str(levels): {"type": "string"}}})
+
+
+def workers() -> set[psutil.Process]:
+    children = psutil.Process().children()
+    return {one for one in children if one.status() != "zombie" and "rayqueue.server.registry.worker" in one.cmdline()}
+
+
+def test_endless_check_is_rejected_and_its_process_is_replaced(tmp_path, monkeypatch):
+    monkeypatch.setattr(checker, "MAX_CPU_S", 1.0)
+    others = workers()
+    with InProcessCluster(tmp_path) as cluster:
+        rest = Rest(cluster.schema_registry_url)
+        rest.register("orders-value", doubling_json_schema(60), schemaType="JSON")
+
+        reply = rest.try_register("orders-value", '{"type": "string"}', schemaType="JSON")
+
+        assert reply.error_code == 42201
+        rest.register("others-value", record("Other"))
+        assert len(workers() - others) == 1
+    wait_until(lambda: not workers() - others)
+
+
+def test_circular_definition_cannot_be_checked(rest, subject):
+    rest.register(subject, '{"allOf": [{"$ref": "#"}]}', schemaType="JSON")
+    assert rest.try_register(subject, '{"type": "string"}', schemaType="JSON").status == 409

@@ -1,0 +1,62 @@
+"""The schemas of tiered topics."""
+
+from contextlib import closing
+
+import pytest
+
+from rayqueue import errors
+from rayqueue.server.tiering import subjects
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.support import Env
+from tests.acceptance.tiering_support import SETTINGS, TIERED
+from tests.registry.support import Rest, record, reference
+
+
+def listing(rest: Rest) -> dict[tuple[str, int], int]:
+    return {(one["subject"], one["version"]): one["id"] for one in rest.get("/schemas?deleted=true")}
+
+
+def test_restore_keeps_the_ids_that_the_records_of_a_topic_can_have(tmp_path, monkeypatch):
+    monkeypatch.setattr(subjects, "MAX_REQUEST_VERSIONS", 2)
+    store = tmp_path / "store"
+    config = SETTINGS | {"remote.storage.uri": store}
+    with InProcessCluster(tmp_path / "old", config=config) as cluster, closing(Env(cluster)) as env:
+        rest = Rest(cluster.schema_registry_url)
+        rest.register("unrelated-value", record("Unrelated"))
+        rest.register("parts-value", record("Part"))
+        rest.register("shop.Shared", record("shop.Shared"))
+        for topic in ("orders", "plain"):
+            env.admin.create_topic(topic, partitions=1, config=TIERED)
+        for optional in ([], ["note"]):
+            rest.register("orders-value", record("Order", *optional, part="Part"), **reference("Part", "parts-value"))
+        rest.ok("DELETE", "/subjects/orders-value/versions/1")
+        rest.ok("PUT", "/config/orders-value", {"compatibility": "FULL"})
+        expected = {key: schema_id for key, schema_id in listing(rest).items() if key[0] != "unrelated-value"}
+        env.fill("orders", 1)
+        wait_until(lambda: env.partition("orders").tiered_offset == 1)
+        wait_until(lambda: list(store.glob("plain-*/subjects/*.json")))
+    (directory,) = store.glob("orders-*")
+
+    with InProcessCluster(tmp_path / "new", config=config) as cluster, closing(Env(cluster)) as env:
+        rest = Rest(cluster.schema_registry_url)
+        restored = env.admin.restore_topic("sales", directory)
+
+        assert restored.subjects == ["parts-value", "sales-value", "shop.Shared"]
+        assert listing(rest) == {(name.replace("orders", "sales"), n): one for (name, n), one in expected.items()}
+        assert rest.get("/subjects/sales-value/versions") == [2]
+        assert rest.get("/config/sales-value") == {"compatibilityLevel": "FULL"}
+        assert rest.register("new-value", record("New")) == max(expected.values()) + 1
+        env.admin.delete_topic("sales")
+        wait_until(lambda: not directory.exists())
+
+    with InProcessCluster(tmp_path / "used", config=config) as cluster, closing(Env(cluster)) as env:
+        rest = Rest(cluster.schema_registry_url)
+        used = {(f"{name}-value", 1): rest.register(f"{name}-value", record(name)) for name in "ABC"}
+        descriptors = set(store.glob("plain-*/topic/*"))
+
+        with pytest.raises(errors.SchemaConflict):
+            env.admin.restore_topic("plain")
+
+        assert set(store.glob("plain-*/topic/*")) == descriptors  # The old cluster is not fenced.
+        assert env.admin.restore_topic("plain", schemas=False).subjects == []
+        assert listing(rest) == used
