@@ -154,10 +154,11 @@ def train_iterator(
     names = column_names(columns)
 
     @lru_cache(maxsize=1)
-    def columns_of(whole: TopicRange) -> tuple[TopicLayout, dict[str, Any]]:
+    def columns_of(whole: TopicRange, schema_version: int | None) -> tuple[TopicLayout, dict[str, Any]]:
+        """The version is a part of the cache's key, because ranges that differ only in it are equal."""
         return resolve_layout(connection, info, whole, on_missing)
 
-    layout, _ = columns_of(offsets)
+    layout, _ = columns_of(offsets, offsets.schema_version)
     # A checkpoint that the caller loads later may have a version in which a dropped column still exists.
     former_names = layout.schema.former_names.current if layout.schema.former_names else {}
     existing = names and [name for name in names if former_names.get(name, name) is not None]
@@ -177,7 +178,7 @@ def train_iterator(
         return TrainingPlan(slices, world_size, shards, batch_size // shards, drop_last, gaps)
 
     def start_prefetcher(plan: TrainingPlan, whole: TopicRange) -> Prefetcher:
-        layout, reader_settings = columns_of(whole)
+        layout, reader_settings = columns_of(whole, whole.schema_version)
         schema = layout.project(names).schema
         reader = RangeReader(reader_settings, on_missing)
         tables = _read_batches(reader, whole, plan, plan.shards_of(rank), schema, layout.metadata_columns)

@@ -102,6 +102,7 @@ def rows() -> st.SearchStrategy[Sample]:
     return st.builds(lambda: map("n{}".format, itertools.count())).flatmap(lambda names: samples(names, 3, ("record",)))
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_columns_equal_the_values_of_fastavro(capfd: pytest.CaptureFixture[str], data: st.DataObject) -> None:
     schema, _, values = data.draw(rows())
@@ -115,6 +116,7 @@ def test_columns_equal_the_values_of_fastavro(capfd: pytest.CaptureFixture[str],
     assert "panicked" not in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_damaged_values_affect_only_their_own_rows(data: st.DataObject) -> None:
     schema, _, values = data.draw(rows())

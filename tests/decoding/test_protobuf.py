@@ -8,6 +8,7 @@ from datetime import UTC, timedelta
 from typing import Any
 
 import pyarrow as pa
+import pytest
 from google.protobuf import json_format, message_factory
 from google.protobuf.descriptor import FieldDescriptor as Field
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
@@ -128,6 +129,7 @@ def expected_row(message: Any) -> dict[str, Any]:
     return row
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_columns_equal_the_values_of_the_protobuf_package(data: st.DataObject) -> None:
     schema = data.draw(schemas())
@@ -141,6 +143,7 @@ def test_columns_equal_the_values_of_the_protobuf_package(data: st.DataObject) -
     assert table.to_pylist(maps_as_pydicts="strict") == [expected_row(create.FromString(one)) for one in payloads]
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_damaged_values_affect_only_their_own_rows(data: st.DataObject) -> None:
     schema = data.draw(schemas())

@@ -146,6 +146,7 @@ def test_asyncio_consumer_keeps_its_loop_running_during_a_lookup(
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_registry_with_tls_credentials_and_several_urls(env: Env, tmp_path: Path) -> None:
     authority, context = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(context)
