@@ -75,6 +75,7 @@ nav:
       - guides/schema-evolution.md
       - guides/tiered-storage.md
       - guides/kafka-clients.md
+      - guides/schema-registry.md
       - guides/external-access.md
       - guides/ml-data.md
       - guides/ray-data.md

@@ -73,7 +73,8 @@ class HttpConnection(ServerConnection):
     Args:
         server: The server.
         accepted: The connection that has received the first bytes, and hands its transport over.
-        handler: Returns the response to a request. It must not raise an exception.
+        handler: Returns the response to a request. It must not raise an exception, and must wait for memory
+            before it builds a large response.
     """
 
     def __init__(self, server: Server, accepted: ServerConnection, handler: HttpHandler) -> None:
@@ -201,7 +202,6 @@ class HttpConnection(ServerConnection):
         self.charges.set_arriving(self._received_bytes)
         self.charges.request_dispatched()
         try:
-            await self.charges.wait_to_respond()
             return await self._handler(request)
         finally:
             self.charges.release(size)

@@ -49,6 +49,14 @@ _CONFLUENT_FILES = (
     }
     """,
     """
+    name: "confluent/type/variant.proto" package: "confluent.type" syntax: "proto3"
+    message_type {
+      name: "Variant"
+      field { name: "metadata" number: 1 label: LABEL_OPTIONAL type: TYPE_BYTES }
+      field { name: "value" number: 2 label: LABEL_OPTIONAL type: TYPE_BYTES }
+    }
+    """,
+    """
     name: "confluent/types/decimal.proto" syntax: "proto3"
     dependency: "confluent/type/decimal.proto" public_dependency: 0
     """,

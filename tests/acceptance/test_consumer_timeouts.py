@@ -89,6 +89,9 @@ ADMIN_ARGUMENTS = {
     "reassign_partitions": ({PARTITION: [0]},),
     "resend_dead_letters": ("q",),
     "reset_group_offsets": ("g",),
+    "list_subjects": (),
+    "describe_subject": ("s",),
+    "get_schema": (1,),
     "restore_topic": ("t",),
 }
 

@@ -18,6 +18,8 @@ from tests.acceptance.queue_support import reject
 from tests.acceptance.support import TIMEOUT, Env, take, unique_name
 from tests.acceptance.transaction_support import commit_stage_progress, open_transaction
 from tests.console.proxy import PREFIX, reverse_proxy
+from tests.registry.support import Rest
+from tests.registry.support import record as avro_record
 from tests.security.support import PASSWORD, TOKEN
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
@@ -439,6 +441,19 @@ def test_filter_has_room_for_text_on_a_phone(open_page, env, rides):
     page.wait_for_selector("option:has-text('city')", state="attached")
     box = page.get_by_label("Filter value").bounding_box()
     assert box["width"] >= 100 and box["x"] + box["width"] <= 390
+
+
+def test_subject_page_shows_the_schema_of_each_version(page, env):
+    rest, subject = Rest(env.cluster.schema_registry_url), f"shop/{HOSTILE}"
+    for optional in ([], ["note"]):
+        rest.register(subject, avro_record("Order", *optional, id="long"))
+    page.goto("/subjects")
+    page.get_by_role("link", name=subject).click()
+    expect(page.locator("pre.code")).to_contain_text('"name": "note"')
+    page.get_by_role("link", name="Version 1").click()
+    expect(page.get_by_role("heading", name="Version 1")).to_be_visible()
+    assert json.loads(page.locator("pre.code").inner_text()) == json.loads(avro_record("Order", id="long"))
+    assert page.evaluate("window.attacked") is None
 
 
 def test_rejected_requests_are_shown(page, env):

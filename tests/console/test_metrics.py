@@ -22,6 +22,7 @@ from rayqueue.format import codec
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api, Scrape
+from tests.registry.support import Rest
 
 HOUR_MS = 3_600_000
 
@@ -294,3 +295,15 @@ def test_metrics_and_overview_show_the_releases_and_the_feature_level(env: Monit
     assert {release for node in overview["nodes"] for one in node["brokers"] for release in one["releases"]} == {
         rayqueue.__version__
     }
+
+
+def test_schema_registry_reports_its_size_and_its_requests(env: Monitored) -> None:
+    rest = Rest(env.cluster.schema_registry_url)
+    for schema in ('"int"', '"long"'):
+        rest.register("counted-value", schema)
+    env.sample_when(lambda sample: sample.registry_size.versions == 2)
+    scrape = env.scrape()
+    assert [scrape.value(f"rayqueue_schema_registry_{name}") for name in ("subjects", "versions")] == [1, 2]
+    assert scrape.value("rayqueue_schema_registry_bytes") > 0
+    labels = {"protocol": "http", "request": "POST /subjects/{subject}/versions"}
+    assert scrape.value("rayqueue_request_duration_seconds_count", **labels) == 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from collections.abc import Iterator
@@ -20,6 +21,8 @@ from rayqueue.cluster import Cluster
 from rayqueue.console.app import MAX_REQUEST_BYTES as MAX_HTTP_BODY_BYTES
 from rayqueue.errors import ConcurrentTransactions, NotGroupCoordinator
 from rayqueue.net import framing
+from rayqueue.net.addresses import format_address
+from rayqueue.net.http import MAX_BODY_BYTES
 from rayqueue.protocol import controller, groups, share, transactions
 from rayqueue.protocol.api import HandshakeRequest, encode
 from rayqueue.protocol.kafka import apis
@@ -31,6 +34,7 @@ from tests.local_ray import local_ray
 from tests.overload.flood import Flood
 from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Target, kafka_frames, native_frame, native_frames
 from tests.raw_connection import RawConnection, call
+from tests.registry.support import Rest, record
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 
@@ -253,6 +257,24 @@ def test_share_groups_that_wait_for_one_large_record(world: World, connections: 
         flood.poll(0.05)
     with rayqueue.Producer(cluster="overload") as producer:
         producer.produce("large", os.urandom(MAX_REQUEST_BYTES // 2))
+    world.run(flood)
+
+
+def test_schema_registry(world: World, connections: int) -> None:
+    def request(line: str, body: str = "") -> bytes:
+        return f"{line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
+
+    address = world.servers["broker"].address
+    rest = Rest(f"http://{format_address(*address)}")
+    large = record("Large", *(f"field{number}" for number in range(14_000)))
+    for number in range(10):
+        schema_id = rest.register(f"large{number}-value", large)
+    frames = [request(f"GET {path}") for path in ("/schemas", f"/schemas/ids/{schema_id}", "/schemas/ids/999")]
+    frames.append(request("POST /subjects/large0-value/versions", json.dumps({"schema": large})))
+    frames.append(request("POST /subjects/new-value/versions", json.dumps({"schema": "[" * (MAX_BODY_BYTES - 100)})))
+    frames.append(b"POST / HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * 100_000)
+    flood = Flood()
+    flood.add_many(4 * connections, address, b"", frames)
     world.run(flood)
 
 

@@ -35,6 +35,9 @@ class RegistryReader:
     def __init__(self, process: ServerProcess) -> None:
         self._process = process
         self.list_slots = asyncio.Semaphore(MAX_CONCURRENT_LISTS)
+        self._sync_turn = asyncio.Lock()
+        self._started_syncs = 0
+        self._finished_sync = 0  # The number of the latest request that has succeeded.
         process.server.register_with_caller(rpc.GET_SCHEMA, self._get_schema)
         process.server.register_with_caller(rpc.LIST_SUBJECTS, self._list_subjects)
         process.server.register_with_caller(rpc.DESCRIBE_SUBJECT, self._describe_subject)
@@ -61,9 +64,23 @@ class RegistryReader:
         return look_up(self.registry)
 
     async def sync(self) -> None:
-        """Waits until the copy has every change that was complete before the call."""
-        response = await self._process.coordinator.call(rpc.SYNC_REGISTRY, rpc.SyncRegistryRequest(), SYNC_TIMEOUT_S)
-        await self.wait_for(response.index)
+        """Waits until the copy has every change that was complete before the call.
+
+        Concurrent callers share one request to the coordinator. It must start after their calls.
+        """
+        needed, coordinator = self._started_syncs + 1, self._process.coordinator
+        try:
+            async with asyncio.timeout(SYNC_TIMEOUT_S), self._sync_turn:
+                if self._finished_sync < needed:
+                    self._started_syncs += 1
+                    response = await coordinator.call(rpc.SYNC_REGISTRY, rpc.SyncRegistryRequest(), SYNC_TIMEOUT_S)
+                    await self.wait_for(response.index)
+                    self._finished_sync = self._started_syncs
+        except TimeoutError:
+            raise BrokerNotAvailable(
+                f"Broker {self._process.options.broker_id} cannot reach the active coordinator. Retry at another "
+                "broker, or run `rayqueue status` to check the cluster."
+            ) from None
 
     async def wait_for(self, index: int) -> None:
         """Waits until the copy has the metadata records below `index`, or raises `BrokerNotAvailable`."""

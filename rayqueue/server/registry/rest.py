@@ -114,6 +114,12 @@ class _ModeBody(msgspec.Struct):
     mode: Name
 
 
+class _Text(NamedTuple):
+    """A response that is the text of a schema, and not a JSON string."""
+
+    text: str
+
+
 # --- Routes ---
 
 
@@ -276,7 +282,9 @@ class RestApi:
             name = f"{route.method} {route.path}"
             if call.caller is not None:
                 await route.requirement(call, call.caller)
-            return HttpResponse(200, msgspec.json.encode(await route.handler(call)))
+            result = await route.handler(call)
+            await call.connection.charges.wait_to_respond()  # Until it is encoded, the result shares the stored texts.
+            return HttpResponse(200, result.text.encode() if isinstance(result, _Text) else msgspec.json.encode(result))
         except HttpError as error:
             return error.response
         except errors.RayQueueError as error:
@@ -350,7 +358,7 @@ async def _get_schema(call: Call) -> Any:
 @_route("GET", "/schemas/ids/{id}/schema", needs=_readable_schema)
 async def _get_schema_text(call: Call) -> Any:
     schema_id = await call.schema_id()
-    return _raw_text(call, call.reader.registry.schema(schema_id))
+    return _Text(_text(call, call.reader.registry.schema(schema_id)))
 
 
 @_route("GET", "/schemas/ids/{id}/subjects", needs=_readable_schema)
@@ -377,10 +385,6 @@ async def _versions_of_schema(call: Call) -> list[SubjectVersion]:
 
 def _text(call: Call, schema: StoredSchema) -> str:
     return (schema.descriptor if call.query.get("format") == "serialized" else "") or schema.text
-
-
-def _raw_text(call: Call, schema: StoredSchema) -> msgspec.Raw:
-    return msgspec.Raw(_text(call, schema).encode())
 
 
 def _schema_entity(call: Call, schema: StoredSchema) -> dict[str, Any]:
@@ -434,7 +438,7 @@ async def _get_version(call: Call) -> Any:
 @_route("GET", "/subjects/{subject}/versions/{version}/schema", needs=_readable_version)
 async def _get_version_text(call: Call) -> Any:
     version = await call.find_version()
-    return _raw_text(call, call.reader.registry.schema(version.schema_id))
+    return _Text(_text(call, call.reader.registry.schema(version.schema_id)))
 
 
 @_route("GET", "/subjects/{subject}/versions/{version}/referencedby", needs=_readable_subject)
