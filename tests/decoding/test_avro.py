@@ -232,6 +232,7 @@ def test_wide_items_of_one_byte_cannot_exhaust_the_memory(item: Any) -> None:
     assert bad_rows([schema], [few, many, few]) == [1]
 
 
+@pytest.mark.slow
 def test_schema_that_expands_exponentially_is_undecodable() -> None:
     schema = record("R0", a="int")
     for level in range(1, 14):

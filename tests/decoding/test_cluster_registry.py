@@ -51,6 +51,7 @@ def test_values_of_each_serializer_are_decoded(env: Env, language: str) -> None:
         assert [message.rescued_value or message.value for message in messages] == [*ROWS, unknown]
 
 
+@pytest.mark.slow
 def test_console_decodes_searches_exports_and_queries_a_topic_with_a_subject(env: Env) -> None:
     topic, api = env.topic(), Api(env.cluster.console_url)
     values = serialize(env, topic, "avro")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import pyarrow as pa
+import pytest
 
 from tests.decoding.support import bad_rows, decode, decode_steps, frame, json_schema
 
@@ -60,6 +61,7 @@ def test_value_schema_drops_other_fields() -> None:
     assert table == pa.table({"at": [60], "items": [[{"n": 1}]]}, columns)
 
 
+@pytest.mark.slow
 def test_objects_with_too_many_fields_are_undecodable() -> None:
     wide = json.dumps({f"k{number}": 1 for number in range(1500)}).encode()
     assert bad_rows([], [b'{"k1": 1}', wide]) == [1]

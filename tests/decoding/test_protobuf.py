@@ -202,6 +202,7 @@ def test_versions_are_matched_by_number_and_other_messages_add_columns() -> None
     }
 
 
+@pytest.mark.slow
 def test_empty_items_of_a_wide_message_cannot_exhaust_the_memory() -> None:
     fields = "".join(f"double f{number} = {number};" for number in range(1, 1001))
     schema = proto_source(f"message M {{ repeated Wide items = 1; bytes data = 2; }} message Wide {{ {fields} }}")
