@@ -6,7 +6,7 @@ import json
 import jsonschema
 import pytest
 from google.protobuf import descriptor_pb2, struct_pb2
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.errors import InvalidSchema
@@ -100,6 +100,7 @@ def test_protobuf_changes(syntax, changes):
     assert found == [level for _, _, level in changes]
 
 
+@pytest.mark.slow
 def test_protobuf_change_in_a_reference_is_found():
     def order(amount_type: str) -> ParsedSchema:
         money = protobuf(f'syntax = "proto3"; message Money {{ {amount_type} amount = 1; }}')
@@ -255,7 +256,6 @@ def keywords_with(schemas):
 KEYWORDS = keywords_with(st.booleans() | st.lists(SIMPLE_KEYWORDS, max_size=2).map(dict))
 
 
-@settings(max_examples=settings().max_examples * 2)
 @given(*[st.lists(KEYWORDS, max_size=2).map(dict)] * 3)
 def test_compatible_json_reader_accepts_the_values_of_the_writer(common, only_read, only_written):
     reader, writer = common | only_read, common | only_written

@@ -3,6 +3,7 @@
 import json
 
 import confluent_kafka
+import pytest
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
@@ -45,6 +46,7 @@ def serialize(url: str, fields: list[str], order: type) -> dict[str, bytes]:
     return {topic: call(one, SerializationContext(topic, MessageField.VALUE)) for topic, (call, one) in calls.items()}
 
 
+@pytest.mark.slow
 def test_serializers_evolve_their_schemas_through_a_broker_failure_and_a_restart(tmp_path):
     with InProcessCluster(tmp_path, brokers=3, coordinators=3) as cluster:
         url, versions = cluster.schema_registry_url, [["city"], ["city", "note"]]
@@ -78,6 +80,7 @@ def test_serializers_evolve_their_schemas_through_a_broker_failure_and_a_restart
         assert [client.get_versions(f"{topic}-value") for topic in TOPICS] == [[1, 2]] * 3
 
 
+@pytest.mark.slow
 def test_isolated_broker_serves_what_it_has_and_never_reports_a_new_schema_as_missing(tmp_path, monkeypatch):
     monkeypatch.setattr(reader, "SYNC_TIMEOUT_S", 0.2)
     with InProcessCluster(tmp_path, brokers=2, config={"broker.session.timeout.ms": 1000}) as cluster:

@@ -81,6 +81,7 @@ def workers() -> set[psutil.Process]:
     return {one for one in children if one.status() != "zombie" and "rayqueue.server.registry.worker" in one.cmdline()}
 
 
+@pytest.mark.slow
 def test_endless_check_is_rejected_and_its_process_is_replaced(tmp_path, monkeypatch):
     monkeypatch.setattr(checker, "MAX_CPU_S", 1.0)
     others = workers()

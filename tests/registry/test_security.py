@@ -162,6 +162,7 @@ def test_registry_is_reachable_through_the_proxy(env, rest, name, subject):
         assert Rest(url, basic("any", TOKEN)).register(subject, record(name)) == rest.register(subject, record(name))
 
 
+@pytest.mark.slow
 def test_external_listener_accepts_a_client_certificate(tmp_path):
     nodes, clients = trustme.CA(), trustme.CA()
     config = node_files(tmp_path, nodes) | {

@@ -16,6 +16,7 @@ def listing(rest: Rest) -> dict[tuple[str, int], int]:
     return {(one["subject"], one["version"]): one["id"] for one in rest.get("/schemas?deleted=true")}
 
 
+@pytest.mark.slow
 def test_restore_keeps_the_ids_that_the_records_of_a_topic_can_have(tmp_path, monkeypatch):
     monkeypatch.setattr(subjects, "MAX_REQUEST_VERSIONS", 2)
     store = tmp_path / "store"

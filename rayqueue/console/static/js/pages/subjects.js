@@ -65,8 +65,8 @@ export function subjectPage(id, signal) {
       stat("Mode", badge(subject.mode, subject.mode === "READWRITE" ? "neutral" : "warning")),
     );
     const text = selected.schema_type === "PROTOBUF" ? selected.text : indented(selected.text);
-    const references = selected.references.length > 0 && h("p", `References: ${selected.references.join(", ")}`);
-    patch(schema, card(`Version ${selected.version}`, h("div.stack", h("pre.code", { tabindex: 0 }, text), references)));
+    const references = selected.references.length > 0 && h("small", `References: ${selected.references.join(", ")}`);
+    patch(schema, card([`Version ${selected.version}`, references], h("pre.code", { tabindex: 0 }, text)));
     const columns = [
       { title: "Version", cell: ({ version }) => link(subjectUrl(id, version), `Version ${version}`) },
       { title: "Type", cell: ({ schema_type }) => TYPES[schema_type] },
