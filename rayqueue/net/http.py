@@ -29,6 +29,8 @@ log = logging.getLogger(__name__)
 
 MAX_HEAD_BYTES = 16 << 10
 MAX_BODY_BYTES = MAX_MESSAGE_BYTES
+# The parser needs about the same time for each chunk, whatever its size.
+MAX_CHUNKS = 4096
 # A body is held as bytes, as decoded text, and in the message that passes it on.
 BODY_MEMORY_FACTOR = 4
 # A reverse proxy can send the requests of many users on one connection. Each login leaves a little state behind.
@@ -127,10 +129,14 @@ class HttpConnection(ServerConnection):
             self._input = asyncio.get_running_loop().create_future()
             start()
             await self._input
+        self._check_open()
+
+    def _check_open(self) -> None:
         if self.closed:
             raise ConnectionError("The client has disconnected.")
 
     async def _next_event(self) -> Any:
+        self._check_open()
         while (event := self._parser.next_event()) is h11.NEED_DATA:
             while not self.charges.may_use(self._received_bytes):
                 await self._wait(lambda: self.charges.wait_to_read(self._received_bytes, self._wake))
@@ -138,15 +144,17 @@ class HttpConnection(ServerConnection):
         return event
 
     async def _read_body(self, head: h11.Request) -> bytes:
-        too_large = HttpError(413, f"A request can have at most {MAX_BODY_BYTES} bytes.")
+        too_large = HttpError(413, f"A request can have at most {MAX_BODY_BYTES} bytes in {MAX_CHUNKS} chunks.")
         if int(_header(head, b"content-length") or 0) > MAX_BODY_BYTES:
             raise too_large
         if self._parser.they_are_waiting_for_100_continue:
             self.write([self._parser.send(h11.InformationalResponse(status_code=100, headers=[]))])
-        body = bytearray()
+        body, chunks = bytearray(), 0
         while isinstance(event := await self._next_event(), h11.Data):
             body += event.data
-            if self._received_bytes > MAX_BODY_BYTES + MAX_HEAD_BYTES + SMALL_FRAME_BYTES:
+            chunks += event.chunk_start
+            # The last read can include a part of the next request.
+            if chunks > MAX_CHUNKS or self._received_bytes > MAX_BODY_BYTES + MAX_HEAD_BYTES + SMALL_FRAME_BYTES:
                 raise too_large
             await asyncio.sleep(0)  # One read can contain thousands of chunks.
         return bytes(body)
@@ -163,6 +171,8 @@ class HttpConnection(ServerConnection):
                     self.resume_reading()
                     return
                 await asyncio.sleep(0)
+                if self.share.has_disconnected():  # Its remaining requests would only take the time of other clients.
+                    self.close()
             self.linger()
         except ConnectionError as error:
             log.debug("Failed to answer %r: %s", self, error)
@@ -193,10 +203,13 @@ class HttpConnection(ServerConnection):
 
     async def _handle(self, request: HttpRequest) -> HttpResponse:
         size = self._received_bytes * BODY_MEMORY_FACTOR
-        while (delay_s := self.throttle_s(_API_KEY)) and not self.share.has_disconnected():
+        while not self.closed and (delay_s := self.throttle_s(_API_KEY)):
             await asyncio.sleep(min(delay_s, QUOTA_CHECK_INTERVAL_S))
+            if self.share.has_disconnected():
+                self.close()
         while not self.charges.may_use(size):
             await self._wait(lambda: self.charges.wait_to_read(size, self._wake))
+        self._check_open()  # A closed connection has released its charges, and must not add new ones.
         self._received_bytes = len(self._parser.trailing_data[0])
         self.charges.hold(size)
         self.charges.set_arriving(self._received_bytes)
@@ -226,8 +239,7 @@ class HttpConnection(ServerConnection):
         self._logins += 1
         try:
             login = await self._log_in(credentials)
-            if self.closed:
-                raise ConnectionError("The client has disconnected.")
+            self._check_open()
             self.caller = None
             self.authenticated(login)
         except AuthenticationError as error:

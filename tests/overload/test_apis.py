@@ -34,7 +34,7 @@ from tests.local_ray import local_ray
 from tests.overload.flood import Flood
 from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Target, kafka_frames, native_frame, native_frames
 from tests.raw_connection import RawConnection, call
-from tests.registry.support import Rest, record
+from tests.registry.support import Rest
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 
@@ -266,7 +266,7 @@ def test_schema_registry(world: World, connections: int) -> None:
 
     address = world.servers["broker"].address
     rest = Rest(f"http://{format_address(*address)}")
-    large = record("Large", *(f"field{number}" for number in range(14_000)))
+    large = json.dumps({"type": "record", "name": "Large", "fields": [], "doc": "x" * 1_000_000})
     for number in range(10):
         schema_id = rest.register(f"large{number}-value", large)
     frames = [request(f"GET {path}") for path in ("/schemas", f"/schemas/ids/{schema_id}", "/schemas/ids/999")]

@@ -43,6 +43,7 @@ def statuses(rest: Rest, *pieces: str) -> list[int]:
         pytest.param(f"GET / {HEADERS}Padding: {'x' * 200_000}", [431], id="long header"),
         pytest.param(f"{POST}Content-Length: {MAX_BODY_BYTES + 1}\r\n\r\n", [413], id="declared body"),
         pytest.param(f"{POST}Transfer-Encoding: chunked\r\n\r\nffffff\r\n{'x' * (5 << 20)}", [413], id="long chunk"),
+        pytest.param(f"{POST}Transfer-Encoding: chunked\r\n\r\n{CHUNKS * 300}", [413], id="many chunks"),
         pytest.param(f"{POST}Origin: https://example.com\r\nContent-Length: 1\r\n\r\n", [403], id="web page"),
         pytest.param("POST / HTTP/1.1\r\nHost: h\r\nContent-Length: 1000000\r\n\r\n", [401], id="body before login"),
         pytest.param("PUT / HTTP/1.1\r\nHost: h\r\nAuthorization: Basic a\r\n\r\n", [401], id="malformed login"),
