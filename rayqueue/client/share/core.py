@@ -232,7 +232,7 @@ class ShareConsumerCore:
             return True
         try:
             # A record can add columns, and all records of a table need the same ones.
-            while not demand.values or demand.values[0].layout is not decoder.layout:
+            while demand.values is None or any(one.layout is not decoder.layout for one in demand.values):
                 demand.values = list(self._decode_with(decoder, demand.acquired))
         except SchemasNeeded as needed:
             await self.give_back(demand)  # An outage of the registry must not use up the deliveries of a record.
