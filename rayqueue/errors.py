@@ -193,10 +193,90 @@ class UnknownSchemaVersion(RayQueueError):
     retriable = True
 
 
+class SchemaRegistryError(RayQueueError):
+    """The schema registry has rejected a request. Catch this base class."""
+
+    code = 1100
+
+
+class InvalidSchema(SchemaRegistryError, ValueError):
+    """An Avro, Protobuf or JSON schema is malformed, lacks a reference, or exceeds a limit of the registry."""
+
+    code = 1101
+
+
+class SchemaNotFound(SchemaRegistryError):
+    """The schema registry has no schema with this id, or the subject does not contain the schema."""
+
+    code = 1102
+
+
+class SubjectNotFound(SchemaRegistryError):
+    """The subject does not exist in the schema registry."""
+
+    code = 1103
+
+
+class SubjectVersionNotFound(SchemaRegistryError):
+    """The subject exists, but does not have this version."""
+
+    code = 1104
+
+
+class SchemaConflict(SchemaRegistryError):
+    """An imported or restored schema has an id or a version that stands for another schema. Nothing was changed."""
+
+    code = 1105
+
+
+class SchemaInUse(SchemaRegistryError):
+    """A version of a subject cannot be deleted, because another schema refers to it."""
+
+    code = 1106
+
+
+class SchemaOperationNotPermitted(SchemaRegistryError):
+    """The mode of a subject, or a limit of the schema registry, does not allow the change."""
+
+    code = 1107
+
+
+class SubjectChanged(SchemaRegistryError):
+    """A subject has changed while a broker checked a new version. This error is internal to the cluster. Retriable."""
+
+    code = 1108
+    retriable = True
+
+
 class SerializationError(RayQueueError, TypeError):
     """A key or value could not be serialized or deserialized."""
 
     code = 1002
+
+
+class UndecodableValue(SerializationError):
+    """A record's value cannot be decoded in the reader's `value.format`, or does not fit the reader's columns.
+
+    Attributes:
+        topic: The record's topic.
+        partition: The record's partition.
+        offset: The record's offset.
+    """
+
+    code = 1120
+
+    def __init__(self, *args: object, topic: str = "", partition: int = -1, offset: int = -1) -> None:
+        super().__init__(*args)
+        self.topic = topic
+        self.partition = partition
+        self.offset = offset
+
+
+class SchemaRegistryUnavailable(RayQueueError):
+    """A reader could not get a record's schema from the registry in time. It has skipped no record. Retriable."""
+
+    code = 1121
+    retriable = True
 
 
 class CorruptRecord(RayQueueError):

@@ -429,6 +429,12 @@ class BrokerConfig(Config, kind="broker"):
         "Maximum rate at which compaction reads and writes in each replica actor, in bytes per second.",
     )
     max_partitions: int = setting(100_000, integer(1), "Maximum number of partitions in the cluster.")
+    schema_registry_max_bytes: int = setting(
+        16 * 1024 * 1024,
+        byte_size(0, 128 << 20),
+        "Maximum size of all schemas in the schema registry, in bytes. Every process of the cluster keeps them in "
+        "memory. With 0, the registry accepts no new schemas.",
+    )
     remote_storage_uri: str | None = setting(
         None,
         optional(storage_uri),
@@ -497,6 +503,11 @@ class BrokerConfig(Config, kind="broker"):
     def has_external_listener(self) -> bool:
         """Whether the processes have a second listener, for clients outside the cluster's network."""
         return self.advertised_host is not None
+
+    @property
+    def clients_use_tls(self) -> bool:
+        """Whether the listener of `Cluster.bootstrap_servers` is encrypted."""
+        return (self.external_tls if self.has_external_listener else self.internal_tls) is not None
 
     @property
     def internal_tls(self) -> TlsSettings | None:

@@ -18,6 +18,8 @@ from tests.acceptance.queue_support import reject
 from tests.acceptance.support import TIMEOUT, Env, take, unique_name
 from tests.acceptance.transaction_support import commit_stage_progress, open_transaction
 from tests.console.proxy import PREFIX, reverse_proxy
+from tests.registry.support import Rest
+from tests.registry.support import record as avro_record
 from tests.security.support import PASSWORD, TOKEN
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
@@ -176,6 +178,21 @@ def test_messages_are_paged_filtered_and_exported(page, rides):
     click(page, "5")
     page.reload()
     expect(page.get_by_role("dialog")).to_contain_text(f'"id": {2**60 + 5}')
+
+
+def test_values_are_decoded_and_filtered_by_a_field(env, page):
+    topic = env.topic()
+    env.write_table(topic, pa.table({"value": [b'{"city": "Oslo"}', b'{"city": "Rome"}', b"text"]}))
+    page.goto(f"/messages?topic={topic}")
+    page.get_by_label("Values").select_option("json")
+    page.get_by_label("Filter by").select_option("column")
+    page.get_by_label("Path, such as").fill("city")
+    page.get_by_label("Filter value").fill("rome")
+    click(page, "Search")
+    expect(page.get_by_role("columnheader", name="city")).to_be_visible()
+    expect(page.locator("tbody tr")).to_have_count(1)
+    click(page, "1")
+    expect(page.get_by_role("dialog")).to_contain_text('"city": "Rome"')
 
 
 def test_test_message_is_produced_and_new_ones_are_tailed(env, page):
@@ -533,6 +550,19 @@ def test_filter_has_room_for_text_on_a_phone(open_page, env, rides):
     page.wait_for_selector("option:has-text('city')", state="attached")
     box = page.get_by_label("Filter value").bounding_box()
     assert box["width"] >= 100 and box["x"] + box["width"] <= 390
+
+
+def test_subject_page_shows_the_schema_of_each_version(page, env):
+    rest, subject = Rest(env.cluster.schema_registry_url), f"shop/{HOSTILE}"
+    for optional in ([], ["note"]):
+        rest.register(subject, avro_record("Order", *optional, id="long"))
+    page.goto("/subjects")
+    page.get_by_role("link", name=subject).click()
+    expect(page.locator("pre.code")).to_contain_text('"name": "note"')
+    page.get_by_role("link", name="Version 1").click()
+    expect(page.get_by_role("heading", name="Version 1")).to_be_visible()
+    assert json.loads(page.locator("pre.code").inner_text()) == json.loads(avro_record("Order", id="long"))
+    assert page.evaluate("window.attacked") is None
 
 
 def test_rejected_requests_are_shown(page, env):
