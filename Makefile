@@ -120,7 +120,7 @@ ASYNCIO_TESTS := admin connections consumer consumer_concurrency consumer_faults
 ASYNCIO_TESTS += schema_evolution transactions typed_records
 ASYNCIO_SOAK_TESTS := compaction coordinators corruption disk_faults quarantine reassignment replication retention
 test-asyncio: $(DEV)
-	$(PYTEST) -n $(JOBS) --clients asyncio $(ASYNCIO_TESTS:%=tests/acceptance/test_%.py) $(ARGS)
+	$(PYTEST) -n $(JOBS) -m "not soak" --clients asyncio $(ASYNCIO_TESTS:%=tests/acceptance/test_%.py) $(ARGS)
 
 # These tests are skipped without root. They run one at a time, because each of them starts several Ray nodes.
 test-multihost: $(DEV)
@@ -132,7 +132,7 @@ compat: $(DEV)
 
 CORES := client coordination groups replication
 coverage: $(DEV)
-	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet $(CORES:%=tests/unit/%) \
+	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet -m "not soak" $(CORES:%=tests/unit/%) \
 	  tests/scenarios tests/simulation tests/wire $(ARGS)
 	$(BIN)/coverage report --data-file build/coverage
 

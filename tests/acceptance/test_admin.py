@@ -190,6 +190,7 @@ def test_describe_cluster(admin, topic):
     assert described.to_dict()["cluster_id"] == described.cluster_id
 
 
+@pytest.mark.slow
 def test_offline_partition_is_described_with_an_error(start_cluster):
     env = start_cluster(brokers=2)
     topic = env.topic(2, replication_factor=1)

@@ -155,6 +155,7 @@ def test_asyncio_client_manages_topics_and_groups_without_threads(env, group):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_asyncio_client_works_after_cancellation_at_any_point(env):
     topic = env.topic(partitions=2)
 

@@ -49,6 +49,7 @@ async def cancel_at_a_random_point(call: Awaitable[Any], random: Random) -> asyn
     return task
 
 
+@pytest.mark.slow
 @on_event_loop
 async def test_cancelled_reads_lose_and_duplicate_no_record(env: Env, group, mapped_reads):
     topic, total, random = env.topic(), 300, Random(0)
@@ -82,6 +83,7 @@ async def test_cancelled_reads_lose_and_duplicate_no_record(env: Env, group, map
     assert env.admin.describe_group(group).offsets[0].committed == total
 
 
+@pytest.mark.slow
 @on_event_loop
 async def test_cancelled_requests_leave_the_clients_usable(env: Env, group):
     topic, random = env.topic(), Random(0)
@@ -208,6 +210,7 @@ async def test_other_tasks_can_commit_wake_and_close_while_a_poll_waits(env: Env
         assert await polling is None
 
 
+@pytest.mark.slow
 @on_event_loop
 async def test_loop_over_buffered_records_lets_other_tasks_run(env: Env):
     topic, total = env.topic(), 100_000

@@ -122,6 +122,7 @@ async def test_other_tasks_run_during_large_conversions_and_tight_loops(env: Env
         assert other.done()
 
 
+@pytest.mark.slow
 @on_event_loop
 async def test_timeouts_and_a_cancelled_close_give_every_record_an_outcome(single: Env):
     topic = single.topic()
@@ -218,6 +219,7 @@ def test_producer_continues_on_a_new_loop(env: Env):
     assert env.read_numbers(topic) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_forked_child_sends_only_its_own_records(env: Env):
     topic = env.topic()
     script = f"""
@@ -239,6 +241,7 @@ asyncio.run(main())
     assert env.read_numbers(topic) == [0, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scope", ["global producer", "pass"])
 def test_unclosed_producer_reports_its_undelivered_count(env: Env, scope):
     script = f"""

@@ -43,6 +43,7 @@ def test_usage_errors_suggest_the_right_command(cli, arguments, suggestion):
     assert suggestion in cli(*arguments, status=USAGE_ERROR).stderr
 
 
+@pytest.mark.slow
 def test_commands_work_without_ray_when_given_an_address(env):
     script = "import sys; sys.modules['ray'] = None; from rayqueue.cli.main import main; main()"
     result = subprocess.run([sys.executable, "-c", script, "status", "-b", env.servers], capture_output=True)
@@ -132,6 +133,7 @@ def test_group_seek_and_delete(cli, env):
     cli("group", "describe", group, status=FAILURE)
 
 
+@pytest.mark.slow
 def test_status_and_doctor_report_a_stopped_broker(replicated, tmp_path):
     cli = Cli(replicated.servers)
     topic = replicated.topic(20, prefix="long" * 40)
@@ -155,6 +157,7 @@ def test_doctor_reports_an_unusable_data_directory(cli, tmp_path):
     assert [check["name"] for check in checks if check["result"] == "fail"] == ["data directory"]
 
 
+@pytest.mark.slow
 def test_reassign_and_elect_leaders(start_cluster):
     env = start_cluster(brokers=3, config={"auto.leader.rebalance.enable": False})
     cli, topic = Cli(env.servers), env.topic(replication_factor=1)

@@ -85,6 +85,7 @@ def test_typed_topic(cli, env):
     ]
 
 
+@pytest.mark.slow
 def test_produce_sends_each_line_without_waiting_for_more_input(cli, env):
     topic = env.topic()
     with cli.process("topic", "produce", topic, "--json") as process:
@@ -199,6 +200,7 @@ def test_group_resumes_after_the_printed_records(cli, topic):
     assert cli.lines("topic", "consume", topic, "-g", topic, "-e") == []
 
 
+@pytest.mark.slow
 def test_failed_append_commits_nothing_and_leaves_no_partial_line(cli, env, tmp_path):
     topic, path = env.topic(), tmp_path / "out"
     env.fill(topic, 200, size=20)
@@ -214,6 +216,7 @@ def test_failed_append_commits_nothing_and_leaves_no_partial_line(cli, env, tmp_
     cli(*command, status=USAGE_ERROR)
 
 
+@pytest.mark.slow
 def test_consume_prints_new_records_until_ctrl_c(cli, env):
     topic = env.topic()
     with cli.process("topic", "consume", topic) as process:
@@ -224,6 +227,7 @@ def test_consume_prints_new_records_until_ctrl_c(cli, env):
         assert (process.wait(TIMEOUT), process.stderr.read()) == (130, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_parquet_export_is_complete_and_committed(cli, env, topic, tmp_path, number):
     path = tmp_path / "out.parquet"

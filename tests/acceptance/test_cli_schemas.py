@@ -87,6 +87,7 @@ def test_key_option_fills_the_key_column_and_must_match_it(cli, env):
     assert [record.key for record in env.read(topic)] == [7, 7]
 
 
+@pytest.mark.slow
 def test_running_commands_follow_a_schema_change(cli, env):
     topic = env.topic(schema=RIDES)
     with cli.process("topic", "produce", topic) as producer, cli.process("topic", "consume", topic) as consumer:
@@ -101,6 +102,7 @@ def test_running_commands_follow_a_schema_change(cli, env):
         assert send({"city": "Bern", "km": 3, "tip": 4}) == {"town": "Bern", "tip": 4}
 
 
+@pytest.mark.slow
 def test_parquet_export_continues_in_a_further_file_after_a_schema_change(cli, env, tmp_path):
     topic, path = env.topic(schema=RIDES), tmp_path / "out.parquet"
     (tmp_path / "out.2.parquet").write_text("precious")

@@ -51,6 +51,7 @@ def test_restart_keeps_the_settings_and_the_records_that_depend_on_them(tmp_path
         assert env.partition(kept).records == 5
 
 
+@pytest.mark.slow
 def test_start_changes_only_the_settings_that_it_names(tmp_path):
     with running(tmp_path, {"retention.ms": 9 * DAY_MS, "num.partitions": 2, "max.partitions": 50}):
         pass
@@ -133,6 +134,7 @@ def test_entries_have_a_source_and_a_scope(single):
     assert described["port"] == ("0", "default", "node")
 
 
+@pytest.mark.slow
 def test_status_lists_the_changes_that_wait_for_a_restart(tmp_path):
     with running(tmp_path) as env:
         env.admin.alter_cluster_config({"num.standby.replica.actors": 2, "console.port": 8000, "num.partitions": 2})
@@ -143,6 +145,7 @@ def test_status_lists_the_changes_that_wait_for_a_restart(tmp_path):
         assert Cli(env.servers).json("status")["pending_settings"] == {}
 
 
+@pytest.mark.slow
 def test_topic_defaults_apply_to_existing_topics_that_do_not_override_them(start_cluster):
     env = start_cluster(config={"retention.ms": -1})
     inheriting, overriding = env.topic(), env.topic(config={"retention.ms": -1, "max.message.bytes": "1MiB"})
@@ -187,6 +190,7 @@ def test_higher_request_limit_applies_to_running_processes(start_cluster):
     assert env.partition(topic).records == 1
 
 
+@pytest.mark.slow
 def test_groups_work_after_the_request_limit_is_lowered(start_cluster):
     env = start_cluster()
     topic = env.topic(partitions=100)

@@ -107,6 +107,7 @@ def test_log_append_time_does_not_replace_a_column(env: Env) -> None:
     assert result.select(["timestamp"]) == table and result["_timestamp"][0].value > TIME_MS
 
 
+@pytest.mark.slow
 def test_compaction_keeps_the_columns_and_the_offsets(env: Env) -> None:
     config = {"cleanup.policy": "compact", "segment.bytes": 4096, "min.cleanable.dirty.ratio": 0}
     topic = env.topic(schema=TABLE.schema, key_column="key", config=config)
@@ -140,6 +141,7 @@ def test_train_iterator(env: Env, topic: str, shuffle: bool) -> None:
         assert pa.concat_tables(batches).sort_by("_offset") == TABLE
 
 
+@pytest.mark.slow
 def test_command_line_round_trip(env: Env, topic: str, tmp_path: Path) -> None:
     cli, copy = Cli(env.servers), unique_name("copy")
     cli("topic", "consume", topic, "-e", "--output-file", tmp_path / "export.parquet")

@@ -58,6 +58,7 @@ def test_unsupported_type_is_rejected_at_creation(env: Env, kind):
         env.topic(schema=pa.schema({"x": kind}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SUPPORTED)
 def test_type_round_trips_as_tables_rows_and_json(env: Env, name):
     table = pa.table(nested(SUPPORTED[name]))

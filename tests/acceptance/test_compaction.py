@@ -101,6 +101,7 @@ def test_typed_topic_is_compacted_by_its_key_column(env: Env):
     assert {message.offset for message in messages} >= LATEST
 
 
+@pytest.mark.slow
 def test_consumer_continues_while_the_log_is_compacted(env: Env):
     topic = env.topic(config={**COMPACT, "min.compaction.lag.ms": 3_600_000})
     write_updates(env, topic)
@@ -112,6 +113,7 @@ def test_consumer_continues_while_the_log_is_compacted(env: Env):
     assert_compacted([*messages, *consumer])
 
 
+@pytest.mark.slow
 def test_follower_that_missed_a_compaction_catches_up_and_can_lead(start_cluster):
     env = start_cluster(brokers=2, config=FREQUENT_CHECKS)
     topic = env.topic(config={**COMPACT, "min.insync.replicas": 1})
@@ -127,6 +129,7 @@ def test_follower_that_missed_a_compaction_catches_up_and_can_lead(start_cluster
     assert_compacted(env.read(topic))
 
 
+@pytest.mark.slow
 def test_idempotent_producer_continues_after_compaction_and_a_restart(start_cluster):
     env = start_cluster(config=FREQUENT_CHECKS)
     topic, producer = env.topic(config=COMPACT), env.producer()
@@ -156,6 +159,7 @@ def test_replica_that_missed_a_removed_tombstone_does_not_restore_its_key(start_
     assert {message.key for message in env.read(topic)} == {key_of(number) for number in range(KEYS)}
 
 
+@pytest.mark.slow
 def test_new_replica_catches_up_while_tombstones_keep_expiring(start_cluster):
     env = start_cluster(brokers=2, config=FREQUENT_CHECKS)
     settings = {"segment.ms": 50, "max.compaction.lag.ms": 50, "delete.retention.ms": 0}

@@ -62,6 +62,7 @@ def test_closed_admin_client_rejects_calls(env: Env):
         env.admin.list_topics()
 
 
+@pytest.mark.slow
 def test_broker_with_stale_metadata_does_not_hide_a_new_topic(replicated: Env):
     env = replicated
     with env.cluster.cut_coordinator_link(2):

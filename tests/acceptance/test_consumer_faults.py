@@ -37,6 +37,7 @@ def test_broker_restarts_cause_no_gap_and_no_duplicate(single: Env, mapped_reads
         assert numbers([m for m in messages if m.partition == partition]) == list(range(70))
 
 
+@pytest.mark.slow
 def test_consumer_continues_when_any_replica_stops(replicated: Env, mapped_reads):
     env, topic = replicated, replicated.topic()
     consumer = env.consumer(topic, mapped_reads=mapped_reads)
@@ -48,6 +49,7 @@ def test_consumer_continues_when_any_replica_stops(replicated: Env, mapped_reads
         env.wait_for_isr(topic)
 
 
+@pytest.mark.slow
 def test_known_partitions_can_be_assigned_while_the_cluster_is_down(single: Env, mapped_reads):
     topic = single.topic()
     single.fill(topic, 10)
@@ -173,6 +175,7 @@ wait_until(lambda: open_sockets() == inherited, 20, "the dropped consumer's sock
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="The test reads /proc/self/fd.")
 def test_closed_or_garbage_collected_consumer_releases_its_sockets(env: Env):
     topic = env.topic()
@@ -203,6 +206,7 @@ consumer.close()
 """
 
 
+@pytest.mark.slow
 def test_exit_of_a_forked_child_does_not_affect_the_parents_clients(env: Env):
     topic = env.topic()
     env.fill(topic, 2)

@@ -8,6 +8,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from tests.acceptance.support import Env
 
 
@@ -82,6 +84,7 @@ assert interrupts > 20, interrupts
 """
 
 
+@pytest.mark.slow
 def test_interrupts_at_random_times_lose_and_duplicate_no_record(env: Env, mapped_reads, soak):
     topic, total = env.topic(2), 5_000 * soak
     for partition in (0, 1):
@@ -117,6 +120,7 @@ admin.close()
 """
 
 
+@pytest.mark.slow
 def test_interrupted_requests_leave_the_clients_usable(env: Env):
     topic = env.topic()
     env.fill(topic, 3)
@@ -158,6 +162,7 @@ consumer.close()
 """
 
 
+@pytest.mark.slow
 def test_forked_workers_create_their_own_clients(env: Env):
     topic = env.topic()
     env.fill(topic, 3)
@@ -194,6 +199,7 @@ assert [reader.get(timeout=20) for reader in readers] == [[], []]
 """
 
 
+@pytest.mark.slow
 def test_clients_cooperate_with_gevent(env: Env, group, mapped_reads):
     run_script(GREEN_THREADS, env.servers, group, mapped_reads)
 

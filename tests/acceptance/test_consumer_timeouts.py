@@ -153,6 +153,7 @@ def members(clients: Any, servers: str, names: list[str], **settings: Any) -> It
             consumer.close(timeout=0)
 
 
+@pytest.mark.slow
 def test_timeout_arguments_are_honored(cluster, clients):
     servers, fail = cluster
     calls = READS | LOOKUPS

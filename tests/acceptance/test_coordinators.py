@@ -39,6 +39,7 @@ def test_coordinator_failovers_keep_all_topics_and_do_not_disturb_clients(env: E
     env.wait_for_isr(topics[0])
 
 
+@pytest.mark.slow
 def test_producers_get_distinct_ids_across_coordinator_failovers(env: Env):
     """If two producers shared an id, the leader would drop the second one's first record as a duplicate."""
     topic = env.topic()
@@ -48,6 +49,7 @@ def test_producers_get_distinct_ids_across_coordinator_failovers(env: Env):
     assert env.read_numbers(topic) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_records_flow_without_a_majority_of_coordinators(env: Env):
     topic = env.topic()
     active = env.cluster.active_coordinator_id
@@ -61,6 +63,7 @@ def test_records_flow_without_a_majority_of_coordinators(env: Env):
     assert env.admin.list_topics() == sorted([topic, created])
 
 
+@pytest.mark.slow
 def test_coordinator_that_lost_its_disk_rejoins_and_the_metadata_survives(env: Env):
     before = env.topic()
     lost = stop_active_coordinator(env.cluster)
@@ -70,6 +73,7 @@ def test_coordinator_that_lost_its_disk_rejoins_and_the_metadata_survives(env: E
     assert env.admin.list_topics() == sorted([before, after])
 
 
+@pytest.mark.slow
 def test_restarted_cluster_keeps_its_topics_and_still_tolerates_a_lost_coordinator(env: Env):
     before = env.topic()
     env.cluster.stop()
@@ -79,6 +83,7 @@ def test_restarted_cluster_keeps_its_topics_and_still_tolerates_a_lost_coordinat
     assert env.admin.list_topics() == sorted([before, after])
 
 
+@pytest.mark.slow
 def test_oversized_schema_is_rejected_and_later_changes_succeed(env: Env):
     with pytest.raises(errors.SchemaMismatch):
         env.topic(schema=pa.schema([pa.field("x" * (13 << 20), pa.int64())]))

@@ -61,6 +61,7 @@ def delete_directory(cluster: InProcessCluster, broker: int, topic: str) -> None
     cluster.delete_partition_files(broker, topic)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [flip_bit, delete_first_segment, delete_middle_segment, truncate_middle_segment, tear_tail, delete_directory],
@@ -77,6 +78,7 @@ def test_replica_damaged_while_stopped_recovers_all_records(env: Env, damage):
     env.wait_for_isr(topic)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [flip_bit, delete_first_segment, delete_middle_segment, delete_last_segment])
 def test_consumer_reads_all_records_when_the_running_leader_is_damaged(env: Env, damage, mapped_reads):
     topic = filled_topic(env)
@@ -105,6 +107,7 @@ def test_new_replica_gets_all_records_although_the_leader_is_damaged(env: Env, d
     assert env.read_numbers(topic) == ALL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [delete_last_segment, tear_tail, delete_directory])
 @pytest.mark.parametrize("damaged_starts_first", [True, False])
 def test_last_in_sync_replica_that_lost_records_yields_to_an_eligible_one(env: Env, damage, damaged_starts_first):

@@ -12,6 +12,7 @@ from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env, continuous_traffic, take
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["full_disk", "failing_disk"])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_broker_with_a_bad_disk_leaves_the_isr_without_client_errors(start_cluster, fault, role):
@@ -30,6 +31,7 @@ def test_broker_with_a_bad_disk_leaves_the_isr_without_client_errors(start_clust
     assert env.read_numbers(topic) == traffic.consumed
 
 
+@pytest.mark.slow
 def test_follower_with_a_hanging_disk_leaves_the_isr_and_rejoins(start_cluster):
     env = start_cluster(brokers=3, config={"replica.lag.time.max.ms": 1000})
     topic = env.topic()
@@ -124,6 +126,7 @@ def test_groups_and_metadata_work_on_a_full_disk(single: Env):
         assert [one.offset for one in consumer.committed([TopicPartition(topic, 0)])] == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["log", "directory"])
 def test_leader_that_lost_its_files_during_a_restart_copies_them_again(start_cluster, lost):
     env = start_cluster(brokers=3)
@@ -158,6 +161,7 @@ def test_replica_that_starts_on_a_full_disk_serves_once_there_is_space(start_clu
     assert env.read_numbers(topic) == [0, 1]
 
 
+@pytest.mark.slow
 def test_leader_with_a_hanging_write_is_replaced(replicated: Env):
     env, topic = replicated, replicated.topic()
     victim = env.leader(topic)
@@ -168,6 +172,7 @@ def test_leader_with_a_hanging_write_is_replaced(replicated: Env):
         env.wait_for_isr(topic)
 
 
+@pytest.mark.slow
 def test_leader_resigns_when_an_fsync_exceeds_its_deadline(start_cluster):
     env = start_cluster(brokers=3, config={"log.io.timeout.ms": 200, "replica.lag.time.max.ms": 600_000})
     topic = env.topic(config={"flush.messages": 1})
@@ -179,6 +184,7 @@ def test_leader_resigns_when_an_fsync_exceeds_its_deadline(start_cluster):
         env.wait_for_isr(topic)
 
 
+@pytest.mark.slow
 def test_broker_whose_disk_threads_all_hang_gives_up_its_new_partitions(start_cluster):
     env = start_cluster(brokers=3, config={"log.io.timeout.ms": 200})
     flushed = env.topic(partitions=6, config={"flush.messages": 1})

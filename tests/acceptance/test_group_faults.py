@@ -53,6 +53,7 @@ def restart_cluster(env: Env, broker: int) -> None:
     env.cluster.start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     [restart_group_coordinator, restart_replica, stop_broker, crash_replica_and_group_coordinator, restart_cluster],
@@ -78,6 +79,7 @@ def test_group_keeps_its_assignment_and_offsets_when_its_coordinator_fails(env: 
     assert [member.events for member in members] == events
 
 
+@pytest.mark.slow
 def test_committed_offset_never_goes_back_during_failovers(env: Env, group):
     partition, acknowledged, stop = (env.topic(), 0), [0], threading.Event()
     writer, reader = env.consumer(group_id=group), env.consumer(group_id=group)
@@ -135,6 +137,7 @@ def test_member_gives_up_its_partitions_after_a_session_without_a_coordinator(en
     wait_for_balance(member, partitions=2)
 
 
+@pytest.mark.slow
 def test_briefly_disconnected_members_keep_their_partitions(start_cluster, group):
     env = start_cluster(config={**ONE_SHARD, "group.disconnect.grace.ms": 2000})
     topic = env.topic(2)
@@ -186,6 +189,7 @@ def test_killed_members_partitions_move_and_only_uncommitted_records_are_repeate
     assert [message.offset for message in take(env.consumer(topic, group_id=group), 6)] == [4, 5, 6, 7, 8, 9]
 
 
+@pytest.mark.slow
 def test_garbage_collected_consumer_leaves_its_group(env: Env, group):
     topic = env.topic(2)
     member = Member(env, group, topic)
@@ -196,6 +200,7 @@ def test_garbage_collected_consumer_leaves_its_group(env: Env, group):
     wait_for_balance(member, partitions=2)
 
 
+@pytest.mark.slow
 def test_group_resumes_from_a_compacted_offsets_topic(start_cluster, group):
     env = start_cluster(config={**ONE_SHARD, "log.retention.check.interval.ms": 50})
     topic = env.topic()
@@ -212,6 +217,7 @@ def test_group_resumes_from_a_compacted_offsets_topic(start_cluster, group):
     assert member.events == [("assign", [0])]
 
 
+@pytest.mark.slow
 def test_commit_without_enough_replicas_raises_a_documented_error(replicated: Env, group):
     topic = replicated.topic()
     consumer = replicated.consumer(group_id=group, enable_auto_commit=False, request_timeout_ms=1500)

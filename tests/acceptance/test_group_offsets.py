@@ -247,6 +247,7 @@ class CommitModel:
         raise ProcessingFailed
 
 
+@pytest.mark.slow
 def test_any_sequence_of_calls_commits_what_the_model_predicts(env: Env, soak):
     topic = env.topic(2)
     for partition in (0, 1):

@@ -102,6 +102,7 @@ def test_newer_member_with_the_same_instance_id_fences_the_older_one(env: Env, g
     wait_for_balance(older, partitions=2)
 
 
+@pytest.mark.slow
 def test_slow_consumer_stays_in_the_group_by_default(env: Env, group):
     topic = env.topic(2)
     slow = Member(env, group, topic, session_timeout_ms=2000, heartbeat_interval_ms=100, max_poll_interval_ms=500)
@@ -247,6 +248,7 @@ class Ledger:
             self.consumed.update((message.topic, message.partition, message.offset) for message in messages)
 
 
+@pytest.mark.slow
 def test_membership_churn_never_gives_a_partition_two_owners_or_repeats_a_record(env: Env, group, soak):
     prefix, ledger = unique_name("p"), Ledger()
     topics = [env.topic(3, prefix=prefix) for _ in range(2)]

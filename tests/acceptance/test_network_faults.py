@@ -24,6 +24,7 @@ def test_follower_cut_off_from_its_leader_leaves_the_isr_and_rejoins(start_clust
         env.wait_for_isr(topic)
 
 
+@pytest.mark.slow
 def test_isolated_leader_is_replaced_and_acknowledges_nothing_on_its_own(replicated: Env):
     env, topic = replicated, replicated.topic()
     leader, followers = env.leader(topic), env.followers(topic)
@@ -39,6 +40,7 @@ def test_isolated_leader_is_replaced_and_acknowledges_nothing_on_its_own(replica
     assert env.read_numbers(topic) == traffic.consumed
 
 
+@pytest.mark.slow
 def test_leader_cut_off_from_the_coordinator_is_replaced(replicated: Env):
     env, topic = replicated, replicated.topic()
     leader = env.leader(topic)
@@ -64,6 +66,7 @@ def test_clients_resume_after_their_link_to_the_leader_heals(replicated: Env):
     assert env.read_numbers(topic) == [0, 1]
 
 
+@pytest.mark.slow
 def test_isolated_coordinator_is_replaced(start_cluster):
     env = start_cluster(brokers=3, coordinators=3)
     topic = env.topic()
@@ -74,6 +77,7 @@ def test_isolated_coordinator_is_replaced(start_cluster):
     assert set(env.admin.list_topics()) == {topic, created}
 
 
+@pytest.mark.slow
 def test_unreachable_follower_leaves_the_isr_long_before_the_lag_limit(start_cluster):
     env = start_cluster(brokers=3, config={"replica.lag.time.max.ms": 600_000, "replica.socket.timeout.ms": 300})
     topic = env.topic()

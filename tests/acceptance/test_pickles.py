@@ -95,6 +95,7 @@ def test_nothing_unpickles_without_the_setting(start_cluster, marker: Path, tmp_
     assert marker.exists()
 
 
+@pytest.mark.slow
 def test_tensor_type_with_pickled_metadata_is_rejected(env: Env, marker: Path, tmp_path: Path, monkeypatch):
     field = extension_field("x", "ray.data.arrow_tensor_v2", malicious_pickle(marker), pa.large_list(pa.int8()))
     with pytest.raises(errors.SchemaMismatch):

@@ -247,6 +247,7 @@ for number in range(2000):
     assert numbers(take(env.consumer(topic), 2000)) == list(range(2000))
 
 
+@pytest.mark.slow
 def test_only_a_delivery_timeout_leaves_the_outcome_unknown(replicated: Env):
     topic = replicated.topic(config={"min.insync.replicas": 3})
     follower = replicated.followers(topic)[0]

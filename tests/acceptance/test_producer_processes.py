@@ -144,6 +144,7 @@ print(*accepted)
 """
 
 
+@pytest.mark.slow
 def test_random_interrupts_never_lose_duplicate_or_reorder_records(env: Env):
     topic = env.topic()
     accepted = set(map(int, run_script(env, topic, INTERRUPTS).stdout.split()))
@@ -176,6 +177,7 @@ print(len({future.result(20).offset for future in futures}), len(futures))
 """
 
 
+@pytest.mark.slow
 def test_signal_handler_can_produce_flush_and_close(env: Env):
     topic = env.topic()
     counts = run_script(env, topic, SIGNAL_HANDLERS).stdout.split()
@@ -332,6 +334,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_asyncio_producer_does_not_import_pandas_on_the_loop(env: Env):
     topic = env.topic(schema=pa.schema([("number", pa.int64())]))
     assert run_script(env, topic, TYPED_RECORD_ON_THE_LOOP).stdout == ""

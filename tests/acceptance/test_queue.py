@@ -135,6 +135,7 @@ def test_bounded_queue_delivers_each_item_once_to_concurrent_threads(open_queue)
         list(producers)
 
 
+@pytest.mark.slow
 def test_largest_item(open_queue):
     queue = open_queue()
     with pytest.raises(errors.RecordTooLarge):
@@ -160,6 +161,7 @@ def test_handles_share_a_named_queue_and_keep_its_settings(open_queue, env):
         first.get(timeout=20)
 
 
+@pytest.mark.slow
 def test_unnamed_queue_is_deleted_by_shutdown_or_expires(open_queue, env):
     closed, unused = open_queue(), open_queue()
     closed.shutdown()
@@ -171,6 +173,7 @@ def test_unnamed_queue_is_deleted_by_shutdown_or_expires(open_queue, env):
     assert env.admin.describe_group_config(unused.name)["share.auto.offset.reset"].is_default
 
 
+@pytest.mark.slow
 def test_only_finished_items_are_deleted(open_queue, env):
     queue = open_queue()
     env.admin.alter_topic_config(queue.name, {"cleanup.policy": "delete", "retention.ms": 1})
@@ -225,6 +228,7 @@ def test_interrupted_task_does_not_count(open_queue):
     assert queue.get(timeout=20) == "task"
 
 
+@pytest.mark.slow
 def test_lock_is_renewed_while_the_task_runs(open_queue):
     queue = open_queue(lock_timeout=1.5)
     queue.put("slow")
@@ -320,6 +324,7 @@ def test_item_that_kills_its_worker_becomes_a_dead_letter(open_queue, shared_clu
     assert (queue.dead_letters.get(timeout=20), queue.get()) == ("poison", "next")
 
 
+@pytest.mark.slow
 def test_consumer_that_dies_while_it_waits_loses_nothing(open_queue, shared_cluster):
     queue = open_queue(name=unique_name("queue"))
     queue.put("first")
@@ -352,6 +357,7 @@ def test_dead_letters_can_be_deleted_only_with_their_queue(open_queue):
     queue.delete()
 
 
+@pytest.mark.slow
 def test_queue_and_its_locks_survive_the_loss_of_each_broker(start_cluster):
     env = start_cluster(brokers=3, config={"offsets.topic.num.partitions": 1})
     queue = Queue(10, bootstrap_servers=env.cluster.bootstrap_servers)
@@ -388,6 +394,7 @@ def test_queue_and_its_locks_survive_the_loss_of_each_broker(start_cluster):
     task.acknowledge()
 
 
+@pytest.mark.slow
 def test_first_call_of_a_handle_follows_its_own_timeout_during_an_outage(start_cluster):
     env = start_cluster()
     queue = Queue(name="jobs", bootstrap_servers=env.servers, request_timeout_ms=1000)
@@ -406,6 +413,7 @@ def test_first_call_of_a_handle_follows_its_own_timeout_during_an_outage(start_c
         assert waiting.result() == "item"
 
 
+@pytest.mark.slow
 def test_queue_survives_a_restart_of_the_whole_cluster(start_cluster):
     env = start_cluster(brokers=3, config={"offsets.topic.num.partitions": 1})
     queue = Queue(10, name="jobs", bootstrap_servers=env.cluster.bootstrap_servers)

@@ -67,6 +67,7 @@ def filled(shared_cluster: InProcessCluster) -> str:
 EVERYTHING = [(partition, offset) for partition in (1, 2) for offset in range(400 * partition)]
 
 
+@pytest.mark.slow
 def test_count_schema_and_size_match_the_data(env: Env, filled: str) -> None:
     dataset = read(env, filled)
     assert dataset.count() == 1200 and dataset.schema() is not None and dataset.size_bytes() > 0
@@ -177,6 +178,7 @@ def test_unknown_topic_column_and_setting_are_rejected(env: Env, filled: str) ->
         read(env, filled, maped_reads=False)
 
 
+@pytest.mark.slow
 def test_deleted_records_raise_or_are_skipped(env: Env) -> None:
     topic = env.topic()
     env.fill(topic, 40)
@@ -191,6 +193,7 @@ def test_deleted_records_raise_or_are_skipped(env: Env) -> None:
     assert places(lenient) == [(0, offset) for offset in range(10, 40)]
 
 
+@pytest.mark.slow
 def test_deleted_topic_raises(env: Env) -> None:
     topic = env.topic()
     env.fill(topic, 40)

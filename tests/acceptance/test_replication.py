@@ -31,6 +31,7 @@ def test_acknowledged_records_are_stored_identically_on_every_replica(env: Env):
     assert len(env.read(topic)) == 6000
 
 
+@pytest.mark.slow
 def test_repeated_leader_failover_loses_and_duplicates_nothing(env: Env):
     topic = env.topic()
     with continuous_traffic(env, topic) as traffic:
@@ -43,6 +44,7 @@ def test_repeated_leader_failover_loses_and_duplicates_nothing(env: Env):
             env.wait_for_isr(topic)
 
 
+@pytest.mark.slow
 def test_rolling_restart_does_not_disturb_clients(env: Env):
     topic = env.topic()
     with continuous_traffic(env, topic) as traffic:
@@ -65,6 +67,7 @@ def test_controlled_shutdown_moves_all_leaders_of_a_broker_with_several_replica_
     assert sorted(env.read_numbers(topic)) == list(range(6))
 
 
+@pytest.mark.slow
 def test_writes_wait_while_fewer_than_min_insync_replicas_are_in_sync(env: Env):
     topic, producer = env.topic(), env.producer()
     leader, followers = env.leader(topic), env.followers(topic)
@@ -83,6 +86,7 @@ def test_writes_wait_while_fewer_than_min_insync_replicas_are_in_sync(env: Env):
     assert [number for number in env.read_numbers(topic) if number >= 0] == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_restarted_follower_catches_up(env: Env):
     topic = env.topic(config={"segment.bytes": 65536})
     leader, follower = env.leader(topic), env.followers(topic)[0]
@@ -109,6 +113,7 @@ def test_follower_behind_the_log_start_restarts_from_the_leaders_start(env: Env,
     assert env.read_numbers(topic) == list(range(start, 60))
 
 
+@pytest.mark.slow
 def test_unreplicated_records_are_invisible_and_are_truncated_after_a_failover(env: Env):
     topic = env.topic(config={"min.insync.replicas": 1})
     leader, followers = env.leader(topic), env.followers(topic)
@@ -128,6 +133,7 @@ def test_unreplicated_records_are_invisible_and_are_truncated_after_a_failover(e
     assert env.read_numbers(topic) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_restarted_cluster_has_all_records(env: Env):
     topic = env.topic(2)
     env.fill(topic, 200, partition=0)
@@ -153,6 +159,7 @@ def test_preferred_leader_is_elected_once_it_is_in_sync(env: Env):
     assert env.leader(topic) == preferred
 
 
+@pytest.mark.slow
 def test_stale_replica_leads_only_after_an_explicit_unclean_election(env: Env):
     topic = env.topic(replication_factor=2, config={"min.insync.replicas": 1})
     leader, (stale,) = env.leader(topic), env.followers(topic)
@@ -202,6 +209,7 @@ def test_only_replica_leads_again_after_a_power_loss(single: Env):
     assert single.read_numbers(topic) == [0, 1]
 
 
+@pytest.mark.slow
 def test_broker_restored_from_an_older_copy_of_its_directory_loses_nothing(env: Env, tmp_path):
     topic, cluster = env.topic(), env.cluster
     directory = cluster.data_dir / str(env.leader(topic))

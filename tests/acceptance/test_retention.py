@@ -81,6 +81,7 @@ def test_delete_records_rejects_invalid_arguments(env: Env):
     assert env.partition(topic).start_offset == 0
 
 
+@pytest.mark.slow
 def test_delete_records_waits_for_the_followers_so_that_a_failover_cannot_undo_it(replicated: Env):
     env, topic = replicated, replicated.topic()
     env.fill_batches(topic, 10)

@@ -314,6 +314,7 @@ def test_concurrent_changes_all_apply(env: Env) -> None:
     assert sorted(env.admin.describe_topic(topic).schema.names) == list("abcde")
 
 
+@pytest.mark.slow
 def test_number_of_fields_is_bounded(env: Env) -> None:
     topic = env.topic(schema=pa.schema({"a": pa.int8()}))
     with pytest.raises(errors.IncompatibleSchema):
@@ -337,6 +338,7 @@ def test_wide_new_column_does_not_multiply_the_memory_for_narrow_records(env: En
     assert read["embedding"].null_count == len(read) >= 50_000 and read.get_total_buffer_size() < 100 << 20
 
 
+@pytest.mark.slow
 def test_schema_survives_a_failover_a_reassignment_and_a_restart(replicated: Env) -> None:
     env, cluster = replicated, replicated.cluster
     topic = env.topic(schema=RIDES, replication_factor=2)

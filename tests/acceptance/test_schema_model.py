@@ -189,6 +189,7 @@ def check_readers(env: Env, topic: str, model: Model, offsets: list[int]) -> Non
     assert read_range(env, whole, model.versions[-1]) == (offsets, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first_seed", soak_but((0,), range(3)))
 def test_every_reader_agrees_with_the_model(env: Env, first_seed: int, soak: int) -> None:

@@ -144,6 +144,7 @@ def test_task_is_retried_and_then_moves_to_the_failed_queue(application):
     assert attempts == ["flaky"] * 3 + ["broken"] * 3 + ["unserializable"]
 
 
+@pytest.mark.slow
 def test_reader_chooses_the_format_and_sets_unprocessable_tasks_aside(application):
     app = application()
     pickling = app.new_client(format="pickle")
@@ -289,6 +290,7 @@ def test_results_survive_a_restart_and_expire(start_cluster, application):
     app.wait_for(old, "UNKNOWN")
 
 
+@pytest.mark.slow
 def test_status_and_cancellation_last_until_the_task_has_left_the_queue(start_cluster, application, gate):
     env = start_cluster(config={"log.retention.check.interval.ms": 20})
     app, calls = application(env.cluster.bootstrap_servers, result_ttl=0.05), []
@@ -314,6 +316,7 @@ def decide(policy, replicas=0, requests=0):
     return policy(SimpleNamespace(target_num_replicas=replicas, total_num_requests=requests, config=config))
 
 
+@pytest.mark.slow
 def test_policy_follows_the_backlog_and_keeps_the_replicas_during_an_outage(single):
     servers = single.cluster.bootstrap_servers
     arguments = {"queue_name": "jobs", "poll_interval": 0.01, "bootstrap_servers": servers}

@@ -141,6 +141,7 @@ def test_table_of_a_typed_topic(new_group):
     assert member.poll(20).value == {"offset": 108, "text": "x"}
 
 
+@pytest.mark.slow
 def test_deleted_and_compacted_records_are_skipped(new_group, start_cluster):
     env = start_cluster(config={"log.retention.check.interval.ms": 50})
     config = {"cleanup.policy": "compact,delete", "max.compaction.lag.ms": 1, "min.cleanable.dirty.ratio": 0}
@@ -159,6 +160,7 @@ def test_deleted_and_compacted_records_are_skipped(new_group, start_cluster):
     ]
 
 
+@pytest.mark.slow
 def test_limit_is_strict_across_leaders_and_new_partitions_lose_nothing(new_group, start_cluster):
     env = start_cluster(replicas=2, config={"offsets.topic.num.partitions": 1})
     group = new_group({"share.heartbeat.interval.ms": 100}, on=env, partitions=2)

@@ -295,6 +295,7 @@ for number, _ in enumerate(stream):
 """
 
 
+@pytest.mark.slow
 def test_dataset_of_a_killed_process_is_repeated_with_the_same_range(start_cluster, group, ray_address):
     env = start_cluster(config={"group.disconnect.grace.ms": 300})
     topic = env.topic(partitions=3)
@@ -313,6 +314,7 @@ def test_dataset_of_a_killed_process_is_repeated_with_the_same_range(start_clust
     assert [one.offsets for one in ranges] == [30, 90]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("session_expires", [False, True])
 def test_stream_continues_after_a_group_coordinator_outage(single: Env, group, session_expires, caplog):
     topic = single.topic(partitions=3)

@@ -71,6 +71,7 @@ def outage(store: Path) -> Iterator[None]:
 # Reading
 
 
+@pytest.mark.slow
 def test_consumer_reads_across_the_boundary(env: Env, mapped_reads):
     topic = env.topic(config=TIERED)
     env.fill(topic, 6000, size=1000)
@@ -85,6 +86,7 @@ def test_consumer_reads_across_the_boundary(env: Env, mapped_reads):
     assert [message.offset() for message in read_with_kafka(env, topic, 6010)] == list(range(6010))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timestamp_type", ["CreateTime", "LogAppendTime"])
 @pytest.mark.parametrize("is_typed", [False, True])
 def test_keys_headers_tombstones_and_timestamps_come_back(env: Env, is_typed, timestamp_type):
@@ -151,6 +153,7 @@ def test_records_keep_their_values_across_schema_changes(env: Env):
     ]
 
 
+@pytest.mark.slow
 def test_store_has_only_committed_records(env: Env):
     topic = env.topic(config=TIERED)
     write_mixed_transactions(env, topic)
@@ -201,6 +204,7 @@ def test_duckdb_reads_the_files(env: Env):
 # Merges and deletions
 
 
+@pytest.mark.slow
 def test_small_files_are_merged(env: Env):
     topic = env.topic(config=TIERED)
     upload_separately(env, topic, files=8, records=5)
@@ -223,6 +227,7 @@ def test_corrupt_input_of_a_merge_does_not_stop_the_uploads(start_tiered):
     wait_until(lambda: first.name in problems(env), TIMEOUT)
 
 
+@pytest.mark.slow
 def test_retention_deletes_files(env: Env):
     topic = env.topic(config=TIERED)
     env.fill(topic, 5, timestamp=1000)
@@ -235,6 +240,7 @@ def test_retention_deletes_files(env: Env):
     assert env.read_numbers(topic) == list(range(5, 10))
 
 
+@pytest.mark.slow
 def test_delete_records_also_removes_them_from_the_files(env: Env):
     topic = env.topic(config=TIERED)
     env.fill(topic, 10)
@@ -259,6 +265,7 @@ def test_deleting_a_topic_deletes_only_its_own_files(env: Env):
     assert [path for path in directory.rglob("*") if path.is_file()] == [foreign]
 
 
+@pytest.mark.slow
 def test_turning_tiering_off_needs_a_choice(env: Env):
     topic = env.topic(config=TIERED)
     env.fill(topic, 5)
@@ -286,6 +293,7 @@ def test_unusable_uri_is_rejected_when_it_is_set(env: Env, uri):
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_tiering_needs_a_store_and_excludes_compaction(env: Env, single: Env):
     with pytest.raises(errors.ConfigError):
         single.topic(config=TIERED)
@@ -296,6 +304,7 @@ def test_tiering_needs_a_store_and_excludes_compaction(env: Env, single: Env):
 # Faults
 
 
+@pytest.mark.slow
 def test_outage_of_the_store_deletes_nothing_and_is_reported(start_tiered, store):
     env = start_tiered(brokers=3)
     topic = env.topic(config=TIERED)
@@ -316,6 +325,7 @@ def test_outage_of_the_store_deletes_nothing_and_is_reported(start_tiered, store
     wait_until(lambda: not problems(env), TIMEOUT)
 
 
+@pytest.mark.slow
 def test_upload_to_an_unmounted_directory_is_not_committed(start_tiered, store):
     env = start_tiered()
     topic = env.topic(config=TIERED)
@@ -343,6 +353,7 @@ def test_damaged_file_is_an_error_that_names_it(env: Env, damage):
     assert path.name in str(caught.value)
 
 
+@pytest.mark.slow
 def test_new_leader_continues_the_uploads(start_tiered):
     env = start_tiered(brokers=3)
     topic = env.topic(config=TIERED)
@@ -353,6 +364,7 @@ def test_new_leader_continues_the_uploads(start_tiered):
     assert env.read_numbers(topic) == list(range(100))
 
 
+@pytest.mark.slow
 def test_new_replica_copies_only_the_local_records(start_tiered):
     env = start_tiered(brokers=2)
     topic = env.topic(replication_factor=1, config=TIERED)
@@ -365,6 +377,7 @@ def test_new_replica_copies_only_the_local_records(start_tiered):
     assert env.read_numbers(topic) == list(range(100))
 
 
+@pytest.mark.slow
 def test_restart_keeps_the_history(start_tiered):
     env = start_tiered()
     topic = env.topic(config=TIERED)
@@ -380,6 +393,7 @@ def test_restart_keeps_the_history(start_tiered):
 # Restores
 
 
+@pytest.mark.slow
 def test_restore_brings_back_offsets_schemas_settings_and_groups(start_tiered, start_cluster, store, group):
     old = start_tiered()
     topic = old.topic(2, schema=pa.schema({"n": pa.int64()}), config=TIERED | {"max.message.bytes": 5000})
@@ -406,6 +420,7 @@ def test_restore_brings_back_offsets_schemas_settings_and_groups(start_tiered, s
     new.wait_for_isr(topic)
 
 
+@pytest.mark.slow
 def test_restore_keeps_the_retention_that_was_a_default_of_the_old_cluster(start_tiered, start_cluster, store):
     old = start_tiered()
     topic = old.topic(config=TIERED)
@@ -421,6 +436,7 @@ def test_restore_keeps_the_retention_that_was_a_default_of_the_old_cluster(start
     assert new.read_numbers(topic) == list(range(6))
 
 
+@pytest.mark.slow
 def test_restore_fences_the_old_cluster(start_tiered):
     old, new = start_tiered(), start_tiered()
     topic = old.topic(config=TIERED)
@@ -439,6 +455,7 @@ def test_restore_fences_the_old_cluster(start_tiered):
     assert new.read_numbers(topic) == list(range(10))
 
 
+@pytest.mark.slow
 def test_rejected_restore_leaves_the_owner_alone(start_tiered):
     old, new = start_tiered(), start_tiered()
     topic = old.topic(config=TIERED)

@@ -170,6 +170,7 @@ def test_bounded_loop_ends_although_its_topic_is_replaced_by_a_shorter_one(env: 
 # Retention
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="The test reads /proc/self/maps.")
 @pytest.mark.parametrize("state", ["polling", "paused", "not polling", "topic deleted"])
 def test_consumer_unmaps_deleted_segments(start_cluster, state):

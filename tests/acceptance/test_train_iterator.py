@@ -59,6 +59,7 @@ def test_resume_with_a_different_number_of_workers(env: Env) -> None:
     assert sorted(seen) == [(0, n) for n in range(500)] + [(2, n) for n in range(301)]
 
 
+@pytest.mark.slow
 def test_shuffle_differs_by_epoch_and_is_resumable(env: Env) -> None:
     _, whole = filled(env, 9000, 9000)
     options = {"shuffle": True, "seed": 3}

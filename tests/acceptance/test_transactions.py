@@ -174,6 +174,7 @@ def test_aborted_block_reads_its_records_again(env: Env) -> None:
     assert env.partition(target).end_offset == end_offset
 
 
+@pytest.mark.slow
 def test_block_that_cannot_begin_reads_its_records_again(start_cluster: Callable[..., Env]) -> None:
     env = start_cluster(brokers=1, config={"offsets.topic.num.partitions": 1})
     topic = env.topic()
@@ -264,6 +265,7 @@ def test_commit_survives_the_loss_of_its_coordinator_and_a_restart(start_cluster
     assert values(env, topic) == [b"first", b"second"]
 
 
+@pytest.mark.slow
 def test_compaction_ignores_aborted_keys_and_stops_at_an_open_transaction(start_cluster: Callable[..., Env]) -> None:
     env = start_cluster(config={"log.retention.check.interval.ms": 50})
     settings = {

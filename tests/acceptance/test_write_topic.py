@@ -95,6 +95,7 @@ def test_records_of_a_failed_write_can_be_found(env: Env) -> None:
     wait_until(lambda: found() == len(values(env, topic)) - 10 < ROWS, TIMEOUT)
 
 
+@pytest.mark.slow
 def test_each_write_has_its_own_id_and_range(env: Env) -> None:
     schema = pa.schema([pa.field("id", pa.int64()), pa.field("name", pa.string())])
     topic, servers = env.topic(2, schema=schema, key_column="name"), env.servers
@@ -192,6 +193,7 @@ def test_integers_rounded_by_numpy_are_rejected(env: Env) -> None:
         rayqueue.write_topic(wide, topic, bootstrap_servers=env.servers)
 
 
+@pytest.mark.slow
 def test_numpy_arrays_are_written_to_lists_and_tensors(env: Env) -> None:
     def embed(batch: dict[str, Any]) -> dict[str, Any]:
         vectors = batch["id"].astype("float32")[:, None] * np.ones(4, "float32")

@@ -226,6 +226,7 @@ JSON_VALUES = st.recursive(
 SAMPLE_TOPICS = [Topic({"x": column.type}) for column in SUPPORTED.values()]
 
 
+@pytest.mark.slow
 @given(JSON_VALUES)
 def test_any_json_is_rejected_or_can_be_produced_again(value):
     for topic in SAMPLE_TOPICS:
@@ -328,6 +329,7 @@ def test_keys_can_be_required():
     assert Topic(RIDES, "city").rejected([b'{"city":"a"}'] * 2, [b"a", None], cleanup_policy="compact").index == 1
 
 
+@pytest.mark.slow
 def test_conversion_does_not_import_pandas(tmp_path):
     columns = {name: nested(column)["in_map"] for name, column in SUPPORTED.items()} | {"id": pa.array([1, None, 2])}
     topic = Topic({name: column.type for name, column in columns.items()})

@@ -121,6 +121,7 @@ def test_figures_agree_with_the_admin_client(env: Monitored) -> None:
     assert len(scrape.values("rayqueue_disk_free_bytes")) == 3
 
 
+@pytest.mark.slow
 def test_lag_in_seconds_is_the_age_of_the_first_uncommitted_record(env: Monitored) -> None:
     env.admin.create_topic("ages", 2)
     started_ms = now_ms()
@@ -284,6 +285,7 @@ def test_hanging_process_does_not_block_the_sample(own_env: Monitored) -> None:
     assert [len(scrape.values("rayqueue_log_size_bytes", broker=b)) for b in range(3)] == [1, 1, 0]
 
 
+@pytest.mark.slow
 def test_metrics_and_overview_show_the_releases_and_the_feature_level(env: Monitored):
     scrape, level = env.scrape(), THIS_RELEASE.max_level
     assert scrape.value("rayqueue_feature_level") == level

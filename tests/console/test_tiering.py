@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 import rayqueue
 from rayqueue.client.admin.descriptions import PartitionDescription, TopicDescription
 from rayqueue.console.sampler import UploadMeter
@@ -11,6 +13,7 @@ from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api, Scrape
 
 
+@pytest.mark.slow
 def test_metrics_and_topic_page_show_the_sizes_and_the_upload_lag(tmp_path: Path) -> None:
     store = tmp_path / "store"
     store.mkdir()

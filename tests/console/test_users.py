@@ -298,6 +298,7 @@ def test_no_response_names_a_hidden_resource(secure: SecureEnv, api: Api) -> Non
     assert (queue["dead_letters"], queue["has_dead_letters"], queue["settings"]) == (None, False, None)
 
 
+@pytest.mark.slow
 def test_problems_are_described_only_to_a_user_who_sees_every_topic(tmp_path: Path) -> None:
     with (
         InProcessCluster(tmp_path, config={"token": TOKEN}, console=True) as cluster,

@@ -308,6 +308,7 @@ def test_offsets_topic_is_protected(env):
     assert result["error_code"] == KafkaError.TOPIC_EXCEPTION
 
 
+@pytest.mark.slow
 def test_reassignments_and_elections(start_cluster):
     env = start_cluster(brokers=3)
     connection, name = env.connect(), "orders"

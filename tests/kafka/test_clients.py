@@ -32,6 +32,7 @@ def expected(records):
     return [(offset, one["key"], one["value"], one["headers"], one["timestamp"]) for offset, one in enumerate(records)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
 def test_records_of_a_kafka_producer_are_read_by_both_kinds_of_consumer(env, codec):
     topic, records = env.topic(), RECORDS + RECORDS[:3] * 100
@@ -68,6 +69,7 @@ def test_kafka_python_and_native_producers_agree_on_the_partition_of_a_key(env):
     assert len(set(partitions)) == 6
 
 
+@pytest.mark.slow
 def test_log_append_time_is_reported_to_producers_and_consumers(env):
     topic, before_ms = env.topic(config={"message.timestamp.type": "LogAppendTime"}), int(time.time() * 1000)
     reports = [env.kafka_produce(topic, [{"value": b"v", "timestamp": 5}])[0] for _ in range(2)]
@@ -76,6 +78,7 @@ def test_log_append_time_is_reported_to_producers_and_consumers(env):
     assert all(kind == confluent_kafka.TIMESTAMP_LOG_APPEND_TIME and ms >= before_ms for kind, ms in timestamps)
 
 
+@pytest.mark.slow
 def test_offsets_are_found_by_timestamp(env):
     topic, consumer = env.topic(), env.kafka_consumer()
     env.kafka_produce(topic, [{"value": b"v", "timestamp": ms} for ms in (100, 300, 200)])

@@ -42,6 +42,7 @@ def assert_consumers_receive(env, topic, codec, values):
         consumer.close()
 
 
+@pytest.mark.slow
 @ALL_CODECS
 @SCHEMAS
 def test_codec_of_a_kafka_producer_is_kept(env, codec, schema):
@@ -89,6 +90,7 @@ def test_zstd_needs_version_10(env):
     assert [fetched_codecs(env, topic, version) for version in (10, 9, 10)] == [{"zstd"}, {"none"}, {"zstd"}]
 
 
+@pytest.mark.slow
 @ALL_CODECS
 def test_compaction_keeps_the_codec(start_cluster, codec):
     env = start_cluster(config={"log.retention.check.interval.ms": 20})

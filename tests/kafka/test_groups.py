@@ -107,6 +107,7 @@ def test_members_share_the_partitions_and_take_over_when_one_leaves(env, setting
     assert not first.errors and not second.errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", PROTOCOLS)
 def test_native_and_kafka_consumers_resume_from_each_others_commits(env, settings):
     group, topic = unique_name("g"), env.topic()
@@ -162,6 +163,7 @@ def test_regular_expression_follows_the_topics(env):
     wait_until(lambda: member.poll() == {(f"{prefix}-b", 0)}, TIMEOUT, "the revocation of the deleted topic")
 
 
+@pytest.mark.slow
 def test_active_classic_group_rejects_native_members_resets_and_deletion(env):
     group, topic = unique_name("g"), env.topic()
     write(env, topic, b"a", b"b")

@@ -115,6 +115,7 @@ def test_debezium_envelopes_keep_their_json_keys(env):
     assert records_of(env.kafka_read(topic)) == [(debezium.KEY, value, []) for value in debezium.ENVELOPES]
 
 
+@pytest.mark.slow
 def test_old_producer_and_old_records_follow_a_schema_change(env):
     place = pa.struct({"city": pa.string(), "zip": pa.int16()})
     topic = env.topic(schema=pa.schema({"km": pa.int8(), "note": pa.string(), "stops": pa.list_(place)}))
@@ -138,6 +139,7 @@ def test_old_records_with_a_huge_new_column_are_fetched_in_parts(env):
     assert records and {record.value for record in records} == {b'{"a":1,"embedding":null}'}
 
 
+@pytest.mark.slow
 def test_lenient_topic_loses_no_value(env):
     schema = pa.schema([pa.field("city", pa.string(), nullable=False), ("km", pa.float64())])
     topic = env.topic(schema=schema, config={"schema.validation": "lenient"})

@@ -58,6 +58,7 @@ def test_native_producer_is_throttled(env: SecureEnv):
     assert env.admin.describe_topic(topic).records == RECORDS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["native", "kafka"])
 def test_records_without_acks_are_appended_after_the_producer_has_closed(env: SecureEnv, kind: str):
     topic, user = env.topic(), limited_user(env, producer_byte_rate=2000)
@@ -75,6 +76,7 @@ def test_records_without_acks_are_appended_after_the_producer_has_closed(env: Se
     wait_until(lambda: env.admin.describe_topic(topic).records == 3, TIMEOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [3, 9])
 def test_abandoned_request_is_discarded_and_the_next_one_is_kept(env: SecureEnv, version: int):
     topic, user = env.topic(), limited_user(env, producer_byte_rate=2000)
@@ -89,6 +91,7 @@ def test_abandoned_request_is_discarded_and_the_next_one_is_kept(env: SecureEnv,
     assert take(consumer, 2)[1].value == b"kept"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["native", "share", "kafka"])
 def test_consumer_is_throttled(env: SecureEnv, kind: str):
     topic, user, group = env.topic(), limited_user(env, consumer_byte_rate=RATE), unique_name("g")
@@ -107,6 +110,7 @@ def test_consumer_is_throttled(env: SecureEnv, kind: str):
             assert len(consumer.consume(RECORDS, TIMEOUT)) == RECORDS
 
 
+@pytest.mark.slow
 def test_throttled_worker_can_acknowledge(env: SecureEnv):
     name, user = unique_name("queue"), limited_user(env, consumer_byte_rate=1)
     # A timeout would replace the connection, and thus hide an acknowledgement that waits behind a fetch.
@@ -136,6 +140,7 @@ def test_debt_outlasts_the_connection_and_ends_with_the_quota(env: SecureEnv):
     assert second.receive(apis.PRODUCE, PRODUCE_VERSION, waiting)["throttle_time"] == 0
 
 
+@pytest.mark.slow
 def test_request_time_is_limited(env: SecureEnv):
     connection = connect(env, limited_user(env, request_percentage=0.01))
     names = [{"name": f"missing-{number}"} for number in range(2000)]

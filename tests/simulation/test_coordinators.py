@@ -16,6 +16,7 @@ CAUGHT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", soak_but(range(10), range(60)))
 def test_schedule(seed: int) -> None:
     result = Simulation(seed).run()

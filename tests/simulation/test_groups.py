@@ -31,6 +31,7 @@ FAULTS_FOR_MUTANT = {
 QUICK_MUTANTS = {"a zombie coordinator responds", "response before the commit"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", soak_but((0,), range(0, 60, SEEDS_PER_TEST)))
 def test_groups_are_safe_and_become_stable(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
@@ -39,6 +40,7 @@ def test_groups_are_safe_and_become_stable(first: int) -> None:
         assert len(result.faults) >= MIN_FAULTS and result.counts["commits"] >= MIN_COMMITS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", soak_but((0,), range(0, 60, KAFKA_SEEDS_PER_TEST)))
 def test_groups_with_kafka_consumers_are_safe_and_become_stable(first: int) -> None:
     seen: Counter[str] = Counter()
@@ -49,6 +51,7 @@ def test_groups_with_kafka_consumers_are_safe_and_become_stable(first: int) -> N
     assert seen["commit of a ClassicConsumer"] and seen["commit of a Kip848Consumer"]
 
 
+@pytest.mark.slow
 def test_schedules_cover_all_events_and_effects() -> None:
     seen: Counter[str] = Counter()
     seen += Simulation(0, kinds=["failing appends", "black hole", "stall streams"]).run().seen
@@ -58,12 +61,14 @@ def test_schedules_cover_all_events_and_effects() -> None:
     assert events | {"Append", "Respond", "Push", "failed append", "compared"} <= seen.keys()
 
 
+@pytest.mark.slow
 def test_runs_are_deterministic() -> None:
     first, second, other = (Simulation(seed, trace=True).run() for seed in (144, 144, 27))
     assert first == second and len(first.trace) > 100
     assert first.trace != other.trace
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", slow_but(QUICK_MUTANTS, (name for name in MUTANTS if name not in RARE)))
 def test_planted_bug_is_detected(name: str) -> None:
     simulation = partial(Simulation, kinds=FAULTS_FOR_MUTANT.get(name, []), kafka=name in KAFKA_MUTANTS)

@@ -38,6 +38,7 @@ MAX_SEEDS_PER_BUG = 150
 QUICK_BUGS = {"ack before replication", "truncation by high watermark", "old epoch resumed", "damage not reported"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", slow_but(range(6), range(50)))
 def test_invariants_hold_and_cluster_recovers(seed: int) -> None:
     result = Simulation(seed).run()
@@ -45,12 +46,14 @@ def test_invariants_hold_and_cluster_recovers(seed: int) -> None:
     assert result.faults and result.counts["acks"]
 
 
+@pytest.mark.slow
 def test_run_is_deterministic_with_and_without_trace() -> None:
     first, second, untraced = Simulation(7, trace=True).run(), Simulation(7, trace=True).run(), Simulation(7).run()
     assert first == second and len(first.trace) > 100
     assert (untraced.events, untraced.faults) == (first.events, first.faults)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", slow_but(QUICK_BUGS, MUTANTS))
 def test_planted_bug_is_caught(name: str) -> None:
@@ -64,6 +67,7 @@ def test_planted_bug_is_caught(name: str) -> None:
     assert not Simulation(caught.seed, kinds=kinds).run().problem
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", slow_but(range(4), range(15)))
 def test_invariants_hold_while_the_schema_changes(seed: int) -> None:
     result = Simulation(seed, typed=True).run()
@@ -81,6 +85,7 @@ def test_planted_bug_in_schema_changes_is_caught(name: str) -> None:
     assert caught is not None and not Simulation(caught.seed, kinds=kinds, typed=True).run().problem
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", slow_but([3], range(1, 11)))
 def test_invariants_hold_with_two_start_offsets(seed: int) -> None:
     result = Simulation(seed, tiered=True).run()

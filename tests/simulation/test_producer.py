@@ -166,6 +166,7 @@ def run_random_schedule(seed: int) -> Counter[str]:
     return history.check()
 
 
+@pytest.mark.slow
 def test_random_faults_never_lose_duplicate_or_reorder_records(soak: int) -> None:
     outcomes: Counter[str] = Counter()
     for seed in range(60 * soak):
@@ -216,10 +217,12 @@ def run_competing_writers(seed: int) -> int:
     return len(attempts)
 
 
+@pytest.mark.slow
 def test_writers_with_one_identity_write_each_row_once(soak: int) -> None:
     assert sum(run_competing_writers(seed) for seed in range(20 * soak)) > 40 * soak
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["interrupt", "produce"])
 @pytest.mark.parametrize("linger_ms", [0, 10])
 @pytest.mark.parametrize("partitions", [pytest.param(1, marks=pytest.mark.soak), 2])

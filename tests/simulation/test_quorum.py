@@ -23,6 +23,7 @@ SEEDS = 25
 SEEDS_FOR_A_MUTANT = 150
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", soak_but((0, 4), range(BATCHES)))
 def test_schedules(batch: int) -> None:
     for seed in range(batch * SEEDS, (batch + 1) * SEEDS):
@@ -69,6 +70,7 @@ def test_schedule_is_deterministic() -> None:
     assert first.trace != other.trace
 
 
+@pytest.mark.slow
 def test_schedule_is_independent_of_hash_seed() -> None:
     printed = set()
     for hash_seed in ("1", "2"):

@@ -231,6 +231,7 @@ def end_offsets(cluster: Cluster) -> set[int]:
     return {log_of(broker).end_offset for broker in cluster.roles}
 
 
+@pytest.mark.slow
 @every_start_order
 @pytest.mark.parametrize("cleanly", [True, False], ids=["stopped", "killed"])
 @pytest.mark.parametrize("loss", FILE_LOSSES)

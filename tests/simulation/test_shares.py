@@ -27,6 +27,7 @@ EXPECTED = {
 QUICK_MUTANTS = {"a record is finished before its dead letter", "a lock expires early", "no check of the owner"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", soak_but((0,), range(0, 200, SEEDS_PER_TEST)))
 def test_share_group_is_safe_and_finishes_its_records(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
@@ -42,6 +43,7 @@ def test_runs_are_deterministic() -> None:
     assert first.trace != other.trace
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", slow_but(QUICK_MUTANTS, MUTANTS))
 def test_planted_bug_is_detected(name: str) -> None:
     anomaly, kinds = EXPECTED[name]

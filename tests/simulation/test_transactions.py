@@ -24,6 +24,7 @@ EXPECTED = {
 QUICK_MUTANTS = {"open transactions are readable", "aborted offsets are committed"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", soak_but(range(3), range(200)))
 def test_transactions_are_atomic_and_end(seed: int) -> None:
     result = Simulation(seed).run()
@@ -38,6 +39,7 @@ def test_run_is_deterministic_with_and_without_trace() -> None:
     assert (untraced.events, untraced.faults) == (first.events, first.faults)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", slow_but(QUICK_MUTANTS, MUTANTS))
 def test_planted_bug_is_detected(name: str) -> None:
     anomaly, kinds, settings = EXPECTED[name]

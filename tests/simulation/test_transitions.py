@@ -47,6 +47,7 @@ def check(module: ModuleType, made: Transitions) -> None:
     assert from_any <= {after for _, after in made}
 
 
+@pytest.mark.slow
 def test_raft_role_transitions(monkeypatch: pytest.MonkeyPatch) -> None:
     run = lambda: [Quorum(seed).run() for seed in range(20)]  # noqa: E731
     check(raft, record_transitions(raft.RaftNode, "role", role, run, monkeypatch))

@@ -370,6 +370,7 @@ def simulate(seed: int) -> None:
         world.check_settled()
 
 
+@pytest.mark.slow
 def test_store_agrees_with_the_log_under_faults(soak: int) -> None:
     for seed in sorted({*range(SEEDS * soak), *REGRESSION_SEEDS}):
         try:

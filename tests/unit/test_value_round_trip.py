@@ -190,6 +190,7 @@ def json_is_unambiguous(kind: pa.DataType, target: pa.DataType) -> bool:
     return not (given | taken) & TEXTS.keys() and not given & {pa.float16(), pa.float32()}
 
 
+@pytest.mark.slow
 @settings(max_examples=6 * settings().max_examples)
 @given(cases())
 @example((pa.array([datetime(2026, 1, 1, 13)]), pa.date32()))

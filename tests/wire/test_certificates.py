@@ -134,6 +134,7 @@ def test_console_needs_no_certificate_and_reaches_the_brokers(cluster, internal)
     assert "new" in list_topics(internal)
 
 
+@pytest.mark.slow
 def test_all_files_are_renewed_without_a_restart(tmp_path, monkeypatch):
     monkeypatch.setattr(actor, "CERTIFICATE_CHECK_INTERVAL_S", 0.05)
     tls = node_files(tmp_path, trustme.CA())

@@ -223,6 +223,7 @@ def test_batch_that_conceals_its_compression_is_not_decompressed(wire: WireClien
 # The real clients
 
 
+@pytest.mark.slow
 def test_clients_split_their_requests_for_many_partitions(tmp_path):
     count = MAX_SHORT_LIST + 50
     config = {"num.replica.actors": 1, "broker.session.timeout.ms": 10_000}

@@ -125,6 +125,7 @@ def test_external_clients_follow_a_failover(cluster):
         assert [message.value for message in take(consumer, 2)] == [b"before", b"after"]
 
 
+@pytest.mark.slow
 def test_external_listener_has_its_own_tls(tmp_path):
     files = tls_config(tmp_path, EXTERNAL)
     config = {
@@ -144,6 +145,7 @@ def test_external_listener_has_its_own_tls(tmp_path):
             RawConnection(*broker_address(cluster), cluster.token)
 
 
+@pytest.mark.slow
 def test_cluster_works_if_only_its_clients_can_reach_the_advertised_addresses(tmp_path):
     port = free_first_port()
     config = {**SMALL, "advertised.host": "queue.invalid", "external.port": port, "advertised.port": 30_000}
@@ -168,6 +170,7 @@ def test_cluster_works_if_only_its_clients_can_reach_the_advertised_addresses(tm
         assert "queue.invalid ports 30000-30001, 30500-30501, 31000, 31016, 31032," in cli("status", *token).stdout
 
 
+@pytest.mark.slow
 def test_existing_cluster_gets_a_token_with_its_external_listener(tmp_path):
     with InProcessCluster(tmp_path, config=SMALL) as cluster:
         topic = use_native_clients(settings(cluster))

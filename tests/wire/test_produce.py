@@ -152,6 +152,7 @@ def test_oversized_request_closes_its_connection(wire: WireClient, topic: TopicI
         produce(wire.connect(topic), batch_of(topic, [bytes(9 << 20)]))
 
 
+@pytest.mark.slow
 def test_producer_that_reads_no_responses_blocks_no_other_producer(wire: WireClient, topic: TopicInfo):
     flooding, batch = wire.connect(topic), batch_of(topic, random_values(800))
 

@@ -187,6 +187,7 @@ SEEDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SEEDS)
 def test_every_mutation_is_rejected_or_usable(name: str, soak: int):
     rng, schemas, accepted = random.Random(name), ArrowSchemas(), Counter()

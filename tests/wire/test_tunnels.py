@@ -109,6 +109,7 @@ def test_native_and_kafka_clients_work_through_one_port(cluster, local):
     wait_until(lambda: count_tunnels(cluster[0]) == 0)
 
 
+@pytest.mark.slow
 def test_unreachable_address_is_explained(cluster, forwarded, caplog, monkeypatch):
     monkeypatch.setattr(reachability, "WARNING_S", 0.0)
     topic = use_native_clients({**forwarded, "bootstrap.servers": cluster[0].internal_bootstrap_servers})
@@ -271,6 +272,7 @@ def test_proxy_uses_tls_and_a_certificate_for_its_clients(tmp_path):
         use_kafka_clients(kafka_settings(proxy.bootstrap_servers, None), topic)
 
 
+@pytest.mark.slow
 def test_command_line_works_through_the_proxy_command(forwarded):
     remote, port, topic = Cli(forwarded["bootstrap.servers"]), free_first_port(), unique_name("t")
     remote.environment["RAYQUEUE_TOKEN"] = forwarded["token"]

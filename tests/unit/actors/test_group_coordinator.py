@@ -203,6 +203,7 @@ def test_repeated_load_failures_are_reported_until_a_load_succeeds(groups: Group
     assert groups.offsets() == [1]
 
 
+@pytest.mark.slow
 def test_new_leader_loads_a_log_of_many_batches(tmp_path, monkeypatch):
     monkeypatch.setattr(shard_log, "FETCH_CREDIT_BYTES", 100_000)
     names = [name for number in range(6_000) if rpc.shard_of(name := f"group-{number}", 2) == SHARD]
@@ -301,6 +302,7 @@ def test_late_first_heartbeat_of_an_older_connection_is_rejected(groups: Groups)
         assert older.call(rpc.GROUP_HEARTBEAT, join_request("a"), TIMEOUT_S).error == errors.StaleMemberEpoch.code
 
 
+@pytest.mark.slow
 def test_member_that_stops_reading_is_disconnected(groups: Groups, monkeypatch, caplog):
     monkeypatch.setattr(group_coordinator, "MAX_UNREAD_PUSHES", 0)
     actor, member_id = groups.cluster._groups[0], "m" * 249

@@ -285,6 +285,7 @@ def test_call_waits_for_an_active_coordinator_until_its_deadline(servers: Server
         assert calls[0].result().first != calls[1].result().first
 
 
+@pytest.mark.slow
 def test_process_leaves_a_hung_coordinator_without_waiting_for_a_timeout(tmp_path):
     config = {"broker.session.timeout.ms": 600_000, "process.hang.timeout.ms": 600_000}
     with InProcessCluster(tmp_path, coordinators=3, config=config) as cluster:

@@ -54,6 +54,7 @@ def test_standby_takes_over_a_free_slot_with_its_records(servers: Servers):
         assert sorted(env.read_numbers(topic)) == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 2)])
 def test_records_survive_a_change_of_the_pool_size(tmp_path, before, after):
     with InProcessCluster(tmp_path, brokers=2, replicas=before) as cluster, closing(Env(cluster)) as env:

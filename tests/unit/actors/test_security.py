@@ -71,6 +71,7 @@ def tls_config(directory: Path, ca: trustme.CA, host: str = HOST) -> dict[str, s
     return {"security.protocol": "SSL", **{f"ssl.{name}.location": str(directory / name) for name in files}}
 
 
+@pytest.mark.slow
 def test_listeners_and_replication_use_tls(tmp_path):
     ca, context = trustme.CA(), ssl.create_default_context()
     ca.configure_trust(context)

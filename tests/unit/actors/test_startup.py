@@ -112,6 +112,7 @@ def test_lost_metadata_log_is_not_mistaken_for_a_new_cluster(servers: Servers):
     assert wait_for_state(servers.coordinator(), "failed").error == errors.CorruptLog.code
 
 
+@pytest.mark.slow
 def test_coordinator_with_a_corrupt_log_rejoins_under_a_new_directory_id(tmp_path):
     with InProcessCluster(tmp_path, coordinators=3) as cluster:
         active = cluster._coordinators[cluster.active_coordinator_id]
@@ -133,6 +134,7 @@ def test_coordinator_registers_only_with_its_own_cluster(servers: Servers, tmp_p
     assert [record.coordinator_id for record in other.overview().coordinators] == [0]
 
 
+@pytest.mark.slow
 def test_coordinators_that_have_all_moved_find_each_other_after_an_introduction(servers: Servers):
     with InProcessCluster(servers.data_dir, coordinators=3):
         pass

@@ -116,6 +116,7 @@ def test_cancelling_a_reassignment_keeps_the_throttle_unless_one_is_given(tmp_pa
     assert throttles == [-1, 5, 0]
 
 
+@pytest.mark.slow
 def test_servers_that_freeze_after_the_client_has_connected(tmp_path):
     config = {"broker.session.timeout.ms": "60s", "process.hang.timeout.ms": "60s"}
     with InProcessCluster(tmp_path, config=config) as cluster, AdminClient(cluster.bootstrap_servers) as patient:

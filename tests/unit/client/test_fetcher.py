@@ -305,6 +305,7 @@ def test_session_without_partitions_is_closed(new_cluster):
     assert not cluster.network.open_transports(10)
 
 
+@pytest.mark.slow
 def test_random_faults_and_calls_neither_skip_nor_repeat_records(new_cluster, soak: int):
     for seed in range(25 * soak):
         rng = random.Random(seed)

@@ -78,6 +78,7 @@ def without_null_fields(value):
     return list(map(without_null_fields, value)) if isinstance(value, list) else value
 
 
+@pytest.mark.slow
 @given(st.lists(st.dictionaries(NAMES, VALUES, min_size=1), min_size=1, max_size=4))
 def test_proposed_schema_returns_every_sample_unchanged(samples):
     texts = [json.dumps(sample).encode() for sample in samples]

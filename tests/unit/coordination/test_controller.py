@@ -522,6 +522,7 @@ def test_snapshot_is_equivalent_to_log(seed: int) -> None:
     assert dump(loaded.state) == dump(harness.state) and loaded.end == len(harness.log)
 
 
+@pytest.mark.slow
 def test_random_snapshots_cover_every_record_type() -> None:
     # A snapshot omits a removed coordinator or user, and test_drains covers the snapshots of a recovery.
     # A snapshot has the schema changes of a topic in its TopicRecord.

@@ -69,6 +69,7 @@ def test_records_are_the_same_in_every_schema_version(env: Env) -> None:
     assert [read_columns(env, *case) for case in cases] == local
 
 
+@pytest.mark.slow
 def test_every_type_has_the_same_values_and_size(env: Env) -> None:
     samples = {f"{name} {place}": one for name, column in SUPPORTED.items() for place, one in nested(column).items()}
     table = pa.table(samples)
@@ -98,6 +99,7 @@ def test_aborted_records_are_uncommitted_until_they_leave_the_disks(env: Env) ->
     assert read(env, offsets) == read(env, offsets, isolation_level="read_uncommitted") == committed
 
 
+@pytest.mark.slow
 def test_read_continues_after_a_merge_and_skips_deleted_records(env: Env) -> None:
     topic = env.topic(config=TIERED)
     upload_separately(env, topic, files=7, records=5)

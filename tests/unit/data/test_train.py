@@ -192,6 +192,7 @@ def test_closed_prefetcher_raises_instead_of_blocking() -> None:
             prefetcher.take()
 
 
+@pytest.mark.slow
 def test_ctrl_c_loses_no_batch(env: Env) -> None:
     _, whole = filled(env, 60)
     codes = codes_of(TrainIterator, Prefetcher)

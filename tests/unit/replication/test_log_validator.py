@@ -338,6 +338,7 @@ SEEDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", soak_but(("keys", "typed", "typed zstd"), SEEDS))
 def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: str, soak: int) -> None:
     """It also checks that the shortcut for small batches never changes the result."""

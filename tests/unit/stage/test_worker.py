@@ -136,6 +136,7 @@ def test_stage_that_cannot_continue_is_described_as_failed(env: Env, cause: str)
     assert env.admin.describe_stage(spec.group_id).state == "stopped"
 
 
+@pytest.mark.slow
 def test_rebalances_and_an_aborted_transaction_repeat_no_result(env: Env) -> None:
     spec = new_spec(env, fail_on(), count=0, partitions=2, commit_interval=60.0)
 
@@ -158,6 +159,7 @@ def test_rebalances_and_an_aborted_transaction_repeat_no_result(env: Env) -> Non
         assert sorted(wait_for_records(env, spec, run, 4)) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_stage_skips_deleted_records_only_on_request(env: Env) -> None:
     spec = new_spec(env, fail_on(), count=2)
     with running(spec) as run:

@@ -88,6 +88,7 @@ BATCHES = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(BATCHES, min_size=1, max_size=8), min_size=1, max_size=3), st.sampled_from([64, 200, 1 << 20]))
 def test_exactly_the_newest_record_of_each_key_remains(rounds, memory: int) -> None:
     with scratch() as broker:

@@ -190,6 +190,7 @@ class History:
             assert checkpoint.compacted_offset <= checkpoint.recovery_point
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block", soak_but((0,), range(4)))
 def test_log_keeps_its_promises_across_crashes(broker: Path, block: int, soak: int) -> None:
     events: Counter[str] = Counter()

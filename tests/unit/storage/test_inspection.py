@@ -122,6 +122,7 @@ def test_salvage_loses_at_most_the_batch_with_a_flipped_bit(data: st.DataObject,
         assert found.items() <= expected(0, RECORDS).items()
 
 
+@pytest.mark.slow
 def test_salvage_loses_nothing_if_any_byte_of_a_schema_is_corrupt(broker: Path, monkeypatch) -> None:
     monkeypatch.setattr(inspection, "_files", FastFiles())
     template = log_directory(broker / "template")
@@ -182,6 +183,7 @@ def test_salvage_of_a_missing_directory_starts_at_the_given_offset(directory: Pa
     assert read_all(log) == expected(500, 501)
 
 
+@pytest.mark.slow
 def test_interrupted_salvage_can_be_repeated(broker: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for changes in range(1000):
         directory, files = log_directory(broker / str(changes)), PowerLoss()

@@ -191,6 +191,7 @@ def test_missing_indexes_are_rebuilt_once_there_is_space(directory: Path, flushe
     assert contents(directory) == before
 
 
+@pytest.mark.slow
 @given(st.data(), st.booleans(), st.booleans())
 def test_one_flipped_bit_never_changes_or_silently_removes_a_record(data, flushed: bool, unclean: bool) -> None:
     with scratch() as broker:
@@ -252,6 +253,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 def test_killed_process_loses_no_appended_record(directory: Path) -> None:
     for appends in (3, 17):
         command = [sys.executable, "-c", WRITER, str(directory)]
