@@ -70,7 +70,7 @@ def list_workloads() -> None:
     "--address",
     metavar="HOST:PORT",
     help="Run on this Ray cluster instead of a local one. Run the command on one of its nodes. Every node needs "
-    "rayqueue[bench], and Ray should be started with RAY_worker_niceness=0.",
+    "`pip install '.[bench]'`, and Ray should be started with RAY_worker_niceness=0.",
 )
 @click.option(
     "--data-dir",
@@ -87,7 +87,7 @@ def list_workloads() -> None:
 @click.option(
     "--checkout",
     type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
-    help="Measure the rayqueue of this checkout with the present workloads. Its .venv must have rayqueue[bench].",
+    help="Measure the rayqueue of this checkout with the present workloads. Its .venv must have the extra `bench`.",
 )
 def run(
     names: Sequence[str],

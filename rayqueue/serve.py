@@ -1,6 +1,6 @@
 """Asynchronous inference in Ray Serve, with a durable queue instead of Celery and Redis.
 
-This module needs Ray Serve: `pip install 'rayqueue[serve]'`.
+This module needs Ray Serve. To install it, run `pip install '.[serve]'` in a clone of rayqueue's repository.
 """
 
 from __future__ import annotations

@@ -61,8 +61,8 @@ def _duckdb_problem() -> str:
             return ""
         found = f"version {version} is installed"
     return (
-        f"Queries need DuckDB {MIN_DUCKDB_MAJOR}.0 or later, but {found}. Run `pip install 'rayqueue[query]'` on the "
-        "nodes of the brokers."
+        f"Queries need DuckDB {MIN_DUCKDB_MAJOR}.0 or later, but {found}. On each node with a broker, run "
+        "`pip install '.[query]'` in a clone of rayqueue's repository."
     )
 
 

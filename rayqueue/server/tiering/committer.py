@@ -203,4 +203,7 @@ def check_catalog_on_broker(request: CheckCatalogRequest) -> None:
 def _require_pyiceberg() -> None:
     importlib.invalidate_caches()  # The operator may have installed the packages after an earlier error.
     if not all(map(importlib.util.find_spec, ("pyiceberg", "sqlalchemy"))):
-        raise RemoteStorageError("Iceberg tables need pyiceberg. Run `pip install 'rayqueue[iceberg]'` on every node.")
+        raise RemoteStorageError(
+            "Iceberg tables need pyiceberg. On every node, run `pip install '.[iceberg]'` in a clone of rayqueue's "
+            "repository."
+        )
