@@ -528,7 +528,8 @@ class DeserializingConfig(CommonConfig, kind="client"):
     def __post_init__(self) -> None:
         super().__post_init__()
         for attribute, required in _DECODING_REQUIREMENTS.items():
-            if getattr(self, attribute) not in (None, "error") and getattr(self, required) is None:
+            is_default = getattr(self, attribute) in (None, "error")  # "error" is the default of `on.bad.value`.
+            if not is_default and getattr(self, required) is None:
                 name, other = attribute.replace("_", "."), required.replace("_", ".")
                 raise ConfigError(f"{name} has no effect without {other}. Set {other}, or omit {name}.")
         if self.value_format is not None and self.value_deserializer is not None:

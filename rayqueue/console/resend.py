@@ -44,7 +44,7 @@ def setup(app: web.Application) -> None:
 
 
 class _Target(msgspec.Struct, forbid_unknown_fields=True):
-    """Without a partition, a record keeps its partition in its own topic. In another one, the partitioner chooses."""
+    """The destination. By default, a record keeps its partition in its own topic, and otherwise follows its key."""
 
     topic: str
     partition: NonNegative | None = None

@@ -159,9 +159,8 @@ def read_topic(
     ray_options = {name: options.pop(name) for name in list(options) if name in _RAY_OPTIONS}
     settings = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}
     with connect(settings) as (client, connection):
-        connection |= {"isolation_level": isolation_level, "value_format": value_format} | ConsumerConfig.normalize(
-            options
-        )
+        connection |= {"isolation_level": isolation_level, "value_format": value_format}
+        connection |= ConsumerConfig.normalize(options)
         config = ConsumerConfig.parse(connection)
         info, offsets = resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)
         layout, connection = resolve_layout(connection, info, offsets, on_missing)
@@ -328,9 +327,8 @@ def _decoded_widths(layout: TopicLayout, stored: Mapping[str, float]) -> dict[st
     share = stored["value"] / len(layout.value_columns)
     widths = {field.name: null_size(field.type) for field in layout.schema.stored(OPTIONAL_COLUMNS)}
     widths |= {name: max(share, widths[name]) for name in layout.value_columns}
-    return widths | {
-        name: stored[plain] for plain, name in layout.metadata_columns._asdict().items() if plain in stored
-    }
+    metadata_names = layout.metadata_columns._asdict()
+    return widths | {name: stored[plain] for plain, name in metadata_names.items() if plain in stored}
 
 
 def is_mostly_remote(intervals: Sequence[MeasuredInterval], local_starts: Mapping[int, int]) -> bool:

@@ -157,8 +157,10 @@ class RangeReader(Consumer):
         """
         config = self._decoders.config
         if config.value_schema is None:
+            # A bad value in the sample is reported later, by the reader that reaches it.
             self._decoders.configure(replace(config, on_bad_value="rescue"))
-            self._decoders.configure(replace(config, value_schema=self.sample_columns(info, offsets).row))
+            sampled = self.sample_columns(info, offsets).row
+            self._decoders.configure(replace(config, value_schema=sampled))
         return self._decoders.of_untyped(info.name, info.topic_id)
 
     def sample_columns(self, info: TopicInfo, offsets: TopicRange) -> TopicDecoder:
@@ -313,10 +315,8 @@ def resolve_layout(
         return TopicLayout(info, config.allow_pickle, offsets.schema_version), dict(connection)
     with closing(RangeReader(connection, on_missing)) as reader:
         decoder = reader.find_columns(info, offsets)
-    return decoder.layout, {
-        **connection,
-        "value_schema": decoder.row if config.value_schema is None else config.value_schema,
-    }
+    value_schema = decoder.row if config.value_schema is None else config.value_schema
+    return decoder.layout, {**connection, "value_schema": value_schema}
 
 
 def _sample(offsets: TopicRange) -> Iterator[Slice]:

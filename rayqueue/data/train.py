@@ -155,7 +155,7 @@ def train_iterator(
 
     @lru_cache(maxsize=1)
     def columns_of(whole: TopicRange, schema_version: int | None) -> tuple[TopicLayout, dict[str, Any]]:
-        """The version is a part of the cache's key, because ranges that differ only in it are equal."""
+        """Returns the result of `resolve_layout`. Equal ranges can have different versions, so the key has both."""
         return resolve_layout(connection, info, whole, on_missing)
 
     layout, _ = columns_of(offsets, offsets.schema_version)

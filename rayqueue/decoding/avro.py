@@ -197,16 +197,21 @@ class _Fixed(_Type):
     def convert(self, array: pa.Array) -> pa.Array:
         kind = self.column.storage
         if pa.types.is_interval(kind):
-            parts = [value and struct.unpack("<III", value) for value in array.to_pylist()]
-            return pa.array([part and (part[0], part[1], part[2] * 1_000_000) for part in parts], kind)
+            return pa.array([None if value is None else _to_interval(value) for value in array.to_pylist()], kind)
         if pa.types.is_decimal(kind):
             array = _to_decimals(array, kind)
             array.validate(full=True)
         return array
 
 
+def _to_interval(duration: bytes) -> tuple[int, int, int]:
+    """Returns the months, the days and the nanoseconds of an Avro duration."""
+    months, days, milliseconds = struct.unpack("<III", duration)
+    return months, days, milliseconds * 1_000_000
+
+
 def _decimal_type(schema: dict[str, Any]) -> pa.DataType | None:
-    """Returns None for any other schema, and for an invalid decimal, which Avro requires readers to ignore."""
+    """Returns the type of a valid decimal, or None. Avro requires readers to ignore an invalid logical type."""
     precision, scale = schema.get("precision"), schema.get("scale", 0)
     if schema.get("logicalType") == "decimal" and type(precision) is type(scale) is int and 0 <= scale <= precision:
         for create, max_digits in _MAX_DECIMAL_DIGITS.items():
@@ -440,7 +445,8 @@ class _Compiler:
                 return _Primitive(schema)
 
     def _union(self, schemas: list[Any], namespace: str, depth: int) -> _Type:
-        depth += len(schemas) - schemas.count("null") > 1
+        if len(schemas) - schemas.count("null") > 1:
+            depth += 1  # The branches become the fields of a struct.
         branches = [self.compile(schema, namespace, depth) for schema in schemas]
         values = [branch for branch in branches if not _is_null(branch)]
         if len(values) > 1:
@@ -490,7 +496,7 @@ class AvroWriter(BinaryWriter):
             try:
                 return self._root.convert(pyruhvro.deserialize_array(payloads, self._wire_schema).to_struct_array())
             except ValueError:
-                if len(payloads) > 1:  # For a single value, the code below has the last word and the better error.
+                if len(payloads) > 1:  # The code below decodes a single value again, and raises a clearer error.
                     raise
             except BaseException as error:
                 if not is_panic(error):

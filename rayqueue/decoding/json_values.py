@@ -123,14 +123,18 @@ class JsonSchema(SingleWriterSchema):
         if not types and schema.get("enum") and all(isinstance(value, str | None) for value in schema["enum"]):
             types = {"string"}
         options += [Column.leaf(_SCALAR_TYPES[name]) for name in sorted(types & _SCALAR_TYPES.keys())]
-        return _common_column(options) if options else _NULL_COLUMN if types else JSON_COLUMN
+        if options:
+            return _common_column(options)
+        return _NULL_COLUMN if types else JSON_COLUMN
 
     def _resolve(self, reference: str, document: Any) -> tuple[Any, Any]:
         """Returns the target of a `$ref`, or None if it is unknown, and the document that contains it."""
         name, _, pointer = reference.partition("#")
         target = document = self._references.get(name) if name else document
-        for key in unquote(pointer).split("/")[1:] if pointer[:1] in ("", "/") else [None]:
-            key = key and key.replace("~1", "/").replace("~0", "~")
+        if pointer and not pointer.startswith("/"):  # It names an anchor, and only JSON Pointers are resolved.
+            return None, document
+        for escaped in unquote(pointer).split("/")[1:]:
+            key = escaped.replace("~1", "/").replace("~0", "~")
             target = target.get(key) if isinstance(target, dict) else None
         return target, document
 

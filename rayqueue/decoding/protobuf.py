@@ -91,7 +91,8 @@ class _Compiler:
     def _field(self, field: Any, parents: tuple[Any, ...], depth: int) -> _Type:
         self._counter.add(depth)
         is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
-        kind = self._value(field, parents, depth + field.is_repeated - is_map)
+        is_list = field.is_repeated and not is_map  # The message of a map's entries already counts as a level.
+        kind = self._value(field, parents, depth + 1 if is_list else depth)
         column, convert = kind.column, kind.convert
         if field.is_repeated:
             column = Column(Kind.MAP, children=column.children) if is_map else Column(Kind.LIST, children=(column,))
@@ -141,7 +142,7 @@ def _convert_items(column: Column, convert: Convert, array: pa.Array) -> pa.Arra
 
 
 def _convert_enum(names: dict[int, str], numbers: pa.Array) -> pa.Array:
-    """A number without a name becomes its digits."""
+    """Returns the name of each number. A number without a name becomes its digits."""
     found = pa.array(names.values(), pa.string()).take(pc.index_in(numbers, pa.array(names, pa.int32())))
     return found if found.null_count == numbers.null_count else pc.coalesce(found, numbers.cast(pa.string()))
 
@@ -245,7 +246,7 @@ class ProtobufSchema(WriterSchema):
 
     def _writer_at(self, indexes: list[int]) -> Writer | str:
         names, messages = [self._definition.package], self._definition.message_type
-        for index in indexes or [-1]:
+        for index in indexes or [-1]:  # An empty list is invalid.
             if not 0 <= index < len(messages):
                 return "The value does not name a message of its schema"
             names.append(messages[index].name)
@@ -266,7 +267,7 @@ class ProtobufSchema(WriterSchema):
 
 
 def _read_indexes(payload: bytes) -> tuple[list[int], int]:
-    """Returns the message indexes at the start of a payload and their size, or nothing if they are invalid.
+    """Returns the message indexes at the start of a payload and their size. The list is empty if they are invalid.
 
     They are zigzag varints, preceded by their count. The count 0 stands for the first message of the file.
     """

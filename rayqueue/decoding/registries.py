@@ -46,7 +46,7 @@ _NOT_FOUND_CODES = (40401, 40402, 40403)
 
 
 class Registry(Protocol):
-    """A source of schemas. If it cannot answer, it raises a `RayQueueError` and never returns an empty result."""
+    """A source of schemas. After a failure, it raises a `RayQueueError` and never returns an empty result."""
 
     async def schema(self, schema_id: int) -> ResolvedSchema | None:
         """Returns a schema, or None if the registry has none with this id."""
@@ -138,7 +138,7 @@ class HttpRegistry:
         request = urllib.request.Request(base + path, headers={"Accept": "application/vnd.schemaregistry.v1+json"})
         if user_info := self._config.basic_auth_user_info or unquote(url.netloc.rpartition("@")[0]):
             request.add_unredirected_header("Authorization", f"Basic {base64.b64encode(user_info.encode()).decode()}")
-        # A silent server must leave time for the other ones.
+        # If a server does not respond, time must remain for the other ones.
         timeout = self._config.request_timeout_ms / 1000 / (len(self._urls) + 1)
         context = self._tls_context if url.scheme == "https" else None
         try:

@@ -1,4 +1,4 @@
-"""Who may read and change a subject. A `Caller` of None is the superuser.
+"""Checks whether a user may read or change a subject. A `Caller` of None is the superuser.
 
 A subject follows the ACLs of the topic after which it is named. A shared subject follows those of a topic with its
 whole name. A reader needs every schema that its records can have, so two more rules allow reads:

@@ -257,7 +257,7 @@ def _allowed(operation: Operation) -> Requirement:
 
 
 class RestApi:
-    """Answers the HTTP requests on the listeners of one broker."""
+    """Handles the HTTP requests on the listeners of one broker."""
 
     def __init__(self, process: ServerProcess, reader: RegistryReader) -> None:
         self._server = process.server
@@ -524,7 +524,7 @@ async def _delete(
         raise HttpError(404, f"{name} is not deleted. Delete it without permanent=true first.", present_code)
     if not is_permanent and not present:
         raise HttpError(404, f"{name} is deleted. To delete it permanently, pass permanent=true.", deleted_code)
-    numbers = [version.version for version in present or versions]
+    numbers = [version.version for version in (versions if is_permanent else present)]
     call.audit("DeleteVersions", f"permanent={is_permanent} versions={numbers}")
     await call.writer.change(rpc.DELETE_VERSIONS, rpc.DeleteVersionsRequest(call.subject, numbers, is_permanent))
     return numbers
