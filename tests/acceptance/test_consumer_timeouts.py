@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 import rayqueue
-from rayqueue import NewTopic, errors
+from rayqueue import Acl, NewTopic, errors
 from tests.acceptance import asyncio_adapters
 from tests.acceptance.support import TIMEOUT
 
@@ -89,10 +89,16 @@ ADMIN_ARGUMENTS = {
     "reassign_partitions": ({PARTITION: [0]},),
     "resend_dead_letters": ("q",),
     "reset_group_offsets": ("g",),
-    "list_subjects": (),
+    "restore_topic": ("t",),
     "describe_subject": ("s",),
     "get_schema": (1,),
-    "restore_topic": ("t",),
+    "create_user": ("u", "password"),
+    "alter_user": ("u", "password"),
+    "delete_user": ("u",),
+    "create_acls": ([Acl("u", "read", "topic", "t")],),
+    "delete_acls": ([Acl("u", "read", "topic", "t")],),
+    "set_quota": ({"producer_byte_rate": 1}, "u"),
+    "delete_quota": ("u",),
 }
 
 pytestmark = [
