@@ -317,7 +317,7 @@ def _field_column(field: dict[str, Any], kind: _Type) -> Column:
         except (ArithmeticError, AttributeError, TypeError, ValueError, pa.ArrowException):
             default = None  # Registries accept invalid defaults, which do not keep the records from being read.
     aliases = frozenset(map(str, aliases)) if isinstance(aliases, list) else frozenset()
-    return replace(kind.column, name=field["name"], aliases=aliases, default=default)
+    return replace(kind.column.named(field["name"]), aliases=aliases, default=default)
 
 
 class _Optional(_Type):
@@ -482,7 +482,7 @@ class AvroWriter(BinaryWriter):
         try:
             self._wire_schema = json.dumps(self._root.wire_schema(map("n{}".format, itertools.count())))
         except _NoWireSchema:
-            self._wire_schema = ""
+            self._wire_schema, self.extra_items = "", _MAX_EMPTY_ITEMS
 
     def read(self, payloads: list[bytes], max_items: int) -> pa.Array:
         # With a wire schema, each item takes at least one byte.

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from rayqueue.format.column_types import ColumnType, children_of, flatten, with_children
 from rayqueue.format.row_sizes import null_size
@@ -23,6 +25,8 @@ MAX_FIELDS = 10_000
 VALUE = "value"
 # A field without data still takes time to decode, and memory as a Python object.
 _MIN_FIELD_BYTES = 8
+# Avro promotes the integers of these types to the nearest float.
+_AVRO_INTEGERS = ("int", "long")
 
 
 class Kind(enum.Enum):
@@ -79,7 +83,8 @@ class Column:
         return cls(Kind.LIST, children=(cls.from_type(kind.value_type),)) if pa.types.is_list(kind) else cls.leaf(kind)
 
     def named(self, name: str) -> Column:
-        """Returns the column with another name."""
+        """Returns the column with another name. Raises `ValueError` if that is not valid Unicode."""
+        name.encode()
         return replace(self, name=name)
 
     @cached_property
@@ -156,7 +161,9 @@ def merge(older: Column, newer: Column) -> Column:
         shape = replace(newer, children=tuple(map(merge, older.children, newer.children)))
     else:
         shape = replace(second, children=_merge_fields(first.children, second.children))
-    default = None if newer.default is None else conform(newer.default, newer, shape)
+    default = None
+    with suppress(ValueError):  # A default that does not fit must not keep all records from being read.
+        default = None if newer.default is None else conform(newer.default, newer, shape)
     return replace(shape, name=newer.name, default=default, **identity)  # type: ignore[arg-type]
 
 
@@ -220,9 +227,8 @@ def conform(array: pa.Array, writer: Column, reader: Column, ignores_unknown: bo
         return _conform_fields(array, writer, reader, ignores_unknown)
     if reader.kind is Kind.LEAF and (writer.is_json or not reader.is_json):
         try:
-            # Avro promotes an integer to the nearest float.
-            return array.cast(reader.storage, safe=not pa.types.is_floating(reader.storage))
-        except pa.ArrowException as error:
+            return _cast(array, reader.storage, rounds_integers=writer.type_name in _AVRO_INTEGERS)
+        except (pa.ArrowException, ValueError) as error:
             raise ValueError(f"Field {writer.name!r} cannot be converted to {reader.type}: {error}") from error
     if reader.kind is not writer.kind or reader.kind is Kind.LEAF:
         raise ValueError(f"Field {writer.name!r} has the type {writer.type}, but its column has {reader.type}")
@@ -234,6 +240,24 @@ def conform(array: pa.Array, writer: Column, reader: Column, ignores_unknown: bo
         sides = zip(children_of(items), writer.children, reader.children, strict=True)
         items = with_children(items, reader.storage.field(0).type, [conform(*side, ignores_unknown) for side in sides])
     return with_children(array, reader.storage, [items])
+
+
+def _cast(array: pa.Array, target: pa.DataType, rounds_integers: bool) -> pa.Array:
+    """Casts values, and raises an error if one changes by more than the rounding of a float."""
+    source, types = array.type, pa.types
+    result = array.cast(target, safe=not (rounds_integers and types.is_floating(target)))
+    # Arrow regards these casts as safe, although they can lose most of a value.
+    if types.is_floating(source) and types.is_floating(target):
+        is_changed = pc.not_equal(pc.is_inf(result), pc.is_inf(array))
+    elif types.is_boolean(target) and types.is_primitive(source):
+        is_changed = pc.not_equal(result.cast(source), array)
+    elif types.is_timestamp(source) and types.is_date(target):
+        is_changed = pc.not_equal(result.cast(pa.timestamp(source.unit)), array.view(pa.timestamp(source.unit)))
+    else:
+        return result
+    if pc.any(is_changed).as_py():
+        raise ValueError("That would change its value")
+    return result
 
 
 def _conform_fields(array: pa.Array, writer: Column, reader: Column, ignores_unknown: bool) -> pa.Array:

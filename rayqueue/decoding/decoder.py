@@ -287,7 +287,8 @@ class TopicDecoder:
     def _limit_memory(self, writers: list[Writer], step: _Step) -> None:
         """Ends the step where its columns could exceed the limit. Each byte of a value can be one item of a list."""
         item_width = max([self.row.item_width, *(writer.item_width for writer in writers)])
-        sizes = step.sizes * item_width + max([self.row.width, *(writer.row.width for writer in writers)])
+        items = step.sizes + max((writer.extra_items for writer in writers), default=0)
+        sizes = items * item_width + max([self.row.width, *(writer.row.width for writer in writers)])
         step.count = min(step.count, max(1, int(np.searchsorted(sizes.cumsum(), MAX_DECODED_BYTES))))
 
     def _read_binary(self, group: _Group, step: _Step) -> None:

@@ -11,11 +11,12 @@ from functools import partial
 from typing import Any
 from urllib.parse import unquote
 
+import msgspec
 import pyarrow as pa
 
 from rayqueue.decoding.columns import JSON_COLUMN, NO_COLUMNS, VALUE, Column, Kind, as_row, merge, struct_array
 from rayqueue.decoding.writers import MAX_DECODED_BYTES, FieldCounter, SingleWriterSchema, Writer
-from rayqueue.errors import RecordTooLarge
+from rayqueue.errors import InvalidSchema, RecordTooLarge
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.json_columns import InvalidJson, JsonRows
 
@@ -73,6 +74,14 @@ def _drop_unknown_fields(column: Column, index: int, value: Any) -> Any:
     return value
 
 
+def _as_object(text: bytes) -> bytes:
+    """Returns an object with a JSON value as its one field. Invalid text could add fields, so it stays as it is."""
+    try:
+        return msgspec.json.encode({VALUE: msgspec.json.decode(text, type=msgspec.Raw)})
+    except (ValueError, RecursionError):
+        return text
+
+
 class JsonSchema(SingleWriterSchema):
     """The columns that a JSON Schema declares.
 
@@ -81,20 +90,23 @@ class JsonSchema(SingleWriterSchema):
         references: The other result of that function.
 
     Raises:
-        InvalidSchema: The schema has too many fields.
+        InvalidSchema: The schema has too many fields, or a malformed part.
     """
 
     def __init__(self, document: Any, references: dict[str, Any]) -> None:
         self._references = references
         self._counter = FieldCounter()
-        column = self._column(document, document, (), -1)
+        try:
+            column = self._column(document, document, (), -1)
+        except (AttributeError, TypeError) as error:  # A `$ref` can point to a part that no meta-schema has checked.
+            raise InvalidSchema(f"A keyword has a value of the wrong type: {error}") from error
         # If the schema does not determine a type, the values are objects whose fields the reader has to find.
         self._is_object = column.kind in (Kind.STRUCT, Kind.MAP) or column.is_json
         super().__init__(Writer(as_row(column) if column.kind is Kind.STRUCT or not self._is_object else NO_COLUMNS))
 
     def split(self, rows: list[int], payloads: list[bytes]) -> Iterator[tuple[Writer | str, list[int], list[bytes]]]:
         if not self._is_object:
-            payloads = [b'{"%s":%s}' % (VALUE.encode(), payload) for payload in payloads]
+            payloads = list(map(_as_object, payloads))
         return super().split(rows, payloads)
 
     def _column(self, schema: Any, document: Any, parents: tuple[int, ...], depth: int) -> Column:
@@ -137,9 +149,10 @@ class JsonSchema(SingleWriterSchema):
 
 def _common_column(options: list[Column]) -> Column:
     """Returns a column that accepts the values of all alternatives."""
-    result = options[0]
-    for option in options[1:]:
-        merged = merge(result, option)
-        # If the two have conflicting types, the result of a merge depends on their order.
-        result = merged if merge(merged, result).type == merged.type else JSON_COLUMN
-    return result
+    if not (half := len(options) // 2):
+        return options[0]
+    # Merging one alternative after another would take quadratic time.
+    first = _common_column(options[:half])
+    merged = merge(first, _common_column(options[half:]))
+    # If the two have conflicting types, the result of a merge depends on their order.
+    return merged if merge(merged, first).type == merged.type else JSON_COLUMN

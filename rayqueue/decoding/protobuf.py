@@ -41,6 +41,7 @@ _SCALAR_TYPES = {
     FieldDescriptor.CPPTYPE_STRING: pa.string(),
 }
 _TIME_TYPES = {"google.protobuf.Timestamp": pa.timestamp("us", "UTC"), "google.protobuf.Duration": pa.duration("us")}
+_TIME_FILES = ("google/protobuf/timestamp.proto", "google/protobuf/duration.proto")
 _WRAPPERS_FILE, _JSON_FILE = "google/protobuf/wrappers.proto", "google/protobuf/struct.proto"
 _LENGTH_DELIMITED = 2
 # The limit for the number of nested messages that a frame can name.
@@ -116,7 +117,7 @@ class _Compiler:
         if message in parents or message.file.name == _JSON_FILE:
             return _Type(JSON_COLUMN, partial(_convert_to_json, message), FieldDescriptor.TYPE_BYTES)
         struct = self.message(message, parents, depth)
-        if message.full_name in _TIME_TYPES:
+        if message.file.name in _TIME_FILES:
             column = Column.leaf(_TIME_TYPES[message.full_name])
             return struct._replace(column=column, convert=partial(_convert_time, column.storage, struct.convert))
         if message.file.name == _WRAPPERS_FILE:
@@ -189,7 +190,7 @@ class ProtobufWriter(BinaryWriter):
         parse, normalized = message_factory.GetMessageClass(self._descriptor).FromString, []
         try:
             for payload in payloads:
-                if len(payload) > max_items and _count_messages(self._descriptor, payload) > max_items:
+                if len(payload) > max_items and _count_items(self._descriptor, payload) > max_items:
                     raise ValueError(TOO_MANY_ITEMS)
                 message = parse(payload)
                 message.DiscardUnknownFields()
@@ -207,13 +208,15 @@ class ProtobufWriter(BinaryWriter):
         return self._root.convert(batch.to_struct_array())
 
 
-def _count_messages(descriptor: Any, payload: bytes) -> int:
-    """Returns the number of nested messages without building them, which can take a thousand times their size."""
+def _count_items(descriptor: Any, payload: bytes) -> int:
+    """Counts the nested messages and the repeated enums, which can take a thousand times their size once built."""
     count = 0
     for item in unknown_fields.UnknownFieldSet(empty_pb2.Empty.FromString(payload)):  # type: ignore[attr-defined]
         field = descriptor.fields_by_number.get(item.field_number)
         if field is not None and field.message_type is not None and item.wire_type == _LENGTH_DELIMITED:
-            count += 1 + (_count_messages(field.message_type, item.data) if item.data else 0)
+            count += 1 + (_count_items(field.message_type, item.data) if item.data else 0)
+        elif field is not None and field.enum_type is not None and field.is_repeated:
+            count += len(item.data) if item.wire_type == _LENGTH_DELIMITED else 1
     return count
 
 

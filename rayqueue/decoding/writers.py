@@ -23,12 +23,14 @@ class Writer:
         row: Its columns.
         name: The name of its Protobuf message, or "" for the other formats.
         item_width: The most bytes that one item of a list or a map, or one recursive field, takes in memory.
+        extra_items: The most items that a value can have in addition to one for each of its bytes.
     """
 
     def __init__(self, row: Column, name: str = "") -> None:
         self.row = row
         self.name = name
         self.item_width = row.item_width
+        self.extra_items = 0
         if any(column.is_json for column in row.walk()):  # The JSON of a recursive field repeats the names.
             self.item_width += row.width + sum(len(column.name) for column in row.walk())
 

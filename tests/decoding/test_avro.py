@@ -245,3 +245,37 @@ def test_many_bad_records_are_divided_into_steps() -> None:
     tables = decode_steps([avro(record(a="int"))], values, on_bad_value="rescue")
     assert len(tables) > 1
     assert pa.concat_tables(tables)["a"].to_pylist() == [1 if row % 3 else None for row in range(300)]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "kept", "changed"),
+    [
+        ("int", "boolean", 1, 77),
+        ({"type": "long", "logicalType": "timestamp-millis"}, {"type": "int", "logicalType": "date"}, 86_400_000, 5),
+    ],
+)
+def test_value_that_its_newer_type_would_change_is_undecodable(old: Any, new: Any, kept: int, changed: int) -> None:
+    values = [frame(0, encode_avro("long", number)) for number in (kept, changed)]
+    assert bad_rows([avro(record(a=old)), avro(record(a=new))], values) == [1]
+
+
+def test_numbers_are_rounded_to_floats_but_do_not_become_infinite() -> None:
+    schema, columns = record(n="long", x="double"), pa.schema({"n": pa.float32(), "x": pa.float32()})
+    values = [frame(0, encode_avro(schema, {"n": 2**60 + 1, "x": x})) for x in (1 + 1e-12, float("inf"), 1e300)]
+    table = decode([avro(schema)], values, value_schema=columns, on_bad_value="rescue")
+    assert table.select(["n", "x"]).to_pydict() == {"n": [2**60, 2**60, None], "x": [1, float("inf"), None]}
+
+
+def test_default_that_does_not_fit_the_common_type_is_null() -> None:
+    nanos, millis = ({"type": "long", "logicalType": f"timestamp-{unit}"} for unit in ("nanos", "millis"))
+    versions = [record(n="int"), record(n="int", at=nanos), record(n="int", at=(millis, {"default": 2**50}))]
+    assert decode(list(map(avro, versions)), [frame(0, b"\2")]).to_pylist() == [{"n": 1, "at": None}]
+
+
+def test_items_without_bytes_count_towards_the_memory_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayqueue.decoding.decoder.MAX_DECODED_BYTES", limit := 1 << 20)
+    wide = ["null", {"type": "fixed", "name": "F", "size": 500}]
+    versions = [avro(record(a={"type": "array", "items": items})) for items in ("null", wide)]
+    tables = decode_steps(versions, [frame(0, encode_avro("long", 1000) + b"\0")] * 10)
+    assert sum(table.num_rows for table in tables) == 10
+    assert max(table.nbytes for table in tables) < limit

@@ -7,6 +7,8 @@ import json
 import pyarrow as pa
 import pytest
 
+from rayqueue.decoding import json_values
+from rayqueue.decoding.columns import Column, merge
 from tests.decoding.support import bad_rows, decode, decode_steps, frame, json_schema
 
 
@@ -65,3 +67,35 @@ def test_value_schema_drops_other_fields() -> None:
 def test_objects_with_too_many_fields_are_undecodable() -> None:
     wide = json.dumps({f"k{number}": 1 for number in range(1500)}).encode()
     assert bad_rows([], [b'{"k1": 1}', wide]) == [1]
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"$ref": "#/unchecked", "unchecked": {"type": 5}},
+        {"$ref": "#/unchecked", "unchecked": {"properties": [1]}},
+        {"$schema": "http://json-schema.org/draft-03/schema#", "type": [{"type": "string"}]},
+        {"properties": {"\ud800": {"type": "string"}}},
+    ],
+)
+def test_schema_without_columns_affects_only_its_own_records(document: dict) -> None:
+    assert bad_rows([json_schema({}), json_schema(document)], [frame(0, b'{"a": 1}'), frame(1, b'{"a": 1}')]) == [1]
+
+
+def test_value_cannot_add_fields_next_to_its_one_column() -> None:
+    values = [frame(0, text) for text in (b"1", b'1, "other": 2', b"[" * 100_000)]
+    assert bad_rows([json_schema({"type": "integer"})], values) == [1, 2]
+
+
+def test_work_for_many_alternatives_is_not_quadratic(monkeypatch: pytest.MonkeyPatch) -> None:
+    merged_fields = []
+
+    def counting_merge(older: Column, newer: Column) -> Column:
+        merged_fields.append(len(older.children) + len(newer.children))
+        return merge(older, newer)
+
+    monkeypatch.setattr(json_values, "merge", counting_merge)
+    alternatives = [{"properties": {f"p{number}": {"type": "integer"}}} for number in range(128)]
+    table = decode([json_schema({"anyOf": alternatives})], [frame(0, b"{}")])
+    assert table.column_names == [f"p{number}" for number in range(128)]
+    assert sum(merged_fields) < 128 * 32
