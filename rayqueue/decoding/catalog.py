@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Operation, Task
@@ -19,8 +18,13 @@ T = TypeVar("T")
 
 # Values that are not framed can look like any number of ids, so one lookup has only this many.
 MAX_LOOKUP_IDS = 32
-# A schema can be imported after its records, so an unknown id is looked up again after this time.
+# A schema can be imported or permitted after its records, so an unknown id is looked up again after this time.
 UNKNOWN_ID_TTL_S = 60.0
+
+
+class _UnknownId(NamedTuple):
+    reason: str
+    until: float
 
 
 class SchemaCatalog:
@@ -38,13 +42,13 @@ class SchemaCatalog:
             ClusterRegistry(metadata) if config.schema_registry_url is None else HttpRegistry(metadata.network, config)
         )
         self._schemas: dict[int, WriterSchema | str] = {}
-        self._unknown_until: dict[int, float] = {}
+        self._unknown: dict[int, _UnknownId] = {}
         self._lookup: Task[None] | None = None
 
     def get(self, schema_id: int) -> WriterSchema | str | None:
         """Returns a schema, or the reason why its values cannot be decoded, or None if it must be looked up."""
-        if self._scheduler.now() < self._unknown_until.get(schema_id, -math.inf):
-            return f"The schema registry has no schema with the id {schema_id}"
+        if (unknown := self._unknown.get(schema_id)) is not None and self._scheduler.now() < unknown.until:
+            return unknown.reason
         return self._schemas.get(schema_id)
 
     def look_up(self, needed: SchemasNeeded) -> Task[None]:
@@ -58,7 +62,7 @@ class SchemaCatalog:
 
     async def _look_up(self, needed: SchemasNeeded) -> None:
         now = self._scheduler.now()
-        self._unknown_until = {key: until for key, until in self._unknown_until.items() if until > now}
+        self._unknown = {key: unknown for key, unknown in self._unknown.items() if unknown.until > now}
         for schema_id in needed.ids[:MAX_LOOKUP_IDS]:
             await self._load(schema_id)
         subject, found = needed.subject, self._schemas.keys() & needed.ids
@@ -70,8 +74,8 @@ class SchemaCatalog:
 
     async def _load(self, schema_id: int) -> None:
         if self.get(schema_id) is None:
-            if (schema := await self._retry(partial(self._registry.schema, schema_id))) is None:
-                self._unknown_until[schema_id] = self._scheduler.now() + UNKNOWN_ID_TTL_S
+            if isinstance(schema := await self._retry(partial(self._registry.schema, schema_id)), str):
+                self._unknown[schema_id] = _UnknownId(schema, self._scheduler.now() + UNKNOWN_ID_TTL_S)
             else:
                 self._schemas[schema_id] = await in_thread(self._metadata.network, partial(compile_schema, schema))
 

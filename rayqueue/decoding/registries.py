@@ -32,6 +32,7 @@ from rayqueue.errors import (
     SchemaNotFound,
     SchemaRegistryUnavailable,
     SubjectNotFound,
+    TopicAuthorizationFailed,
 )
 from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_json_schema, parse_protobuf
 
@@ -43,13 +44,14 @@ _MAX_RESPONSE_BYTES = 16 << 20
 _MAX_REFERENCE_DEPTH = 100
 # The error codes for an unknown subject, version and schema. Any other 404 means that the URL is wrong.
 _NOT_FOUND_CODES = (40401, 40402, 40403)
+_UNKNOWN_ID = "The schema registry has no schema with the id {}"
 
 
 class Registry(Protocol):
     """A source of schemas. If it cannot answer, it raises a `RayQueueError` and never returns an empty result."""
 
-    async def schema(self, schema_id: int) -> ResolvedSchema | None:
-        """Returns a schema, or None if the registry has none with this id."""
+    async def schema(self, schema_id: int) -> ResolvedSchema | str:
+        """Returns a schema, or the reason why the registry has none with this id for the reader."""
 
     async def subject_ids(self, subject: str) -> list[int]:
         """Returns the schema ids of a subject's latest `MAX_VERSIONS` versions, oldest first."""
@@ -61,11 +63,14 @@ class ClusterRegistry:
     def __init__(self, metadata: ClusterMetadata) -> None:
         self._admin = AdminCore(metadata)
 
-    async def schema(self, schema_id: int) -> ResolvedSchema | None:
+    async def schema(self, schema_id: int) -> ResolvedSchema | str:
         try:
             return await self._admin.get_schema(schema_id)
         except SchemaNotFound:
-            return None
+            return _UNKNOWN_ID.format(schema_id)
+        except TopicAuthorizationFailed as error:
+            # A reader may read all schemas of its topic, so the record has the id of another topic's schema.
+            return str(error)
 
     async def subject_ids(self, subject: str) -> list[int]:
         try:
@@ -102,9 +107,9 @@ class HttpRegistry:
         self._failures = 0
         self._versions: dict[tuple[str, int], tuple[int, ResolvedSchema]] = {}
 
-    async def schema(self, schema_id: int) -> ResolvedSchema | None:
+    async def schema(self, schema_id: int) -> ResolvedSchema | str:
         response = await self._get(f"/schemas/ids/{schema_id}", _SchemaResponse)
-        return None if response is None else await self._resolve(response, 0)
+        return _UNKNOWN_ID.format(schema_id) if response is None else await self._resolve(response, 0)
 
     async def subject_ids(self, subject: str) -> list[int]:
         versions = await self._get(f"/subjects/{quote(subject, safe='')}/versions", list[int]) or []

@@ -12,6 +12,7 @@ import rayqueue
 from rayqueue import errors
 from rayqueue.server.registry.rest import ROUTES
 from rayqueue.testing import InProcessCluster
+from tests.acceptance.support import TIMEOUT
 from tests.registry.support import Rest, basic, exchange, record, reference
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.wire.test_certificates import node_files, write_ca
@@ -110,6 +111,21 @@ def test_consumer_reads_the_schemas_of_its_topic_and_no_others(env, rest, name, 
 
     stranger = as_user(env, env.user())
     assert stranger.get("/subjects") == [] and stranger.call("GET", f"/schemas/ids/{shared}").status == 403
+
+
+def test_record_with_the_id_of_a_hidden_schema_is_a_bad_value(env, rest, name, subject):
+    topic, hidden = env.topic(), b"\0" + rest.register(subject, record(name)).to_bytes(4)
+    own = b"\0" + rest.register(f"{topic}-value", '"long"').to_bytes(4) + b"\2"
+    with rayqueue.Producer(**env.superuser) as producer:
+        for value in (hidden, own):
+            producer.produce(topic, value)
+    settings = env.login(env.user(f"read topic {topic}"), value_format="registry", auto_offset_reset="earliest")
+
+    with rayqueue.Consumer(topic, **settings) as consumer, pytest.raises(errors.UndecodableValue) as raised:
+        consumer.poll(TIMEOUT)
+    assert (raised.value.partition, raised.value.offset) == (0, 0)
+    with rayqueue.Consumer(topic, on_bad_value="rescue", stop_at="latest", **settings) as consumer:
+        assert [message.rescued_value or message.value for message in consumer] == [hidden, {"value": 1}]
 
 
 def test_producer_cannot_gain_access_or_choose_ids(env, rest, name, subject):
