@@ -186,7 +186,7 @@ class StoredSubjects(_Stored, frozen=True):
     Attributes:
         generation: The generation of the cluster that wrote the entry.
         metadata_index: The position in that cluster's metadata log at which the registry had this content.
-        next_id: The ids below this one were in use, possibly by the records of other topics.
+        next_id: The ids below this one may be in use, possibly by the records of other topics.
     """
 
     sequence: int

@@ -7,7 +7,7 @@ import pytest
 from rayqueue import errors
 from rayqueue.server.tiering import subjects
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import Env
+from tests.acceptance.support import TIMEOUT, Env
 from tests.acceptance.tiering_support import SETTINGS, TIERED
 from tests.registry.support import Rest, record, reference
 
@@ -46,7 +46,7 @@ def test_restore_keeps_the_ids_that_the_records_of_a_topic_can_have(tmp_path, mo
         assert listing(rest) == {(name.replace("orders", "sales"), n): one for (name, n), one in expected.items()}
         assert rest.get("/subjects/sales-value/versions") == [2]
         assert rest.get("/config/sales-value") == {"compatibilityLevel": "FULL"}
-        assert rest.register("new-value", record("New")) == max(expected.values()) + 1
+        assert rest.register("new-value", record("New")) > max(expected.values())
         env.admin.delete_topic("sales")
         wait_until(lambda: not directory.exists())
 
@@ -61,3 +61,23 @@ def test_restore_keeps_the_ids_that_the_records_of_a_topic_can_have(tmp_path, mo
         assert set(store.glob("plain-*/topic/*")) == descriptors  # The old cluster is not fenced.
         assert env.admin.restore_topic("plain", schemas=False).subjects == []
         assert listing(rest) == used
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_own_subject", [False, True])
+def test_restored_cluster_does_not_reuse_the_id_in_a_copied_record(tmp_path, has_own_subject):
+    config = SETTINGS | {"remote.storage.uri": tmp_path / "store"}
+    with InProcessCluster(tmp_path / "old", config=config) as cluster, closing(Env(cluster)) as env:
+        rest = Rest(cluster.schema_registry_url)
+        env.admin.create_topic("copies", partitions=1, config=TIERED)
+        if has_own_subject:
+            rest.register("copies-value", record("Own"))
+            wait_until(lambda: list(tmp_path.glob("store/copies-*/subjects/*.json")))
+        copied_id = rest.register("orders-value", record("Order"))
+        env.default_producer.produce("copies", b"\0" + copied_id.to_bytes(4)).result(TIMEOUT)
+        wait_until(lambda: env.partition("copies").tiered_offset == 1)
+
+    with InProcessCluster(tmp_path / "new", config=config) as cluster, closing(Env(cluster)) as env:
+        env.admin.restore_topic("copies")
+
+        assert Rest(cluster.schema_registry_url).register("new-value", record("New")) > copied_id

@@ -4,19 +4,23 @@ The directory has the subjects that are named after the topic, and the versions 
 also gets the shared subjects, because its records can use any of them. A broker stores the schemas before it uploads
 records, so several brokers write the journal. An entry has the metadata index of its content, and only a broker with
 later metadata replaces it.
+
+A record can also have the id of a schema that the directory lacks, for example as a copy from another topic. An entry
+therefore reserves all ids that are in use, so that a restored cluster does not assign them to other schemas.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.registry.subjects import RegistryExtract, SubjectVersion, topic_of
+from rayqueue.registry.subjects import MAX_ID, Registry, RegistryExtract, SubjectVersion, topic_of
 from rayqueue.remote.manifests import RemoteTopic, StoredSubjects, TopicDescriptor
 from rayqueue.remote.store import ObjectExists
 from rayqueue.server.coordination.metadata import RemoteLogRecord, Topic
@@ -25,6 +29,8 @@ from rayqueue.server.coordinator_client import MetadataLoader
 # The records of one request of a restore must fit into one entry of the metadata log.
 MAX_REQUEST_BYTES = 4 << 20
 MAX_REQUEST_VERSIONS = 1_000
+# Ids are reserved in blocks of this size, so that a new schema rarely changes the directories of other topics.
+ID_BLOCK = 1_000
 
 
 @dataclass
@@ -33,6 +39,7 @@ class _Stored:
 
     revision: object = None
     extract: RegistryExtract = field(default_factory=RegistryExtract)
+    next_id: int = 1
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -57,16 +64,17 @@ class SubjectUploader:
             if (revision := registry.revision) is stored.revision:
                 return
             extract = registry.extract(topic.name, with_shared=not topic.typed)
-            if extract != stored.extract:
+            next_id = _first_unreserved_id(registry)
+            if (extract, next_id) != (stored.extract, stored.next_id):
                 entry = StoredSubjects(
                     sequence=0,
                     generation=remote.generation,
                     metadata_index=index,
                     extract=extract,
-                    next_id=registry.next_id,
+                    next_id=next_id,
                 )
                 await self._run(_append, RemoteTopic.open(remote.uri), entry, descriptor)
-            stored.revision, stored.extract = revision, extract
+            stored.revision, stored.extract, stored.next_id = revision, extract, next_id
 
     def forget_other_topics(self) -> None:
         """Releases what is kept for the topics that are no longer tiered."""
@@ -74,12 +82,17 @@ class SubjectUploader:
         self._stored = {remote: one for remote, one in self._stored.items() if tiered.get(remote.topic_id) == remote}
 
 
+def _first_unreserved_id(registry: Registry) -> int:
+    """Returns the id after the last block that has an id in use."""
+    return min(math.ceil((registry.next_id - 1) / ID_BLOCK) * ID_BLOCK, MAX_ID) + 1
+
+
 def _append(directory: RemoteTopic, entry: StoredSubjects, descriptor: TopicDescriptor) -> None:
     while True:
         newest = directory.subjects.newest()
         directory.check_owner(entry.generation, descriptor)
         if newest is not None and (
-            newest.extract == entry.extract
+            (newest.extract == entry.extract and newest.next_id >= entry.next_id)
             or (newest.generation, newest.metadata_index) >= (entry.generation, entry.metadata_index)
         ):
             return
@@ -110,7 +123,9 @@ def with_new_name(extract: RegistryExtract, old_name: str, new_name: str) -> Reg
 
 
 def split(extract: RegistryExtract) -> Iterator[RegistryExtract]:
-    """Yields parts that fit into one request each. They must be restored in this order."""
+    """Yields parts that fit into one request each. They must be restored in this order. There is at least one."""
+    if not extract.versions:
+        yield extract
     versions: list[SubjectVersion] = []
     size = 0
     for number, version in enumerate(extract.versions, 1):
