@@ -385,6 +385,14 @@ def _is_null(kind: _Type) -> bool:
     return isinstance(kind, _Primitive) and kind.read_type == pa.null()
 
 
+def _takes_no_bytes(kind: _Type) -> bool:
+    try:
+        kind.read(_Input(b"", 0))
+    except ValueError:
+        return False
+    return True
+
+
 class _Recursion(_Type):
     """The use of a record inside its own definition. Arrow has no recursive types, so the value becomes JSON."""
 
@@ -413,9 +421,14 @@ class _Recursion(_Type):
 
 
 class _Compiler:
-    """Turns a valid schema into a tree with one `_Type` for each use of a type."""
+    """Turns a valid schema into a tree with one `_Type` for each use of a type.
+
+    Attributes:
+        has_empty_items: Whether the items of an array take no bytes.
+    """
 
     def __init__(self) -> None:
+        self.has_empty_items = False
         self._counter = FieldCounter()
         self._definitions: dict[str, dict[str, Any]] = {}
         # Each record that is being compiled has a list, which receives the result.
@@ -431,7 +444,9 @@ class _Compiler:
             schema = {"type": schema}
         match schema["type"]:
             case "array":
-                return _Array(self.compile(schema["items"], namespace, depth + 1))
+                item = self.compile(schema["items"], namespace, depth + 1)
+                self.has_empty_items |= _takes_no_bytes(item)
+                return _Array(item)
             case "map":
                 return _Map(self.compile(schema["values"], namespace, depth + 1))
             case "record" | "error" | "enum" | "fixed":
@@ -475,14 +490,16 @@ class AvroWriter(BinaryWriter):
     """
 
     def __init__(self, schema: Any) -> None:
-        root = _Compiler().compile(schema, "", -1)
+        compiler = _Compiler()
+        root = compiler.compile(schema, "", -1)
         # A record is encoded like the sequence of its fields.
         self._root = root if isinstance(root, _Record) else _Record([({"name": VALUE}, root)], "")
         super().__init__(self._root.column)
+        self.extra_items = _MAX_EMPTY_ITEMS if compiler.has_empty_items else 0
         try:
             self._wire_schema = json.dumps(self._root.wire_schema(map("n{}".format, itertools.count())))
         except _NoWireSchema:
-            self._wire_schema, self.extra_items = "", _MAX_EMPTY_ITEMS
+            self._wire_schema = ""
 
     def read(self, payloads: list[bytes], max_items: int) -> pa.Array:
         # With a wire schema, each item takes at least one byte.
