@@ -7,7 +7,7 @@ the counterpart of a field with `_match`. Every column and every nested field is
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -180,11 +180,21 @@ def _merge_fields(older: Sequence[Column], newer: Sequence[Column]) -> tuple[Col
     return (*fields, *(field for index, field in enumerate(newer) if index not in matched))
 
 
+# What makes two fields counterparts, in descending priority. A column keeps its former numbers, which a later version
+# can give to another field, so a number alone counts less than a number with the name.
+_MATCHING_KEYS: tuple[Callable[[Column], Iterable[object]], ...] = (
+    lambda field: [(number, field.name) for number in field.numbers],
+    lambda field: field.numbers,
+    lambda field: [field.name],
+    lambda field: [field.name, *field.aliases],
+)
+
+
 def _match(left: Sequence[Column], right: Sequence[Column]) -> dict[int, int]:
-    """Maps the positions of fields to those of their counterparts, by number, else by name, else by alias."""
+    """Maps the positions of fields to those of their counterparts."""
     matches: dict[int, int] = {}
     unmatched = dict(enumerate(right))
-    for keys_of in (lambda one: one.numbers, lambda one: [one.name], lambda one: [one.name, *one.aliases]):
+    for keys_of in _MATCHING_KEYS:
         positions = {key: position for position, field in unmatched.items() for key in keys_of(field)}
         for index, field in enumerate(left):
             found = {positions[key] for key in keys_of(field) if positions.get(key) in unmatched}

@@ -227,3 +227,9 @@ def test_long_enum_names_cannot_exhaust_the_memory(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("rayqueue.decoding.decoder.MAX_DECODED_BYTES", 1 << 20)
     schema = proto_source(f"enum E {{ {'A' * 1000} = 0; }} message M {{ repeated E items = 1; }}")
     assert bad_rows([schema], [frame(0, b"\0\x08\0"), frame(0, b"\0" + many)]) == [1]
+
+
+def test_field_keeps_its_column_when_its_former_number_is_reused() -> None:
+    versions = [proto_source(f"message M {{ {one}; }}") for one in ("int32 a=1", "int32 a=2", "int32 b=1; int32 a=2")]
+    values = [framed(number, message_class(one)(a=7)) for number, one in enumerate(versions)]
+    assert decode(versions, values).to_pydict() == {"a": [7, 7, 7], "b": [0, 0, 0]}
