@@ -23,13 +23,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names
+from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.consumer import Consumer
 from rayqueue.data.history import HistoryReader
 from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, Watermarks, check_available, check_topic_id
-from rayqueue.decoding import SchemasNeeded
 from rayqueue.errors import (
     OffsetOutOfRange,
     RayQueueError,
@@ -44,7 +44,7 @@ from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTA
 from rayqueue.types import TopicPartition
 
 if TYPE_CHECKING:
-    from rayqueue.decoding.decoder import TopicDecoder, ValueDecoders
+    from rayqueue.client.decoding.decoder import TopicDecoder, ValueDecoders
 
 log = logging.getLogger("rayqueue.data")
 

@@ -9,6 +9,7 @@
             manifests/<partition>/<sequence>.json   `Manifest`: the files of one partition
             data/<partition>/<first offset>-<sequence>-<random id>.parquet
             subjects/<sequence>.json                `StoredSubjects`: its schemas from the schema registry
+            skipped-subjects/<sequence>.json        the `StoredSubjects` that restores have left out
             iceberg/<sequence>.json                 `TableState`: the Iceberg table's name, and the files that it needs
             iceberg/<random id>/metadata/           the metadata of that table
 
@@ -314,6 +315,8 @@ class RemoteTopic:
         uri: The location of the directory.
         descriptors: The journal of the topic.
         subjects: The journal of its schemas from the schema registry. It is empty if it has never had any.
+        skipped_subjects: The entries of `subjects` that a restore has left out. They may be the only copy of their
+            schemas, so this journal is never pruned.
         table_states: The journal of its Iceberg table. It is empty without a table.
     """
 
@@ -322,6 +325,7 @@ class RemoteTopic:
         self.uri = f"{store.uri}/{directory}"
         self.descriptors = Journal(store, f"{directory}/topic", TopicDescriptor)
         self.subjects = Journal(store, f"{directory}/subjects", StoredSubjects)
+        self.skipped_subjects = Journal(store, f"{directory}/skipped-subjects", StoredSubjects)
         self.table_states = Journal(store, f"{directory}/iceberg", TableState)
         self._directory = directory
 
@@ -426,8 +430,8 @@ class RemoteTopic:
         for partition in self.stored_partitions():
             self._delete_directory(f"{self._directory}/manifests/{partition}", _ENTRY_NAME)
             self._delete_directory(f"{self._directory}/data/{partition}", _DATA_NAME)
-        self._delete_directory(f"{self._directory}/subjects", _ENTRY_NAME)
-        self._delete_directory(f"{self._directory}/topic", _ENTRY_NAME)
+        for journal in ("subjects", "skipped-subjects", "topic"):
+            self._delete_directory(f"{self._directory}/{journal}", _ENTRY_NAME)
         for directory in (f"{self._directory}/manifests", f"{self._directory}/data", self._directory):
             self.store.delete_directory(directory)
 

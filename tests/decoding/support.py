@@ -11,11 +11,11 @@ import fastavro
 import pyarrow as pa
 from google.protobuf import message_factory
 
+from rayqueue.client.decoding.columns import Column
+from rayqueue.client.decoding.decoder import TopicDecoder
+from rayqueue.client.decoding.registries import compile_schema
 from rayqueue.client.values.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.config.clients import ConsumerConfig
-from rayqueue.decoding.columns import Column
-from rayqueue.decoding.decoder import TopicDecoder
-from rayqueue.decoding.registries import compile_schema
 from rayqueue.format.schema_changes import UNTYPED
 from rayqueue.format.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.controller import TopicInfo

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.decoding.avro import AvroWriter
+from rayqueue.client.decoding.avro import AvroWriter
 from rayqueue.errors import UndecodableValue
 from tests.decoding.support import avro, bad_rows, decode, decode_steps, encode_avro, frame, record
 
@@ -273,7 +273,7 @@ def test_default_that_does_not_fit_the_common_type_is_null() -> None:
 
 
 def test_items_without_bytes_count_towards_the_memory_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayqueue.decoding.decoder.MAX_DECODED_BYTES", limit := 1 << 20)
+    monkeypatch.setattr("rayqueue.client.decoding.decoder.MAX_DECODED_BYTES", limit := 1 << 20)
     wide = ["null", {"type": "fixed", "name": "F", "size": 500}]
     versions = [avro(record(a={"type": "array", "items": items})) for items in ("null", wide)]
     tables = decode_steps(versions, [frame(0, encode_avro("long", 1000) + b"\0")] * 10)

@@ -7,8 +7,8 @@ import json
 import pyarrow as pa
 import pytest
 
-from rayqueue.decoding import json_values
-from rayqueue.decoding.columns import Column, merge
+from rayqueue.client.decoding import json_values
+from rayqueue.client.decoding.columns import Column, merge
 from tests.decoding.support import bad_rows, decode, decode_steps, frame, json_schema
 
 

@@ -224,7 +224,7 @@ def test_imitation_of_a_well_known_type_is_an_ordinary_message() -> None:
 
 @pytest.mark.parametrize("many", [b"\x0a\xd0\x0f" + bytes(2000), b"\x08\0" * 2000], ids=["packed", "unpacked"])
 def test_long_enum_names_cannot_exhaust_the_memory(monkeypatch: pytest.MonkeyPatch, many: bytes) -> None:
-    monkeypatch.setattr("rayqueue.decoding.decoder.MAX_DECODED_BYTES", 1 << 20)
+    monkeypatch.setattr("rayqueue.client.decoding.decoder.MAX_DECODED_BYTES", 1 << 20)
     schema = proto_source(f"enum E {{ {'A' * 1000} = 0; }} message M {{ repeated E items = 1; }}")
     assert bad_rows([schema], [frame(0, b"\0\x08\0"), frame(0, b"\0" + many)]) == [1]
 

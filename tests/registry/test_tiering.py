@@ -61,6 +61,10 @@ def test_restore_keeps_the_ids_that_the_records_of_a_topic_can_have(tmp_path, mo
         assert set(store.glob("plain-*/topic/*")) == descriptors  # The old cluster is not fenced.
         assert env.admin.restore_topic("plain", schemas=False).subjects == []
         assert listing(rest) == used
+        [skipped] = store.glob("plain-*/skipped-subjects/*")
+        assert b"shop.Shared" in skipped.read_bytes()
+        env.admin.delete_topic("plain")
+        wait_until(lambda: not any(store.glob("plain-*")))
 
 
 @pytest.mark.slow

@@ -30,12 +30,12 @@ import pyarrow as pa
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches, Deserializers, resolve_deserializer
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.subscription_state import COMMITTED, SubscriptionState, TopicPartitionState
+from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Task
 from rayqueue.client.values.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.config.clients import ConsumerConfig
-from rayqueue.decoding import SchemasNeeded
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
@@ -77,7 +77,7 @@ from rayqueue.protocol.replica import (
 )
 
 if TYPE_CHECKING:
-    from rayqueue.decoding.decoder import TopicDecoder, ValueDecoders
+    from rayqueue.client.decoding.decoder import TopicDecoder, ValueDecoders
 
 log = logging.getLogger("rayqueue.consumer")
 
@@ -208,7 +208,7 @@ class Fetcher:
 
     def decode_values(self, config: ConsumerConfig) -> None:
         """Starts decoding the values of untyped topics as `config` describes."""
-        from rayqueue.decoding.decoder import ValueDecoders
+        from rayqueue.client.decoding.decoder import ValueDecoders
 
         def create_layout(topic: TopicInfo, shows_rescued: bool) -> TopicLayout:
             return self._subscriptions.create_layout(topic, shows_rescued=shows_rescued)

@@ -17,6 +17,7 @@ from rayqueue.client.arguments import positive_int, topic_list
 from rayqueue.client.consumer.completed_fetch import DecodedBatches, Deserializers, resolve_deserializer
 from rayqueue.client.consumer.membership import LEAVE_TIMEOUT_S
 from rayqueue.client.consumer.message import Message, topic_id_of
+from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.coordinators import CoordinatorClient
 from rayqueue.client.network.discovery import current_ray_process
@@ -28,7 +29,6 @@ from rayqueue.client.share.leaders import LeaderClient
 from rayqueue.client.values.tables import LEADING_COLUMNS, TableBuilder, TopicLayout, untyped_table_schema
 from rayqueue.config.clients import ShareConsumerConfig
 from rayqueue.config.settings import INT32_MAX
-from rayqueue.decoding import SchemasNeeded
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
@@ -56,7 +56,7 @@ from rayqueue.protocol.share import (
 )
 
 if TYPE_CHECKING:
-    from rayqueue.decoding.decoder import TopicDecoder, ValueDecoders
+    from rayqueue.client.decoding.decoder import TopicDecoder, ValueDecoders
 
 log = logging.getLogger("rayqueue.consumer")
 
@@ -95,7 +95,7 @@ class ShareConsumerCore:
         )
         self._decoders: ValueDecoders | None = None
         if config.value_format is not None:
-            from rayqueue.decoding import decoder
+            from rayqueue.client.decoding import decoder
 
             create_layout = partial(TopicLayout, allow_pickle=config.allow_pickle)
             self._decoders = decoder.ValueDecoders(metadata, config, create_layout)

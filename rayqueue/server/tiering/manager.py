@@ -415,6 +415,8 @@ class RemoteLogManager:
         await self.run(directory.descriptors.append, descriptor)
         # The old cluster may have stored more schemas for the records that it has uploaded in the meantime.
         restored_subjects = await self._restore_schemas(request, directory, stored.name)
+        if not request.schemas:
+            await self.run(subjects.keep_skipped, directory)
         await self._create_topic(request, directory, descriptor, manifests, validate_only=False)
         log.info("Restored topic %s from %s", request.name, directory.uri)
         return restored_subjects

@@ -103,6 +103,13 @@ def _append(directory: RemoteTopic, entry: StoredSubjects, descriptor: TopicDesc
             return
 
 
+def keep_skipped(directory: RemoteTopic) -> None:
+    """Copies the stored schemas for a restore that leaves them out, because the new cluster will replace them."""
+    if (stored := directory.subjects.newest()) is not None:
+        previous = directory.skipped_subjects.newest()
+        directory.skipped_subjects.append(replace(stored, sequence=1 if previous is None else previous.sequence + 1))
+
+
 def with_new_name(extract: RegistryExtract, old_name: str, new_name: str) -> RegistryExtract:
     """Returns the schemas for a topic that is restored under a name. Its subjects are renamed with it.
 

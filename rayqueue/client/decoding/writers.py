@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 
 import pyarrow as pa
 
-from rayqueue.decoding.columns import MAX_FIELDS, Column
+from rayqueue.client.decoding.columns import MAX_FIELDS, Column
 from rayqueue.errors import InvalidSchema
 from rayqueue.format.column_types import MAX_DEPTH
 

@@ -25,8 +25,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool, empty_pb2, json_for
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError
 
-from rayqueue.decoding.columns import JSON_COLUMN, Column, Kind
-from rayqueue.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, Writer, WriterSchema, is_panic
+from rayqueue.client.decoding.columns import JSON_COLUMN, Column, Kind
+from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, Writer, WriterSchema, is_panic
 from rayqueue.errors import InvalidSchema
 from rayqueue.format.column_types import children_of, flatten, with_children
 

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, TypeVar
 
+from rayqueue.client.decoding import SchemasNeeded
+from rayqueue.client.decoding.registries import ClusterRegistry, HttpRegistry, Registry, compile_schema, in_thread
+from rayqueue.client.decoding.writers import WriterSchema
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Operation, Task
 from rayqueue.config.clients import DeserializingConfig
-from rayqueue.decoding import SchemasNeeded
-from rayqueue.decoding.registries import ClusterRegistry, HttpRegistry, Registry, compile_schema, in_thread
-from rayqueue.decoding.writers import WriterSchema
 from rayqueue.errors import RayQueueError, SchemaRegistryUnavailable
 
 T = TypeVar("T")

@@ -27,8 +27,8 @@ import numpy as np
 import pyarrow as pa
 import pyruhvro
 
-from rayqueue.decoding.columns import JSON_COLUMN, VALUE, Column, Kind
-from rayqueue.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, is_panic
+from rayqueue.client.decoding.columns import JSON_COLUMN, VALUE, Column, Kind
+from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, is_panic
 from rayqueue.format.column_types import boolean_array, children_of, fixed_width_values, validity, with_children
 
 # A value may have one item for each of its bytes, and this many more.

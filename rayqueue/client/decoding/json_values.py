@@ -14,8 +14,8 @@ from urllib.parse import unquote
 import msgspec
 import pyarrow as pa
 
-from rayqueue.decoding.columns import JSON_COLUMN, NO_COLUMNS, VALUE, Column, Kind, as_row, merge, struct_array
-from rayqueue.decoding.writers import MAX_DECODED_BYTES, FieldCounter, SingleWriterSchema, Writer
+from rayqueue.client.decoding.columns import JSON_COLUMN, NO_COLUMNS, VALUE, Column, Kind, as_row, merge, struct_array
+from rayqueue.client.decoding.writers import MAX_DECODED_BYTES, FieldCounter, SingleWriterSchema, Writer
 from rayqueue.errors import InvalidSchema, RecordTooLarge
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.json_columns import InvalidJson, JsonRows

@@ -19,11 +19,11 @@ from urllib.parse import quote, unquote, urlsplit
 import msgspec
 
 from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.decoding.json_values import JsonSchema
+from rayqueue.client.decoding.writers import SingleWriterSchema, WriterSchema
 from rayqueue.client.network.client import NetworkClient
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.config.clients import DeserializingConfig
-from rayqueue.decoding.json_values import JsonSchema
-from rayqueue.decoding.writers import SingleWriterSchema, WriterSchema
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
@@ -194,11 +194,11 @@ def compile_schema(schema: ResolvedSchema) -> WriterSchema | str:
     """Returns a schema that decodes values, or the reason why it cannot. It imports the format's library."""
     try:
         if schema.schema_type is SchemaType.AVRO:
-            from rayqueue.decoding.avro import AvroWriter
+            from rayqueue.client.decoding.avro import AvroWriter
 
             return SingleWriterSchema(AvroWriter(parse_avro(schema)))
         if schema.schema_type is SchemaType.PROTOBUF:
-            from rayqueue.decoding.protobuf import ProtobufSchema
+            from rayqueue.client.decoding.protobuf import ProtobufSchema
 
             return ProtobufSchema(parse_protobuf(schema))
         return JsonSchema(*parse_json_schema(schema))

@@ -24,15 +24,15 @@ import numpy as np
 import pyarrow as pa
 from msgspec.structs import replace
 
+from rayqueue.client.decoding import SchemasNeeded
+from rayqueue.client.decoding.catalog import SchemaCatalog
+from rayqueue.client.decoding.columns import MAX_FIELDS, NO_COLUMNS, VALUE, Column, conform, merge
+from rayqueue.client.decoding.json_values import PLAIN_JSON, JsonReader
+from rayqueue.client.decoding.writers import MAX_DECODED_BYTES, BinaryWriter, Writer, WriterSchema
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.values.schema_inference import observed_type
 from rayqueue.client.values.tables import PartitionRows, TopicLayout
 from rayqueue.config.clients import DeserializingConfig
-from rayqueue.decoding import SchemasNeeded
-from rayqueue.decoding.catalog import SchemaCatalog
-from rayqueue.decoding.columns import MAX_FIELDS, NO_COLUMNS, VALUE, Column, conform, merge
-from rayqueue.decoding.json_values import PLAIN_JSON, JsonReader
-from rayqueue.decoding.writers import MAX_DECODED_BYTES, BinaryWriter, Writer, WriterSchema
 from rayqueue.errors import ConfigError, SchemaMismatch, UndecodableValue
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.column_types import Int64Array, boolean_array, validity, value_offsets
