@@ -70,6 +70,7 @@ def test_restarted_coordinator_does_not_undo_a_later_change(start_cluster):
     assert changed(env.admin) == {"retention.ms": "-1"}
 
 
+@pytest.mark.slow
 def test_start_cannot_shorten_retention_or_remove_a_protection(tmp_path):
     stored = {"retention.ms": "90d", "flush.messages": 1, "console.read.only": True}
     with running(tmp_path, stored) as env:
@@ -95,6 +96,7 @@ def test_start_cannot_shorten_retention_or_remove_a_protection(tmp_path):
         assert changed(env.admin) == before
 
 
+@pytest.mark.slow
 def test_start_cannot_lower_min_insync_replicas_of_a_topic_with_more_replicas_than_the_default(tmp_path):
     with running(tmp_path, {"default.replication.factor": 2}, brokers=3) as env:
         env.admin.create_topic("important", replication_factor=3)

@@ -351,6 +351,7 @@ def test_commits_in_signal_handlers_at_random_times_do_not_disturb_polling(env: 
     assert committed(env, group)
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_only
 def test_synchronous_commit_in_a_signal_handler_during_a_wait_takes_effect(env: Env, topic, group):
     consumer = env.consumer(topic, group_id=group, enable_auto_commit=False)

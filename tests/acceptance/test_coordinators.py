@@ -25,6 +25,7 @@ def stop_active_coordinator(cluster: InProcessCluster) -> int:
     return stopped
 
 
+@pytest.mark.slow
 def test_coordinator_failovers_keep_all_topics_and_do_not_disturb_clients(env: Env):
     topics = [env.topic()]
     epochs = [env.admin.describe_cluster().coordinator_epoch]

@@ -126,6 +126,7 @@ def test_last_in_sync_replica_that_lost_records_yields_to_an_eligible_one(env: E
     assert env.read_numbers(topic) == [*ALL, RECORDS]
 
 
+@pytest.mark.slow
 def test_committed_offsets_survive_a_corrupt_replica_of_the_offsets_topic(start_cluster):
     env = start_cluster(brokers=3, config={"offsets.topic.num.partitions": 1})
     topic, group, offsets_topic = env.topic(), unique_name("g"), "__consumer_offsets"

@@ -74,6 +74,7 @@ def test_replica_whose_disk_failed_does_not_lead_after_a_restart(replicated: Env
     assert env.read_numbers(topic) == list(range(11))
 
 
+@pytest.mark.slow
 def test_idle_leader_resigns_when_its_disk_fails_during_retention(start_cluster):
     env = start_cluster(brokers=2, config={"log.retention.check.interval.ms": 50})
     topic = env.topic()

@@ -126,6 +126,7 @@ def test_member_keeps_reading_without_a_coordinator_and_commits_when_it_returns(
     assert member.events == [("assign", [0])]
 
 
+@pytest.mark.slow
 def test_member_gives_up_its_partitions_after_a_session_without_a_coordinator(env: Env, group):
     member = Member(env, group, env.topic(2), session_timeout_ms=1000, heartbeat_interval_ms=200)
     wait_for_balance(member, partitions=2)

@@ -49,6 +49,7 @@ def test_consume_reads_the_whole_topic_or_the_requested_records(run: Cli, option
         assert (summary["records"], summary["bytes"]) == (expected, expected * 10)
 
 
+@pytest.mark.slow
 def test_e2e_ignores_records_that_were_already_in_the_topic(run: Cli) -> None:
     topic = unique_name("perf")
     run("perf", "produce", "--topic", topic, "-p", 2, "-n", 100)

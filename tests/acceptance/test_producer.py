@@ -174,6 +174,7 @@ def test_threads_share_a_producer_and_keep_their_order(env: Env):
         assert numbers([message for message in messages if message.key == key]) == list(range(1000))
 
 
+@pytest.mark.slow
 def test_broker_restarts_lose_and_duplicate_no_pending_record(single: Env):
     topic, producer, futures = single.topic(2), single.producer(linger_ms=1), []
 

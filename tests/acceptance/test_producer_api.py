@@ -346,6 +346,7 @@ def test_timeouts_are_honored_after_the_cluster_fails(single: Env, fault):
     assert all(isinstance(future.exception(0), errors.ClientClosed) for future in futures)
 
 
+@pytest.mark.slow
 def test_stalled_leader_does_not_block_other_partitions(start_cluster):
     env = start_cluster(brokers=2)
     topic, producer = env.topic(2, replication_factor=1), env.producer(**PATIENT)

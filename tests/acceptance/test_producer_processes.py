@@ -76,6 +76,7 @@ for _ in range(37):
 """
 
 
+@pytest.mark.slow
 def test_exit_fails_and_counts_records_that_cannot_be_delivered(single: Env):
     topic = single.topic()
     single.cluster.stop_replica(0)
@@ -247,6 +248,7 @@ assert len(unclosed) == 1
 """
 
 
+@pytest.mark.slow
 def test_producer_cooperates_with_gevent(env: Env):
     topic = env.topic()
     run_script(env, topic, GREEN_THREADS, before="from gevent import monkey; monkey.patch_all()\n")
@@ -271,6 +273,7 @@ with producer() as shared:
 """
 
 
+@pytest.mark.slow
 def test_polling_loop_lets_the_producer_deliver_under_gevent(env: Env):
     topic = env.topic()
     run_script(env, topic, POLLING_LOOP, before="from gevent import monkey; monkey.patch_all()\n")
@@ -286,6 +289,7 @@ child.join()
 """
 
 
+@pytest.mark.slow
 def test_producer_that_is_passed_to_a_child_of_the_fork_server_delivers_at_exit(env: Env):
     topic = env.topic()
     run_script(env, topic, FORK_SERVER)

@@ -310,6 +310,7 @@ def test_item_of_a_cancelled_get_is_not_lost_if_the_queue_is_full_when_its_clien
     assert (other.dead_letters.get(timeout=20), other.get_nowait()) == ("first", "second")
 
 
+@pytest.mark.slow
 def test_item_that_kills_its_worker_becomes_a_dead_letter(open_queue, shared_cluster):
     queue = open_queue(name=unique_name("queue"), max_deliveries=1)
     queue.put_nowait_batch(["poison", "next"])

@@ -35,6 +35,7 @@ def test_partition_moves_under_traffic_and_the_old_files_are_deleted(env: Env):
     wait_until(lambda: not any(env.cluster.segment_files(broker, topic) for broker in old))
 
 
+@pytest.mark.slow
 def test_replication_factor_can_be_raised_and_lowered(env: Env):
     topic = env.topic(2, replication_factor=1)
     env.fill(topic, 50, partition=0)
@@ -63,6 +64,7 @@ def test_stopped_replica_is_replaced_and_deletes_its_files_after_a_restart(env: 
     assert env.read_numbers(topic) == [0, 1]
 
 
+@pytest.mark.slow
 def test_reassignment_finishes_after_the_leader_fails(env: Env):
     topic, (leader, _), new = create_topic(env)
     with continuous_traffic(env, topic):

@@ -55,6 +55,7 @@ def test_rolling_restart_does_not_disturb_clients(env: Env):
             env.wait_for_isr(topic)
 
 
+@pytest.mark.slow
 def test_controlled_shutdown_moves_all_leaders_of_a_broker_with_several_replica_actors(start_cluster):
     env = start_cluster(brokers=3, replicas=2)
     topic = env.topic(6)
@@ -174,6 +175,7 @@ def test_stale_replica_leads_only_after_an_explicit_unclean_election(env: Env):
     assert env.read_numbers(topic) == [0]
 
 
+@pytest.mark.slow
 def test_power_loss_on_the_leader_loses_no_acknowledged_record(env: Env):
     topic = env.topic()
     env.fill_batches(topic, 10)

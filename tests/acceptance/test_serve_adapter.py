@@ -218,6 +218,7 @@ def test_stop_gives_an_unfinished_task_back_without_using_its_only_attempt(appli
         assert (task.value["id"], task.delivery_count) == (task_id, 1)
 
 
+@pytest.mark.slow
 def test_asynchronous_handlers_and_calls_use_the_loop_of_the_replica(application):
     app = application()
 

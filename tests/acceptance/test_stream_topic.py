@@ -83,6 +83,7 @@ class Worker:
         self._executor.shutdown()
 
 
+@pytest.mark.slow
 def test_datasets_contain_the_records(env: Env, group):
     topic = env.topic(partitions=2)
     fill_partitions(env, topic, 2, 500)

@@ -86,6 +86,7 @@ def test_asyncio_clients(settings, topic, group):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_clients_reconnect_after_a_failover(cluster, settings, topic):
     with (
         rayqueue.AdminClient(settings) as admin,
@@ -169,6 +170,7 @@ def test_error_of_a_plaintext_client_names_the_setting(connect, cluster):
         connect({"bootstrap.servers": cluster.bootstrap_servers, "request.timeout.ms": "1s"})
 
 
+@pytest.mark.slow
 def test_tls_client_does_not_fall_back_to_plaintext(env, settings):
     with pytest.raises(errors.BrokerNotAvailable, match=r"security\.protocol"):
         list_topics_blocking({**settings, "bootstrap.servers": env.servers, "request.timeout.ms": "1s"})

@@ -200,6 +200,7 @@ def test_consumer_unmaps_deleted_segments(start_cluster, state):
     wait_until(is_unmapped, TIMEOUT, "the consumer to unmap the deleted segments")
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="The test reads /proc/self/maps.")
 def test_idle_consumer_and_its_last_message_do_not_keep_a_deleted_topic_mapped(env: Env):
     topic = env.topic(prefix="mapped")

@@ -74,6 +74,7 @@ def test_commands_lead_from_a_blocked_topic_to_the_abort(env):
     cli("transaction", "abort", name, "--yes", status=FAILURE)
 
 
+@pytest.mark.slow
 def test_counts_stay_exact_when_the_leader_remembers_parts_of_them(env):
     topic, group, plain = env.topic(), unique_name("group"), env.producer(linger_ms=0)
     producer = env.producer(transactional_id=unique_name("txn"), linger_ms=0)

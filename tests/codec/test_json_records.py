@@ -436,6 +436,7 @@ ANY_RECORD = st.tuples(
 ANY_TYPE = st.sampled_from([pa.json_(), POINT, pa.list_(POINT), *(column.type for column in SUPPORTED.values())])
 
 
+@pytest.mark.slow
 @given(st.lists(ANY_RECORD, min_size=1, max_size=5), ANY_TYPE, st.sampled_from([pa.int8(), pa.string()]), st.booleans())
 def test_lenient_topic_rescues_exactly_what_a_strict_one_rejects(records, kind, key_type, has_key_column):
     topic = Topic(

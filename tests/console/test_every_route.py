@@ -189,6 +189,7 @@ def visitor(secure: SecureEnv) -> tuple[str, Api]:
     return user, Api(secure.cluster.console_url).log_in(user, PASSWORD)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", sorted(ROUTES.keys() - PUBLIC))
 def test_route_needs_exactly_its_permissions(secure: SecureEnv, visitor: tuple[str, Api], route: str) -> None:
     (user, api), case, name = visitor, CASES[route], unique_name("resource")

@@ -221,6 +221,7 @@ def test_traffic_of_kafka_clients(env: Monitored) -> None:
     assert scrape.total("rayqueue_connections", peer="kafka") >= 2
 
 
+@pytest.mark.slow
 def test_failed_process_costs_only_its_own_figures(own_env: Monitored) -> None:
     env = own_env
     env.admin.create_topic("single", 3, 1)

@@ -103,6 +103,7 @@ def test_alerts_are_documented_and_use_existing_metrics() -> None:
         assert {name.removesuffix("_bucket") for name in re.findall(r"\b(?:rayqueue|kafka)_\w+", rule["expr"])} <= names
 
 
+@pytest.mark.slow
 @needs_prometheus
 def test_upload_alert_depends_on_the_interval_of_the_topic(tmp_path: Path) -> None:
     series = {}

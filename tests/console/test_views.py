@@ -124,6 +124,7 @@ def test_reset_commits_the_offsets_of_its_preview(env, api):
     assert api.get("/api/group", id=group).json()["lag"] == 3
 
 
+@pytest.mark.slow
 def test_queue_is_shown_and_resent_without_unpickling(env, api, tmp_path):
     name, item = unique_name("jobs"), malicious_pickle(tmp_path / "unpickled")
     queue = Queue(3, name=name, format="bytes", bootstrap_servers=env.servers)

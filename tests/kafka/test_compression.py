@@ -59,6 +59,7 @@ def test_codec_of_a_native_producer_is_kept(env, codec, schema):
     assert_consumers_receive(env, topic, codec, VALUES)
 
 
+@pytest.mark.slow
 @ALL_CODECS
 @pytest.mark.parametrize("protocol", ["kafka", "native"])
 def test_codec_of_the_topic_applies_to_both_kinds_of_producer(env, codec, protocol):

@@ -159,6 +159,7 @@ def test_session_that_outgrows_the_cache_is_removed(env, monkeypatch):
     assert watchers(env) == 0
 
 
+@pytest.mark.slow
 def test_kafka_python_consumes_through_one_session(env, monkeypatch):
     acquire, epochs = fetch_sessions.FetchSessionCache.acquire, []
 

@@ -378,6 +378,7 @@ def test_settings_of_a_group_are_validated_described_and_listed(env, group):
 # confluent-kafka
 
 
+@pytest.mark.slow
 def test_confluent_share_consumer_accepts_releases_and_rejects(env):
     topic, dead_letters = env.topic(partitions=2), env.topic(1, config={"errors.deadletterqueue.group.enable": True})
     group = Group(env, topic, errors_deadletterqueue_topic_name=dead_letters, share_delivery_count_limit="2")

@@ -163,6 +163,7 @@ def has_denial(response: Any) -> bool:
     return isinstance(response, list | tuple) and any(map(has_denial, response))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "api", [api for api in NATIVE_APIS if api is not share.CANCEL_SHARE_FETCH], ids=lambda a: a.name
 )

@@ -147,6 +147,7 @@ def test_request_time_is_limited(env: SecureEnv):
     assert connection.call(apis.METADATA, {"topics": names})["throttle_time"] > 0
 
 
+@pytest.mark.slow
 def test_only_request_of_a_connection_is_charged(env: SecureEnv):
     user, (host, port) = limited_user(env, request_percentage=0.2), env.cluster.bootstrap_servers.split(":")
     first, second = (env.open(closing(RawConnection(host, int(port), PASSWORD, user))) for _ in range(2))

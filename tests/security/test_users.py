@@ -238,6 +238,7 @@ def test_audit_log_has_changes_failed_logins_and_denials(env: SecureEnv, caplog:
     assert not any(secret in caplog.text for secret in (PASSWORD, "a wrong one", TOKEN))
 
 
+@pytest.mark.slow
 def test_users_and_acls_survive_a_restart_and_no_file_has_a_password(tmp_path: Path):
     with InProcessCluster(tmp_path, config={"token": TOKEN}) as cluster, closing(SecureEnv(cluster)) as env:
         user = env.user("describe cluster")

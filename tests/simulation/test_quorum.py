@@ -52,6 +52,7 @@ def is_caught(mutant: str, schedules: int) -> bool:
         return any(Simulation(seed).run().problem for seed in range(1, schedules + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", [name for name in MUTANTS if name not in RARE])
 def test_planted_bugs_are_caught(mutant: str) -> None:
     assert is_caught(mutant, SEEDS_FOR_A_MUTANT), f"not found by {SEEDS_FOR_A_MUTANT} schedules"

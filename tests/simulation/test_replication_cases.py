@@ -271,6 +271,7 @@ def test_partition_that_was_never_written_does_not_wait_for_a_lost_replica(start
     cluster.produce(cluster.records(1))
 
 
+@pytest.mark.slow
 @every_start_order
 @pytest.mark.parametrize("end", [0, 2])
 @pytest.mark.parametrize("earlier_power_loss", [False, True])

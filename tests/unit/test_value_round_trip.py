@@ -219,6 +219,7 @@ def test_lossless_cast_is_accepted(value: Any, kind: pa.DataType, target: pa.Dat
     check(as_arrow, pa.array([None, value, None], kind).slice(1), target)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*DATES, *INSTANTS, *DURATIONS], ids=str)
 @given(data=st.data())
 def test_time_outside_the_range_of_python_survives_json(kind: pa.DataType, data: st.DataObject) -> None:

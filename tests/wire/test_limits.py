@@ -120,6 +120,7 @@ def test_request_with_many_batches_takes_turns_and_is_not_overtaken(wire: WireCl
     assert max(map(len, "".join(events).split("w"))) <= 2 * BATCHES_PER_STEP
 
 
+@pytest.mark.slow
 def test_client_with_too_many_producers_does_not_lock_out_other_clients(tmp_path):
     with (
         InProcessCluster(tmp_path, config={"max.producers.per.partition": 100}) as cluster,

@@ -242,6 +242,7 @@ def test_broker_disconnects_a_proxy_that_ignores_its_credit(cluster, forwarded):
                 broker.receive()
 
 
+@pytest.mark.slow
 def test_proxy_follows_new_brokers_and_survives_a_restart_of_its_broker(tmp_path, monkeypatch):
     monkeypatch.setattr(proxy_module, "REFRESH_INTERVAL_S", 0.05)
     with (
@@ -262,6 +263,7 @@ def test_proxy_follows_new_brokers_and_survives_a_restart_of_its_broker(tmp_path
         assert len(parse_addresses(proxy.bootstrap_servers)) == 2
 
 
+@pytest.mark.slow
 def test_proxy_uses_tls_and_a_certificate_for_its_clients(tmp_path):
     tls = node_files(tmp_path, trustme.CA())
     with (

@@ -187,6 +187,7 @@ def test_shard_loads_after_its_last_owner_record_was_lost(groups: Groups, monkey
                 append([groups.offset_record(3)])
 
 
+@pytest.mark.slow
 def test_repeated_load_failures_are_reported_until_a_load_succeeds(groups: Groups, monkeypatch):
     async def fail(log: ShardLog, owner: ShardOwner) -> int:
         raise errors.NotEnoughReplicas("The ISR is too small.")
@@ -256,6 +257,7 @@ def test_unknown_record_stops_only_its_shard(groups: Groups):
     assert groups.log_end() == log_end
 
 
+@pytest.mark.slow
 def test_request_fails_when_its_append_times_out(groups: Groups, monkeypatch):
     with closing(groups.connect()) as connection, blocked_loop(groups.cluster._replicas[0, 0]):
         monkeypatch.setattr(shard_log, "TIMEOUT_S", 0.05)

@@ -255,6 +255,7 @@ def test_older_copy_of_the_metadata_is_not_loaded(publisher, events):
     assert events == []
 
 
+@pytest.mark.slow
 def test_process_ignores_a_restored_coordinator(servers: Servers, tmp_path):
     coordinator = servers.active_coordinator()
     coordinator.stop()

@@ -76,6 +76,7 @@ def test_numbers_are_formatted_as_ranges(numbers: list[int], text: str) -> None:
     assert number_spans(numbers) == text
 
 
+@pytest.mark.slow
 def test_change_succeeds_if_its_first_response_is_lost(tmp_path, monkeypatch):
     to_lose, call = {"CreateTopics", "CreatePartitions", "DeleteTopics"}, NetworkClient.call
 

@@ -498,6 +498,7 @@ def random_cluster(seed: int, steps: int = 40) -> Harness:
     return harness
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_snapshot_is_equivalent_to_log(seed: int) -> None:
     harness = random_cluster(seed)

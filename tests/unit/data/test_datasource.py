@@ -156,6 +156,7 @@ def segment(directory: Path, number: int) -> Segment:
     return created
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parts", [200, 3000])
 def test_100_gb_log_is_split_evenly(parts: int) -> None:
     with scratch() as directory:

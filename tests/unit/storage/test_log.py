@@ -189,6 +189,7 @@ def test_measure_splits_a_range_into_equal_parts(directory: Path, sampled: bool,
     assert log.measure(5, 5, 8) == ([5], [0], [0])
 
 
+@pytest.mark.slow
 def test_reads_are_correct_while_the_log_is_written_truncated_and_deleted(directory: Path) -> None:
     log, done = open_log(directory, segment_bytes=4096), threading.Event()
     fill(log, 20)
