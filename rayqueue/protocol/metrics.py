@@ -14,7 +14,7 @@ from rayqueue.protocol.groups import DescribeGroupResponse
 from rayqueue.protocol.health import ProcessHealth
 from rayqueue.protocol.replica import LogDescription
 from rayqueue.protocol.share import ShareGroupState
-from rayqueue.protocol.transactions import TransactionDescription
+from rayqueue.protocol.transactions import DescribeTransactionResponse
 from rayqueue.protocol.versions import ApiMessage
 
 # The inclusive upper bounds of the buckets of every histogram, in seconds.
@@ -118,7 +118,7 @@ class ProcessMetrics(ApiMessage):
     client_bytes: dict[str, int] = {}
     evictions: int = 0
     share_shards: dict[int, list[ShareGroupState]] = {}
-    transaction_shards: dict[int, list[TransactionDescription]] = {}
+    transaction_shards: dict[int, list[DescribeTransactionResponse]] = {}
     audit_events: dict[str, int] = {}
     throttled_s: dict[str, float] = {}
 

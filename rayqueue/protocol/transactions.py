@@ -248,7 +248,7 @@ class ListTransactionsResponse(ApiMessage):
     transactions: list[TransactionListing]
 
 
-class TransactionDescription(ApiMessage):
+class DescribeTransactionResponse(ApiMessage):
     """Describes a transactional id. The fields extend those of `TransactionListing`.
 
     Attributes:
@@ -269,7 +269,7 @@ class TransactionDescription(ApiMessage):
 
 
 LIST_TRANSACTIONS = Api(10_420, "ListTransactions", ListTransactionsRequest, ListTransactionsResponse)
-DESCRIBE_TRANSACTION = Api(10_421, "DescribeTransaction", TransactionRequest, TransactionDescription)
+DESCRIBE_TRANSACTION = Api(10_421, "DescribeTransaction", TransactionRequest, DescribeTransactionResponse)
 # Aborts the ongoing transaction as its timeout would. The error is `InvalidTransactionState` if there is none.
 ABORT_TRANSACTION = Api(10_422, "AbortTransaction", TransactionRequest, Empty)
 

@@ -17,6 +17,7 @@ import fastavro.schema
 
 from rayqueue.errors import InvalidSchema
 from rayqueue.registry import avro_names, json_compatibility, protobuf_compatibility
+from rayqueue.registry.json_references import JsonSchema
 from rayqueue.registry.protobuf_files import is_source
 from rayqueue.registry.protobuf_source import to_source
 from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_protobuf
@@ -54,7 +55,8 @@ class ParsedSchema:
             case SchemaType.PROTOBUF:
                 self._parsed = parse_protobuf(schema)
             case SchemaType.JSON:
-                self._parsed = json_compatibility.JsonSchema.parse(schema)
+                self._parsed = JsonSchema.parse(schema)
+                self._parsed.check_targets()
 
     def forms(self) -> SchemaForms:
         """Returns what the registry stores."""

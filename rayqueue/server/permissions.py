@@ -254,8 +254,8 @@ def _restrict_transactions(
 
 
 def _restrict_transaction(
-    caller: Caller, _: Any, response: transactions.TransactionDescription
-) -> transactions.TransactionDescription:
+    caller: Caller, _: Any, response: transactions.DescribeTransactionResponse
+) -> transactions.DescribeTransactionResponse:
     visible_groups = [group_id for group_id in response.groups if may_list_group(caller, group_id)]
     return replace(response, partitions=_visible(caller, response.partitions), groups=visible_groups)
 

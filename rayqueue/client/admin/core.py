@@ -690,7 +690,7 @@ class AdminCore:
             call = self._call_group_coordinator(find, transaction_rpc.LIST_TRANSACTIONS, request)
             return (await self._bounded(call)).transactions
 
-        async def describe(name: str) -> transaction_rpc.TransactionDescription | None:
+        async def describe(name: str) -> transaction_rpc.DescribeTransactionResponse | None:
             try:
                 return await self._call_transaction(name, transaction_rpc.DESCRIBE_TRANSACTION)
             except TransactionalIdNotFound:  # The id has expired after it was listed.

@@ -53,7 +53,7 @@ class TransactionDescription:
 
 
 def describe_transaction(
-    response: rpc.TransactionDescription, topics: Mapping[bytes, TopicInfo], now_ms: int
+    response: rpc.DescribeTransactionResponse, topics: Mapping[bytes, TopicInfo], now_ms: int
 ) -> TransactionDescription:
     """Converts a coordinator's description. `topics` has the topics by id. Deleted topics are left out."""
     keys = [(topics[one.topic_id].name, one.partition) for one in response.partitions if one.topic_id in topics]

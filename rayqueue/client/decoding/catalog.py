@@ -7,7 +7,7 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from rayqueue.client.decoding import SchemasNeeded
-from rayqueue.client.decoding.registries import ClusterRegistry, HttpRegistry, Registry, compile_schema, in_thread
+from rayqueue.client.decoding.registries import ClusterRegistry, HttpRegistry, SchemaSource, compile_schema, in_thread
 from rayqueue.client.decoding.writers import WriterSchema
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Operation, Task
@@ -38,7 +38,7 @@ class SchemaCatalog:
         self.subjects: dict[str, list[int]] = {}
         self._metadata = metadata
         self._scheduler = metadata.scheduler
-        self._registry: Registry = (
+        self._registry: SchemaSource = (
             ClusterRegistry(metadata) if config.schema_registry_url is None else HttpRegistry(metadata.network, config)
         )
         self._schemas: dict[int, WriterSchema | str] = {}

@@ -9,16 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
-from urllib.parse import unquote
 
 import msgspec
 import pyarrow as pa
+from referencing.exceptions import Unresolvable
 
 from rayqueue.client.decoding.columns import JSON_COLUMN, NO_COLUMNS, VALUE, Column, Kind, as_row, merge, struct_array
 from rayqueue.client.decoding.writers import MAX_DECODED_BYTES, FieldCounter, SingleWriterSchema, Writer
 from rayqueue.errors import InvalidSchema, RecordTooLarge
 from rayqueue.format.column_types import ColumnType
 from rayqueue.format.json_columns import InvalidJson, JsonRows
+from rayqueue.registry.json_references import JsonSchema
+from rayqueue.registry.schemas import ResolvedSchema
 
 _SCALAR_TYPES = {"boolean": pa.bool_(), "integer": pa.int64(), "number": pa.float64(), "string": pa.string()}
 _NULL_COLUMN = Column.leaf(pa.null())
@@ -82,22 +84,17 @@ def _as_object(text: bytes) -> bytes:
         return text
 
 
-class JsonSchema(SingleWriterSchema):
+class JsonWriterSchema(SingleWriterSchema):
     """The columns that a JSON Schema declares.
-
-    Args:
-        document: The schema, from `parse_json_schema`.
-        references: The other result of that function.
 
     Raises:
         InvalidSchema: The schema has too many fields, or a malformed part.
     """
 
-    def __init__(self, document: Any, references: dict[str, Any]) -> None:
-        self._references = references
+    def __init__(self, schema: ResolvedSchema) -> None:
         self._counter = FieldCounter()
         try:
-            column = self._column(document, document, (), -1)
+            column = self._column(JsonSchema.parse(schema), (), -1)
         except (AttributeError, TypeError) as error:  # A `$ref` can point to a part that no meta-schema has checked.
             raise InvalidSchema(f"A keyword has a value of the wrong type: {error}") from error
         # If the schema does not determine a type, the values are objects whose fields the reader has to find.
@@ -109,19 +106,26 @@ class JsonSchema(SingleWriterSchema):
             payloads = list(map(_as_object, payloads))
         return super().split(rows, payloads)
 
-    def _column(self, schema: Any, document: Any, parents: tuple[int, ...], depth: int) -> Column:
-        """Returns the column for a part of `document`. `parents` has the ids of the parts that contain it."""
+    def _column(self, node: JsonSchema, parents: tuple[int, ...], depth: int) -> Column:
+        """Returns the column for a part of the schema. `parents` has the ids of the parts that contain it."""
         self._counter.add(depth)
+        schema = node.content
         if not isinstance(schema, dict) or id(schema) in parents:
             return JSON_COLUMN
         parents = (*parents, id(schema))
-        nested = partial(self._column, document=document, parents=parents, depth=depth + 1)
+
+        def nested(content: Any) -> Column:
+            return self._column(node.child(content), parents, depth + 1)
+
         if isinstance(reference := schema.get("$ref"), str):
-            return self._column(*self._resolve(reference, document), parents, depth)
+            try:
+                return self._column(node.target(reference), parents, depth)
+            except Unresolvable:  # An external registry may accept a URL, which a reader does not open.
+                return JSON_COLUMN
         types = schema.get("type", [])
         types = {types} if isinstance(types, str) else set(types)
-        parts = [part for key in ("allOf", "anyOf", "oneOf") for part in schema.get(key, ())]
-        options = [self._column(part, document, parents, depth) for part in parts]
+        parts = [part for key in ("allOf", "anyOf", "oneOf") for part in node.branches(key)]
+        options = [self._column(part, parents, depth) for part in parts]
         if schema.get("properties"):
             fields = tuple(nested(part).named(name) for name, part in schema["properties"].items())
             options.insert(0, Column(Kind.STRUCT, children=fields))
@@ -138,17 +142,6 @@ class JsonSchema(SingleWriterSchema):
         if options:
             return _common_column(options)
         return _NULL_COLUMN if types else JSON_COLUMN
-
-    def _resolve(self, reference: str, document: Any) -> tuple[Any, Any]:
-        """Returns the target of a `$ref`, or None if it is unknown, and the document that contains it."""
-        name, _, pointer = reference.partition("#")
-        target = document = self._references.get(name) if name else document
-        if pointer and not pointer.startswith("/"):  # It names an anchor, and only JSON Pointers are resolved.
-            return None, document
-        for escaped in unquote(pointer).split("/")[1:]:
-            key = escaped.replace("~1", "/").replace("~0", "~")
-            target = target.get(key) if isinstance(target, dict) else None
-        return target, document
 
 
 def _common_column(options: list[Column]) -> Column:

@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote, urlsplit
 import msgspec
 
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.decoding.json_values import JsonSchema
+from rayqueue.client.decoding.json_values import JsonWriterSchema
 from rayqueue.client.decoding.writers import SingleWriterSchema, WriterSchema
 from rayqueue.client.network.client import NetworkClient
 from rayqueue.client.network.metadata import ClusterMetadata
@@ -34,7 +34,7 @@ from rayqueue.errors import (
     SubjectNotFound,
     TopicAuthorizationFailed,
 )
-from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_json_schema, parse_protobuf
+from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_protobuf
 
 T = TypeVar("T")
 
@@ -47,7 +47,7 @@ _NOT_FOUND_CODES = (40401, 40402, 40403)
 _UNKNOWN_ID = "The schema registry has no schema with the id {}"
 
 
-class Registry(Protocol):
+class SchemaSource(Protocol):
     """A source of schemas. After a failure, it raises a `RayQueueError` and never returns an empty result."""
 
     async def schema(self, schema_id: int) -> ResolvedSchema | str:
@@ -201,7 +201,7 @@ def compile_schema(schema: ResolvedSchema) -> WriterSchema | str:
             from rayqueue.client.decoding.protobuf import ProtobufSchema
 
             return ProtobufSchema(parse_protobuf(schema))
-        return JsonSchema(*parse_json_schema(schema))
+        return JsonWriterSchema(schema)
     except (InvalidSchema, OverflowError, RecursionError, ValueError) as error:
         return f"The value's schema cannot be converted to columns. {error}"
 

@@ -127,7 +127,7 @@ class ProducerApis:
             raise ProducerFenced(f"Producer {producer_id} has epoch {epoch}, not {marker.producer_epoch}.")
         return producers.transactions.open[producer_id].first_offset
 
-    async def _find_transaction(self, producer_id: int, key: GroupPartition) -> rpc.TransactionDescription | None:
+    async def _find_transaction(self, producer_id: int, key: GroupPartition) -> rpc.DescribeTransactionResponse | None:
         """Returns the transaction whose coordinator will write a producer's marker to a partition, if there is one."""
         topic = self._partitions.metadata.state.topics.get(TRANSACTION_STATE_TOPIC)
         shards = range(len(topic.partitions)) if topic else ()

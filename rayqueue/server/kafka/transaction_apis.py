@@ -178,7 +178,7 @@ class TransactionApis:
 
         return {"transaction_states": await map_in_steps(describe, dict.fromkeys(request.body["transactional_ids"]))}
 
-    def _topics_of(self, description: rpc.TransactionDescription) -> list[Message]:
+    def _topics_of(self, description: rpc.DescribeTransactionResponse) -> list[Message]:
         """Lists the partitions of a transaction. As in Kafka, a group appears as its partition of the offsets topic."""
         state = self._loader.state
         topics = [
@@ -200,7 +200,7 @@ def _producer_fields(producer: ProducerIdAndEpoch) -> Message:
     return {"producer_id": producer.producer_id, "producer_epoch": producer.producer_epoch}
 
 
-def _listing_fields(transaction: TransactionListing | rpc.TransactionDescription) -> Message:
+def _listing_fields(transaction: TransactionListing | rpc.DescribeTransactionResponse) -> Message:
     return {
         "transactional_id": transaction.transactional_id,
         "producer_id": transaction.producer_id,

@@ -42,6 +42,7 @@ from rayqueue.protocol.transactions import (
     AddToTransactionRequest,
     AddToTransactionResponse,
     AddWriterRequest,
+    DescribeTransactionResponse,
     EndTransactionRequest,
     InitTransactionsRequest,
     ListTransactionsRequest,
@@ -49,7 +50,6 @@ from rayqueue.protocol.transactions import (
     Marker,
     ProducerIdAndEpoch,
     RenewTransactionRequest,
-    TransactionDescription,
     TransactionListing,
     TransactionRequest,
     TransactionState,
@@ -153,7 +153,7 @@ class TransactionCoordinatorShard(CoordinatorShard):
         self._config = config
         self._waiting: dict[str, list[Request]] = {}  # The requests that wait for markers, by transactional id.
 
-    def describe_open_transactions(self) -> list[TransactionDescription]:
+    def describe_open_transactions(self) -> list[DescribeTransactionResponse]:
         """Describes the unfinished transactions for monitoring. The result may include uncommitted changes."""
         return list(map(self._describe, self.participants))
 
@@ -496,10 +496,10 @@ class TransactionCoordinatorShard(CoordinatorShard):
         started_ms = transaction.started_ms if name in self.participants else -1
         return TransactionListing(name, transaction.producer.producer_id, transaction.state, started_ms)
 
-    def _describe(self, name: str) -> TransactionDescription:
+    def _describe(self, name: str) -> DescribeTransactionResponse:
         listing, transaction = self._listing(name), self.transactions[name]
         participants = self.participants.get(name, {}).values()
-        return TransactionDescription(
+        return DescribeTransactionResponse(
             transactional_id=name,
             producer_id=listing.producer_id,
             state=listing.state,
