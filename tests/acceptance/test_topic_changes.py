@@ -178,14 +178,15 @@ def test_consumer_unmaps_deleted_segments(start_cluster, state):
     topic = env.topic(prefix="mapped")
     env.fill_batches(topic, 10, size=100_000)
     consumer = env.consumer(f"^{topic}", mapped_reads=True)
-    take(consumer, 10)
-    assert consumer.poll(0) is None
 
     def mappings() -> list[str]:
         gc.collect()
         return [line for line in Path("/proc/self/maps").read_text().splitlines() if topic in line]
 
-    assert mappings()
+    take(consumer, 9)
+    assert mappings()  # An idle consumer can release its mapping at any time, so this check precedes the last record.
+    take(consumer, 1)
+    assert consumer.poll(0) is None
     if state == "paused":
         consumer.pause((topic, 0))
     if state == "topic deleted":
