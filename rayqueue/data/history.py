@@ -57,10 +57,8 @@ class HistoryReader:
                 continue
             pieces, start = self._read_row_group(start, end, _COLUMNS_TO_DECODE)
             for rows in pieces:
-                while len(rows.offsets):
-                    values = self._decode(rows)
+                for values in rows.decode_in_steps(self._decode):
                     yield self._tables.build([values], columns), int(values.offsets[-1]) + 1
-                    rows = rows.after(len(values.offsets))
             yield None, start
 
     def _read_row_group(self, start: int, end: int, columns: tuple[str, ...] | None) -> tuple[list[PartitionRows], int]:

@@ -250,11 +250,8 @@ class ShareConsumerCore:
     def _decode_with(self, decoder: TopicDecoder, acquired: list[AcquiredBatches]) -> Iterator[DecodedBatches]:
         for one in acquired:
             for stored in decode_acquired(one, self._layouts[one.partition.topic_id], None):
-                rows = stored.rows(0, len(stored.offsets))
-                while len(rows.offsets):
-                    values = decoder.decode(rows)
+                for values in stored.rows(0, len(stored.offsets)).decode_in_steps(decoder.decode):
                     yield stored.with_values(values, self._deserializers)
-                    rows = rows.after(len(values.offsets))
 
     def _topic_name(self, acquired: AcquiredBatches) -> str:
         topic = self._leaders.topics.get(acquired.partition.topic_id)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -200,6 +200,14 @@ class PartitionRows:
         self.timestamp_type = timestamp_type
         self.batches = batches
         self.offsets = offsets
+
+    def decode_in_steps(self, decode: Callable[[PartitionRows], PartitionRows]) -> Iterator[PartitionRows]:
+        """Yields the results of `TopicDecoder.decode`, which decodes only the leading rows, until no rows remain."""
+        rows = self
+        while len(rows.offsets):
+            values = decode(rows)
+            yield values
+            rows = rows.after(len(values.offsets))
 
     def after(self, count: int) -> PartitionRows:
         """Returns the rows that follow the first `count`."""
