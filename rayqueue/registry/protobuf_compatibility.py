@@ -82,7 +82,7 @@ def _has_readable_type(read: FieldDescriptor, written: FieldDescriptor) -> bool:
 
 
 def _oneof(field: FieldDescriptor) -> str:
-    """Returns the name of the field's oneof, or "". A proto3 `optional` field has a oneof of its own."""
+    """Returns the name of the field's oneof, or "". Each proto3 `optional` field is in a synthetic oneof."""
     oneof = field.containing_oneof
     return oneof.name if oneof is not None and len(oneof.fields) > 1 else ""
 

@@ -1,6 +1,6 @@
 """Loads Protobuf schemas into a descriptor pool, and compiles those that are `.proto` source.
 
-`protoc` runs in a process of its own, because it writes its errors to the standard error stream and aborts on some
+`protoc` runs in a child process, because it writes its errors to the standard error stream and aborts on some
 inputs. Its import path is a temporary directory that contains only the schema. It receives the files that the schema
 may import as descriptors.
 """
@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 
 from rayqueue.errors import InvalidSchema
 
-# The name of the file in the pool. A schema has no name of its own, because each reference to it can use another.
+# The name of the file in the pool. The name is fixed, because each reference to a schema can name it differently.
 SCHEMA_FILE_NAME = "registry-schema.proto"
 COMPILE_TIMEOUT_S = 30.0
 _MAX_ERROR_LENGTH = 1000

@@ -82,7 +82,7 @@ def parse_avro(schema: ResolvedSchema) -> Any:
 
 
 def parse_protobuf(schema: ResolvedSchema) -> FileDescriptor:
-    """Returns a Protobuf schema in a descriptor pool of its own, which also has the files that it imports.
+    """Loads a Protobuf schema and the files that it imports into a new descriptor pool, and returns the schema.
 
     A schema can import `google/protobuf/*`, `google/type/*`, `confluent/type/*` and `confluent/meta.proto`
     without a reference. Compiling `.proto` source starts a process. rayqueue's registry returns compiled schemas.

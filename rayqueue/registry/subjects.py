@@ -21,7 +21,7 @@ from rayqueue.registry.schemas import ResolvedSchema, SchemaType
 Key = TypeVar("Key")
 Member = TypeVar("Member")
 
-# The settings under this name apply to every subject that has none of its own.
+# The settings under this name are the defaults for all subjects.
 ALL_SUBJECTS = ""
 LATEST_VERSION = -1
 MAX_ID = 2**31 - 1

@@ -1,4 +1,4 @@
-"""`SchemaChecker`, which parses and compares schemas in a process of its own.
+"""`SchemaChecker`, which parses and compares schemas in a child process.
 
 The libraries hold the GIL, and a hostile schema can make them recurse, loop or allocate without bounds. The process has
 limits for its time and memory, and is replaced after it has exceeded one. It starts with the first check, and exits

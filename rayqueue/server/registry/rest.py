@@ -581,7 +581,7 @@ async def _reset_mode(call: Call) -> Any:
 
 def _check_is_set(call: Call, own_value: object, error_code: int) -> None:
     if call.subject != ALL_SUBJECTS and own_value is None and not call.flag("defaultToGlobal"):
-        message = f"Subject {call.subject!r} has no value of its own. To get the default, pass defaultToGlobal=true."
+        message = f"Subject {call.subject!r} uses the default value. To get it, pass defaultToGlobal=true."
         raise HttpError(404, message, error_code)
 
 
