@@ -16,23 +16,30 @@ def inline_references(schema: Any, references: list[Any]) -> Any:
     return _Inliner(references).inline(schema, "")
 
 
-def normalize(node: Any, namespace: str = "") -> Any:
+def normalize(schema: Any) -> Any:
     """Returns an inlined Avro schema with full names, and with each primitive type as a string where it can be one."""
+    return _normalize(schema, "", set())
+
+
+def _normalize(node: Any, namespace: str, defined: set[str]) -> Any:
     if isinstance(node, list):
-        return [normalize(branch, namespace) for branch in node]
+        return [_normalize(branch, namespace, defined) for branch in node]
     if isinstance(node, str):
-        return node if node in PRIMITIVES else _qualify(node, namespace)
+        # A short name can also refer to a type without a namespace.
+        full_name = _qualify(node, namespace)
+        return full_name if node not in PRIMITIVES and full_name in defined else node
     if node.keys() == {"type"}:
         return node["type"]
     node = dict(node)
     if node["type"] in _NAMED_TYPES:
         node["name"] = _full_name(node, namespace)
         node.pop("namespace", None)
+        defined.add(node["name"])
         namespace = node["name"].rpartition(".")[0]
     if node["type"] in ("record", "error"):
-        node["fields"] = [{**one, "type": normalize(one["type"], namespace)} for one in node["fields"]]
+        node["fields"] = [{**one, "type": _normalize(one["type"], namespace, defined)} for one in node["fields"]]
     elif (key := _ELEMENT_KEYS.get(node["type"])) is not None:
-        node[key] = normalize(node[key], namespace)
+        node[key] = _normalize(node[key], namespace, defined)
     return node
 
 

@@ -279,3 +279,39 @@ def test_items_without_bytes_count_towards_the_memory_of_a_step(monkeypatch: pyt
     tables = decode_steps(versions, [frame(0, encode_avro("long", 1000) + b"\0")] * 10)
     assert sum(table.num_rows for table in tables) == 10
     assert max(table.nbytes for table in tables) < limit
+
+
+@pytest.mark.parametrize(
+    "named",
+    [
+        record("Long", **{"x" * 100_000: "int"}),
+        record("Long", x=("string", {"default": "x" * 100_000})),
+        {"type": "enum", "name": "Long", "symbols": ["x" * 100_000]},
+    ],
+    ids=["name", "default", "symbol"],
+)
+def test_text_of_a_named_type_counts_for_each_use(named: Any) -> None:
+    def with_uses(count: int) -> Any:
+        return avro(record(first=named, **{f"f{number}": "Long" for number in range(1, count)}))
+
+    assert bad_rows([with_uses(2), with_uses(50)], [frame(0, bytes(2)), frame(1, bytes(50))]) == [1]
+
+
+def test_fields_without_bytes_are_limited_in_a_value_and_in_a_step() -> None:
+    empty = record("Empty", **{f"f{number}": "null" for number in range(100)})
+    few, many = (frame(0, encode_avro("long", count) + b"\0") for count in (5, 900))
+    assert bad_rows([avro(record(a={"type": "array", "items": empty}))], [few, many, few]) == [1]
+    tables = decode_steps([avro(empty)], [frame(0, b"")] * 1500)
+    assert len(tables) > 1
+    assert sum(table.num_rows for table in tables) == 1500
+
+
+def test_records_of_many_versions_are_divided_into_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayqueue.client.decoding.decoder.MAX_STEP_FIELDS", 4)
+    versions = [avro(record(**{f"f{version}": "int"})) for version in range(6)]
+    used = [0, 1, 0, 2, 3, 1, 5]
+    tables = decode_steps(versions, [frame(version, b"\2") for version in used])
+    assert [table.num_rows for table in tables] == [3, 2, 2]
+    assert tables[0].column_names == ["f0", "f1", "f4", "f5"]
+    rows = [row for table in tables for row in table.to_pylist()]
+    assert [[name for name, value in row.items() if value] for row in rows] == [[f"f{one}"] for one in used]

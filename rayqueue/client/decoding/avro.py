@@ -27,12 +27,24 @@ import numpy as np
 import pyarrow as pa
 import pyruhvro
 
-from rayqueue.client.decoding.columns import JSON_COLUMN, VALUE, Column, Kind
+from rayqueue.client.decoding.columns import JSON_COLUMN, MAX_FIELDS, VALUE, Column, Kind
 from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, is_panic
-from rayqueue.format.column_types import boolean_array, children_of, fixed_width_values, validity, with_children
+from rayqueue.format.column_types import (
+    MAX_DEPTH,
+    boolean_array,
+    children_of,
+    fixed_width_values,
+    validity,
+    with_children,
+)
+from rayqueue.registry import avro_names
 
 # A value may have one item for each of its bytes, and this many more.
 _MAX_EMPTY_ITEMS = 1000
+# A byte belongs to at most one field at each level, so only fields that take no bytes can exceed this number.
+_MAX_FIELDS_PER_BYTE = MAX_DEPTH + 1
+# One step reads about this many fields and items that take no bytes.
+_MAX_STEP_EMPTY_FIELDS = 1_000_000
 # A default that could take more memory is ignored.
 _MAX_DEFAULT_BYTES = 64 << 10
 _MAX_DECIMAL_DIGITS = {pa.decimal128: 38, pa.decimal256: 76}
@@ -57,13 +69,20 @@ class _NoWireSchema(Exception):
 
 
 class _Input:
-    """The bytes of one value, which are read from the start."""
+    """The bytes of one value, which are read from the start.
 
-    def __init__(self, data: bytes, max_items: int) -> None:
+    Args:
+        data: The bytes.
+        max_items: The most items that the arrays and maps may have.
+        max_empty_fields: The most fields that the records may have if there are no bytes.
+    """
+
+    def __init__(self, data: bytes, max_items: int, max_empty_fields: int) -> None:
         self.is_in_json = False
         self._data = data
         self._position = 0
         self._items_left = min(max_items, len(data) + _MAX_EMPTY_ITEMS)
+        self._fields_left = len(data) * _MAX_FIELDS_PER_BYTE + max_empty_fields
 
     def take(self, size: int) -> bytes:
         start, self._position = self._position, self._position + size
@@ -97,6 +116,11 @@ class _Input:
     def count_items(self, count: int) -> None:
         self._items_left -= count
         if self._items_left < 0:
+            raise ValueError(TOO_MANY_ITEMS)
+
+    def count_fields(self, count: int) -> None:
+        self._fields_left -= count
+        if self._fields_left < 0:
             raise ValueError(TOO_MANY_ITEMS)
 
     def items(self) -> Iterator[int]:
@@ -299,6 +323,7 @@ class _Record(_Type):
         return _wire_record([kind.wire_schema(names) for kind in self._fields.values()], names)
 
     def read(self, data: _Input) -> Any:
+        data.count_fields(len(self._fields))
         return {name: kind.read(data) for name, kind in self._fields.items()}
 
     def from_default(self, value: Any) -> Any:
@@ -392,7 +417,7 @@ def _is_null(kind: _Type) -> bool:
 
 def _takes_no_bytes(kind: _Type) -> bool:
     try:
-        kind.read(_Input(b"", 0))
+        kind.read(_Input(b"", 0, MAX_FIELDS))
     except ValueError:
         return False
     return True
@@ -426,7 +451,7 @@ class _Recursion(_Type):
 
 
 class _Compiler:
-    """Turns a valid schema into a tree with one `_Type` for each use of a type.
+    """Turns the result of `avro_names.normalize` into a tree with one `_Type` for each use of a type.
 
     Attributes:
         has_empty_items: Whether the items of an array take no bytes.
@@ -439,48 +464,49 @@ class _Compiler:
         # Each record that is being compiled has a list, which receives the result.
         self._open_records: dict[str, list[_Type]] = {}
 
-    def compile(self, schema: Any, namespace: str, depth: int) -> _Type:
+    def compile(self, schema: Any, depth: int) -> _Type:
         self._counter.add(depth)
         if isinstance(schema, list):
-            return self._union(schema, namespace, depth)
+            return self._union(schema, depth)
         if isinstance(schema, str) and schema not in _PRIMITIVES:
-            schema = self._definitions.get(f"{namespace}.{schema}") or self._definitions[schema]
+            schema = self._definitions[schema]
         elif isinstance(schema, str):
             schema = {"type": schema}
+        self._counter.add_texts(schema.get(key, "") for key in ("name", "logicalType", "symbols"))
         match schema["type"]:
             case "array":
-                item = self.compile(schema["items"], namespace, depth + 1)
+                item = self.compile(schema["items"], depth + 1)
                 self.has_empty_items |= _takes_no_bytes(item)
                 return _Array(item)
             case "map":
-                return _Map(self.compile(schema["values"], namespace, depth + 1))
+                return _Map(self.compile(schema["values"], depth + 1))
             case "record" | "error" | "enum" | "fixed":
-                return self._named(schema, namespace, depth)
+                return self._named(schema, depth)
             case _:
                 return _Primitive(schema)
 
-    def _union(self, schemas: list[Any], namespace: str, depth: int) -> _Type:
+    def _union(self, schemas: list[Any], depth: int) -> _Type:
         if len(schemas) - schemas.count("null") > 1:
             depth += 1  # The branches become the fields of a struct.
-        branches = [self.compile(schema, namespace, depth) for schema in schemas]
+        branches = [self.compile(schema, depth) for schema in schemas]
         values = [branch for branch in branches if not _is_null(branch)]
         if len(values) > 1:
             return _Union(branches)
         return _Optional(branches, values[0] if values else _Primitive({"type": "null"}))
 
-    def _named(self, schema: dict[str, Any], namespace: str, depth: int) -> _Type:
-        prefix, _, name = schema["name"].rpartition(".")
-        namespace = prefix or (namespace if schema.get("namespace") is None else schema["namespace"])
-        full_name = f"{namespace}.{name}" if namespace else name
-        self._definitions[full_name] = {**schema, "name": name, "namespace": namespace}
+    def _named(self, schema: dict[str, Any], depth: int) -> _Type:
+        full_name = schema["name"]
+        name = full_name.rpartition(".")[2]
+        self._definitions[full_name] = schema
         if schema["type"] == "enum":
             return _Enum(schema["symbols"], name)
         if schema["type"] == "fixed":
             return _Fixed(schema, name)
         if full_name in self._open_records:
             return _Recursion(partial(self._open_records[full_name].__getitem__, 0), name)
+        self._counter.add_texts(one.get(key) for one in schema["fields"] for key in ("name", "aliases", "default"))
         self._open_records[full_name] = []
-        record = _Record([(one, self.compile(one["type"], namespace, depth + 1)) for one in schema["fields"]], name)
+        record = _Record([(one, self.compile(one["type"], depth + 1)) for one in schema["fields"]], name)
         self._open_records.pop(full_name).append(record)
         return record
 
@@ -497,15 +523,17 @@ class AvroWriter(BinaryWriter):
 
     def __init__(self, schema: Any) -> None:
         compiler = _Compiler()
-        root = compiler.compile(schema, "", -1)
+        root = compiler.compile(avro_names.normalize(schema), -1)
         # A record is encoded like the sequence of its fields.
         self._root = root if isinstance(root, _Record) else _Record([({"name": VALUE}, root)], "")
         super().__init__(self._root.column)
         self.extra_items = _MAX_EMPTY_ITEMS if compiler.has_empty_items else 0
+        self._max_empty_fields = self.row.field_count + _MAX_EMPTY_ITEMS
         try:
             self._wire_schema = json.dumps(self._root.wire_schema(map("n{}".format, itertools.count())))
         except _NoWireSchema:
             self._wire_schema = ""
+            self.max_step_rows = _MAX_STEP_EMPTY_FIELDS // self._max_empty_fields
 
     def read(self, payloads: list[bytes], max_items: int) -> pa.Array:
         # With a wire schema, each item takes at least one byte.
@@ -519,5 +547,5 @@ class AvroWriter(BinaryWriter):
                 if not is_panic(error):
                     raise
                 self._wire_schema = ""
-        values = [self._root.read(_Input(payload, max_items)) for payload in payloads]
+        values = [self._root.read(_Input(payload, max_items, self._max_empty_fields)) for payload in payloads]
         return self._root.convert(pa.array(values, self._root.read_type))

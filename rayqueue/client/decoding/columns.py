@@ -123,6 +123,11 @@ class Column:
         own = sum(child.width for child in self.children) if self.kind in (Kind.LIST, Kind.MAP) else 0
         return max([own, *(child.item_width for child in self.children)])
 
+    @cached_property
+    def field_count(self) -> int:
+        """The number of columns that `walk` yields."""
+        return 1 + sum(child.field_count for child in self.children)
+
     def walk(self) -> Iterator[Column]:
         """Yields this column and all nested ones."""
         yield self
@@ -149,6 +154,8 @@ def merge(older: Column, newer: Column) -> Column:
 
     The result has the name of `newer`. It also has the type of `newer` if no type holds the values of both.
     """
+    if older == newer:
+        return newer
     identity = {"numbers": older.numbers | newer.numbers, "aliases": older.aliases | newer.aliases}
     first, second = _as_union(older, newer), _as_union(newer, older)
     if pa.types.is_null(newer.type):

@@ -17,7 +17,6 @@ from __future__ import annotations
 import logging
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
-from functools import reduce
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -28,7 +27,7 @@ from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.decoding.catalog import SchemaCatalog
 from rayqueue.client.decoding.columns import MAX_FIELDS, NO_COLUMNS, VALUE, Column, conform, merge
 from rayqueue.client.decoding.json_values import PLAIN_JSON, JsonReader
-from rayqueue.client.decoding.writers import MAX_DECODED_BYTES, BinaryWriter, Writer, WriterSchema
+from rayqueue.client.decoding.writers import MAX_DECODED_BYTES, MAX_STEP_ROWS, BinaryWriter, Writer, WriterSchema
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.values.schema_inference import observed_type
 from rayqueue.client.values.tables import PartitionRows, TopicLayout
@@ -42,10 +41,12 @@ from rayqueue.protocol.controller import TopicInfo
 
 log = logging.getLogger("rayqueue.consumer")
 
-MAX_STEP_ROWS = 8192
 MAX_STEP_BYTES = 1 << 20
 # A step ends after this many failed attempts, unless it has no rows yet.
 MAX_STEP_FAILURES = 128
+# Converting or merging a field takes a fixed time, however few rows there are. This limit applies separately to the
+# writers of a step, to its failed attempts, and to the versions of a subject.
+MAX_STEP_FIELDS = 50_000
 _MAX_REASON_CHARACTERS = 500
 # Confluent's frame is a zero byte and the schema id as a 32-bit big-endian integer.
 _FRAME_BYTES = 5
@@ -191,7 +192,7 @@ class TopicDecoder:
         if row == self.row:
             return
         try:
-            if sum(1 for _ in row.walk()) > MAX_FIELDS or max(row.width, row.item_width) > MAX_DECODED_BYTES:
+            if row.field_count > MAX_FIELDS or max(row.width, row.item_width) > MAX_DECODED_BYTES:
                 raise SchemaMismatch(f"They would have more than {MAX_FIELDS} fields, or take too much memory.")
             self._set_columns(row)
         except SchemaMismatch as error:
@@ -208,13 +209,28 @@ class TopicDecoder:
         if self._subject not in self._catalog.subjects:
             raise SchemasNeeded([], self._subject)
         self._used_writers |= dict.fromkeys(used)
-        names = dict.fromkeys(writer.name for writer in self._used_writers)
-        schemas = map(self._catalog.get, self._catalog.subjects[self._subject])
-        versions = [writer for one in schemas if isinstance(one, WriterSchema) for writer in one.writers(names)]
-        # A schema that the subject lacks is probably a deleted version, so it counts as older.
+        versions = self._latest_versions(self._subject)
+        # A schema that is not among these is probably a deleted or an early version, so it counts as older.
         writers = [*(writer for writer in self._used_writers if writer not in versions), *versions]
-        if writers:
-            self._grow(merge(self.row, reduce(merge, (writer.row for writer in writers))))
+        if not writers:
+            return
+        row = writers[0].row
+        for writer in writers[1:]:
+            row = merge(row, writer.row)
+            if row.field_count > MAX_FIELDS:
+                break  # `_grow` rejects these columns.
+        self._grow(merge(self.row, row))
+
+    def _latest_versions(self, subject: str) -> list[Writer]:
+        """Returns the writers of as many of the latest versions as `MAX_STEP_FIELDS` allows, oldest first."""
+        names = dict.fromkeys(writer.name for writer in self._used_writers)
+        versions: list[Writer] = []
+        for schema in map(self._catalog.get, reversed(self._catalog.subjects[subject])):
+            if sum(writer.row.field_count for writer in versions) >= MAX_STEP_FIELDS:
+                break
+            if isinstance(schema, WriterSchema):
+                versions = [*schema.writers(names), *versions]
+        return versions
 
     def provisional_schema(self, columns: Sequence[str] | None) -> pa.Schema:
         """Returns the schema of an empty table. A selected column that no record has had yet has the null type."""
@@ -257,13 +273,13 @@ class TopicDecoder:
         )
 
     def _group(self, values: list[bytes | None], step: _Step) -> list[_Group]:
-        """Finds the writer of each value. It ends the step before the first value whose schema needs a lookup."""
+        """Finds the writer of each value. It ends the step before a schema that needs a lookup or exceeds a limit."""
         frames: dict[bytes, list[int]] = {}
         frame_bytes = _FRAME_BYTES if self._is_framed else 0
         for row, value in enumerate(values):
             if value is not None:
                 frames.setdefault(value[:frame_bytes], []).append(row)
-        groups, missing = [], []
+        groups, missing, fields_left = [], [], MAX_STEP_FIELDS
         for frame, rows in frames.items():
             payloads = [values[row][frame_bytes:] for row in rows]  # type: ignore[index]
             if not self._is_framed:
@@ -274,11 +290,21 @@ class TopicDecoder:
                 missing.append(schema_id)
                 step.count = min(step.count, rows[0])
                 continue
-            parts = [(schema, rows, payloads)] if isinstance(schema, str) else schema.split(rows, payloads)
-            for writer, own_rows, own_payloads in parts:
+            if isinstance(schema, str):
+                step.reasons |= dict.fromkeys(rows, schema)
+                continue
+            if rows[0] >= step.count:
+                continue
+            for writer, own_rows, own_payloads in schema.split(rows, payloads):
+                if fields_left <= 0:
+                    step.count = min(step.count, own_rows[0])
+                    break
                 if isinstance(writer, str):
+                    fields_left -= MAX_FIELDS  # The schema may have tried to compile a message.
                     step.reasons |= dict.fromkeys(own_rows, writer)
                 else:
+                    fields_left -= writer.row.field_count
+                    step.count = min(step.count, writer.max_step_rows)
                     groups.append(_Group(writer, own_rows, own_payloads))
         if not step.count:
             raise SchemasNeeded(missing, self._subject)
@@ -324,9 +350,11 @@ class TopicDecoder:
 
     def _read_in_parts(self, group: _Group, read: Callable[[_Group, _Step], None], step: _Step) -> None:
         """Calls `read` for a group, and for the halves of each part for which it fails."""
+        fields = group.writer.row.field_count + self.row.field_count
+        max_failures = min(MAX_STEP_FAILURES, MAX_STEP_FIELDS / fields)
         pending = [group.before(step.count)]
         while pending and (part := pending.pop()).rows:
-            if step.failures >= MAX_STEP_FAILURES and part.rows[0]:
+            if step.failures >= max_failures and part.rows[0]:
                 step.count = part.rows[0]
                 return
             try:

@@ -113,6 +113,7 @@ class JsonWriterSchema(SingleWriterSchema):
         if not isinstance(schema, dict) or id(schema) in parents:
             return JSON_COLUMN
         parents = (*parents, id(schema))
+        self._counter.add_texts([*map(schema.get, ("$id", "$ref", "type", "enum")), *schema.get("properties", ())])
 
         def nested(content: Any) -> Column:
             return self._column(node.child(content), parents, depth + 1)

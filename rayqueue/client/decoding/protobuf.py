@@ -91,6 +91,7 @@ class _Compiler:
 
     def _field(self, field: Any, parents: tuple[Any, ...], depth: int) -> _Type:
         self._counter.add(depth)
+        self._counter.add_texts([field.full_name])
         is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
         is_list = field.is_repeated and not is_map  # The message of a map's entries already counts as a level.
         kind = self._value(field, parents, depth + 1 if is_list else depth)
@@ -111,6 +112,7 @@ class _Compiler:
         if field.type == FieldDescriptor.TYPE_GROUP:
             raise InvalidSchema(f"The field {field.full_name} is a group, which is not supported.")
         if field.enum_type is not None:
+            self._counter.add_texts(field.enum_type.values_by_name)
             names = {value.number: value.name for value in reversed(field.enum_type.values)}
             return _Type(Column.of_symbols(names.values()), partial(_convert_enum, names), FieldDescriptor.TYPE_INT32)
         if message is None:

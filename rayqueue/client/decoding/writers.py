@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 import pyarrow as pa
 
@@ -13,6 +13,9 @@ from rayqueue.format.column_types import MAX_DEPTH
 
 # The memory that the columns of one record, or of the records that are decoded together, may take.
 MAX_DECODED_BYTES = 256 << 20
+MAX_STEP_ROWS = 8192
+# The total length of a schema's names, symbols and defaults. Those of a named type count once for each use of the type.
+MAX_SCHEMA_CHARACTERS = 4_000_000
 TOO_MANY_ITEMS = "The value has too many items for its size, or would take too much memory"
 
 
@@ -24,6 +27,7 @@ class Writer:
         name: The name of its Protobuf message, or "" for the other formats.
         item_width: The most bytes that one item of a list or a map, or one recursive field, takes in memory.
         extra_items: The most items that a value can have in addition to one for each of its bytes.
+        max_step_rows: The most values that are decoded together.
     """
 
     def __init__(self, row: Column, name: str = "") -> None:
@@ -31,6 +35,7 @@ class Writer:
         self.name = name
         self.item_width = row.item_width
         self.extra_items = 0
+        self.max_step_rows = MAX_STEP_ROWS
         if any(column.is_json for column in row.walk()):  # The JSON of a recursive field repeats the names.
             self.item_width += row.width + sum(len(column.name) for column in row.walk())
 
@@ -81,12 +86,19 @@ class FieldCounter:
 
     def __init__(self) -> None:
         self._count = 0
+        self._characters = 0
 
     def add(self, depth: int) -> None:
         """Counts one field, or raises `InvalidSchema`. A column has the depth 0."""
         self._count += 1
         if self._count > MAX_FIELDS or depth > MAX_DEPTH:
             raise InvalidSchema(f"It has more than {MAX_FIELDS} fields, or more than {MAX_DEPTH} levels of them.")
+
+    def add_texts(self, texts: Iterable[object]) -> None:
+        """Counts the characters of names, symbols or defaults, or raises `InvalidSchema`."""
+        self._characters += sum(len(str(text)) + 1 for text in texts)
+        if self._characters > MAX_SCHEMA_CHARACTERS:
+            raise InvalidSchema(f"Its names, symbols and defaults have more than {MAX_SCHEMA_CHARACTERS} characters.")
 
 
 def is_panic(error: BaseException) -> bool:
