@@ -1,4 +1,4 @@
-"""The rules for topic names, and the names of the internal topics."""
+"""The rules for topic names, the names of the internal topics, and the location of a tiered topic."""
 
 from __future__ import annotations
 
@@ -24,6 +24,12 @@ _NAME = re.compile(rf"[a-zA-Z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
 def dead_letter_queue_name(queue: str) -> str:
     """Returns the name of the queue that receives the dead letters of a queue. The prefix is Kafka's (KIP-1191)."""
     return f"dlq.{queue}"
+
+
+def split_topic_uri(uri: str) -> tuple[str, str]:
+    """Splits the location of a tiered topic into the URI of its store and the name of its directory."""
+    store_uri, _, directory = uri.rpartition("/")
+    return store_uri, directory
 
 
 def is_topic_name(name: str) -> bool:

@@ -126,8 +126,7 @@ def write_dataset(
         dataset, options = _in_order(dataset, options)
     with connect(settings) as (client, connection):
         info = client.topic(topic, refresh=True)
-        target = WriteTarget.of(info, connection, key_column, producer_config)
-        target = target._replace(keeps_partitions=keep_partitions)
+        target = WriteTarget.of(info, connection, key_column, producer_config, keep_partitions)
         if schema is not None:
             _check_schema(schema, info, target)
         write_id = client.run(client.metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id

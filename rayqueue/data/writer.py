@@ -222,6 +222,7 @@ class WriteTarget(NamedTuple):
         connection: ConnectionSettings,
         key_column: str | None = None,
         producer: Mapping[str, Any] | None = None,
+        keeps_partitions: bool = False,
     ) -> WriteTarget:
         """Returns the target for a topic's current metadata. `producer` has further settings for the producers.
 
@@ -244,7 +245,7 @@ class WriteTarget(NamedTuple):
             raise ConfigError(
                 "producer_config cannot contain transactional.id. For a transaction, use write_topic(atomic=True)."
             )
-        return cls(settings, info.name, info.topic_id.hex(), len(info.partitions), key_column)
+        return cls(settings, info.name, info.topic_id.hex(), len(info.partitions), key_column, keeps_partitions)
 
     def check(self, info: TopicInfo) -> None:
         """Raises `UnknownTopicOrPartition` if the name now belongs to another topic."""

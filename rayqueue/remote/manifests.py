@@ -45,6 +45,7 @@ from typing import Generic, TypeVar
 import google_crc32c
 import msgspec
 
+from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import CorruptRemoteObject, RemoteLogFenced, RemoteStorageError, UnsupportedVersion
 from rayqueue.format.schema_changes import UNTYPED, SchemaDefinition
 from rayqueue.registry.subjects import RegistryExtract
@@ -332,7 +333,7 @@ class RemoteTopic:
     @classmethod
     def open(cls, uri: str) -> RemoteTopic:
         """Returns the topic at a location, without accessing it."""
-        root, _, directory = uri.rpartition("/")
+        root, directory = split_topic_uri(uri)
         return cls(open_store(root), directory)
 
     def manifests(self, partition: int) -> Journal[Manifest]:
@@ -461,7 +462,7 @@ def data_file_name(start_offset: int, sequence: int, random_id: int) -> str:
 
 def is_topic_directory(uri: str) -> bool:
     """Returns whether the last part of a location has the form of a topic's directory."""
-    return bool(_TOPIC_DIRECTORY.fullmatch(uri.rpartition("/")[2]))
+    return bool(_TOPIC_DIRECTORY.fullmatch(split_topic_uri(uri)[1]))
 
 
 def find_topics(store: ObjectStore, name: str) -> list[RemoteTopic]:

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import rayqueue
 from rayqueue.testing import InProcessCluster
-from tests.acceptance import asyncio_adapters, support
+from tests.acceptance import asyncio_adapters, support, tiering_support
 from tests.acceptance.support import Env, unique_name
 
 
@@ -57,6 +58,18 @@ def start_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable
             return stack.enter_context(closing(Env(cluster)))
 
         yield start
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Path:
+    """The directory that the clusters of `start_tiered` use as their object store."""
+    return tmp_path / "store"
+
+
+@pytest.fixture
+def start_tiered(start_cluster: Callable[..., Env], store: Path) -> Callable[..., Env]:
+    """A function that starts a cluster for this test only. All of these clusters have the same store."""
+    return lambda **options: start_cluster(config=tiering_support.SETTINGS | {"remote.storage.uri": store}, **options)
 
 
 @pytest.fixture

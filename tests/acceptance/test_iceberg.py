@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime
 import importlib.util
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pyarrow as pa
@@ -36,12 +36,6 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProce
     config = SETTINGS | {"remote.storage.uri": tmp_path_factory.mktemp("store")}
     with InProcessCluster(tmp_path_factory.mktemp("cluster"), config=config) as cluster:
         yield cluster
-
-
-@pytest.fixture
-def start_tiered(start_cluster: Callable[..., Env], tmp_path: Path) -> Callable[..., Env]:
-    """A function that starts a cluster for this test only. All of these clusters have the same store."""
-    return lambda **options: start_cluster(config=SETTINGS | {"remote.storage.uri": tmp_path / "store"}, **options)
 
 
 def wait_for_merge(env: Env, topic: str, rows: int) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -35,17 +35,6 @@ def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProce
     config = SETTINGS | {"remote.storage.uri": tmp_path_factory.mktemp("store")}
     with InProcessCluster(tmp_path_factory.mktemp("cluster"), config=config) as cluster:
         yield cluster
-
-
-@pytest.fixture
-def store(tmp_path: Path) -> Path:
-    return tmp_path / "store"
-
-
-@pytest.fixture
-def start_tiered(start_cluster: Callable[..., Env], store: Path) -> Callable[..., Env]:
-    """A function that starts a cluster for this test only. All of these clusters have the same store."""
-    return lambda **options: start_cluster(config=SETTINGS | {"remote.storage.uri": store}, **options)
 
 
 def everything_about(messages: list[rayqueue.Message]) -> list[tuple[Any, ...]]:

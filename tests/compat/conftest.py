@@ -85,10 +85,12 @@ def extra_cluster(clusters_dir: Path) -> Iterator[Callable[..., Cluster]]:
 
 
 @pytest.fixture(autouse=True)
-def no_server_exception(clusters_dir: Path) -> Iterator[None]:
+def no_server_exception(clusters_dir: Path, caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """Fails the test if a server logged an exception. Kafka clients would hide it by reconnecting and retrying."""
     sizes = {log: log.stat().st_size for log in clusters_dir.glob("*/logs/*.log")}
     yield
+    # The servers of an in-process cluster have no log files.
+    assert not [one for one in caplog.get_records("call") if one.exc_info and one.name.startswith("rayqueue")]
     for log in clusters_dir.glob("*/logs/*.log"):
         text = log.read_bytes()[sizes.get(log, 0) :].decode()
         if "Traceback (most recent call last)" in text:

@@ -72,13 +72,6 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Address]:
         yield wait_for_coordinators((found["host"], found["port"]))
 
 
-@pytest.fixture(autouse=True)
-def no_server_exception(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """Replaces the fixture that reads the logs of actors, because these servers run in the test's process."""
-    yield
-    assert not [record for record in caplog.get_records("call") if record.exc_info]
-
-
 @pytest.mark.parametrize("probe", PROBES)
 def test_responses_match_kafka_unless_the_difference_is_known(kafka: Address, node: Address, probe: str) -> None:
     name = f"probe{uuid.uuid4().hex[:10]}"

@@ -100,13 +100,6 @@ def ours(tmp_path: Path) -> Iterator[Side]:
         yield Side(cluster.bootstrap_servers)
 
 
-@pytest.fixture(autouse=True)
-def no_server_exception(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
-    """Replaces the fixture that reads the logs of actors, because these servers run in the test's process."""
-    yield
-    assert not [record for record in caplog.get_records("call") if record.exc_info]
-
-
 def mirror_maker(path: Path, kafka: Side, ours: Side, *titles: str) -> list[object]:
     """Returns the command that runs MirrorMaker with the configurations that have these titles in the guide."""
     blocks = dict(re.findall(r'```properties title="(.+?)"\n(.+?)```', GUIDE.read_text(), re.DOTALL))

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
-from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
@@ -14,29 +11,14 @@ import pytest
 
 from rayqueue.server.tiering.committer import TableCommitter
 from rayqueue.server.tiering.group_offsets import GroupProgress
-from rayqueue.testing import InProcessCluster, wait_until
+from rayqueue.testing import wait_until
+from tests.acceptance import conftest as acceptance
 from tests.acceptance.iceberg_support import WITH_TABLE, scan, wait_for_table
-from tests.acceptance.support import TIMEOUT, Env
-from tests.acceptance.tiering_support import (
-    SETTINGS,
-)
+from tests.acceptance.support import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
-
-@pytest.fixture
-def start_tiered(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path) -> Iterator[Callable[..., Env]]:
-    """A function that starts a cluster. All of these clusters have the same store."""
-    with ExitStack() as stack:
-
-        def start(**options: Any) -> Env:
-            config = SETTINGS | {"remote.storage.uri": tmp_path / "store"}
-            cluster = stack.enter_context(
-                InProcessCluster(tmp_path_factory.mktemp("cluster"), config=config, **options)
-            )
-            return stack.enter_context(closing(Env(cluster)))
-
-        yield start
+start_cluster, start_tiered, store = acceptance.start_cluster, acceptance.start_tiered, acceptance.store
 
 
 @pytest.mark.parametrize("change", ["schema", "partitions"])

@@ -21,6 +21,7 @@ import msgspec
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.group import GroupConfig
 from rayqueue.config.iceberg import catalog_location
+from rayqueue.config.names import split_topic_uri
 from rayqueue.config.settings import to_text
 from rayqueue.config.topic import BY_HASH, TopicConfig
 from rayqueue.errors import ConfigError, CorruptRecord, UnknownTopicOrPartition, UnsupportedVersion
@@ -336,7 +337,7 @@ class RemoteLogRecord(_Record, frozen=True, tag=32):
     @property
     def store_uri(self) -> str:
         """The root of the store that has the directory."""
-        return self.uri.rpartition("/")[0]
+        return split_topic_uri(self.uri)[0]
 
 
 class RemotePointerRecord(_Record, frozen=True, tag=33):

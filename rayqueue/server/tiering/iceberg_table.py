@@ -31,6 +31,7 @@ from pyiceberg.types import IntegerType, LongType
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.config.iceberg import CatalogLocation
+from rayqueue.config.names import split_topic_uri
 from rayqueue.format.log_schema import LogSchema
 from rayqueue.remote.manifests import (
     TABLE_MANIFEST_NAME,
@@ -323,7 +324,7 @@ class _SnapshotWriter:
 
 
 def _table_id(table: Table) -> str:
-    return table.properties[LOCATION_PROPERTY].rpartition("/")[2]
+    return split_topic_uri(table.properties[LOCATION_PROPERTY])[1]
 
 
 def _manifest_numbers(snapshot: Snapshot) -> list[int] | None:

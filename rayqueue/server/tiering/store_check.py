@@ -9,6 +9,7 @@ from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.iceberg import catalog_location
+from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import ConfigError, RemoteStorageError, StorageError
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.controller import AlterConfigRequest, CreateTopicsRequest, TopicSpec
@@ -55,7 +56,7 @@ async def check_settings(state: ClusterState, given: Mapping[str, str | None], a
 async def check_topic_request(state: ClusterState, request: Any, ask_brokers: AskBrokers) -> None:
     """Checks the store and the catalog if a request makes a topic use them. It raises `ConfigError`."""
     if isinstance(request, AttachTopicRequest) and request.validate_only:  # The old cluster is not fenced yet.
-        store_uri = request.uri.rpartition("/")[0]
+        store_uri, _ = split_topic_uri(request.uri)
         await _check_store(store_uri, f"the store {store_uri}", ask_brokers)
     if (uri := state.config.remote_storage_uri) and _topics_that_enable(request, "remote.storage.enable"):
         await _check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
