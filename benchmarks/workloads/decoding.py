@@ -23,7 +23,7 @@ from benchmarks.session import Session
 from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, Settings, System
 from benchmarks.workloads.base import Workload
 
-RECORDS = 500_000
+RECORDS = 200_000
 DISTINCT_RECORDS = 10_000
 PARTITIONS = 2  # `read_kafka` runs one task per partition.
 # The fields resemble those of the demo's flights.
