@@ -47,6 +47,8 @@ OUTCOME_WEIGHTS: dict[Outcome, int] = {"accept": 90, "release": 8, "reject": 2}
 # A worker always releases one in this many values, so that they reach the delivery limit.
 FAILING_INTERVAL = 53
 MAX_BATCH_RECORDS = 20
+# The final worker takes larger batches, because a long run can leave a large backlog.
+FINAL_BATCH_RECORDS = 500
 MAX_WORK_S = 0.02
 # A slow task takes between half and one and a half times the lock duration. A worker starts one at this mean interval.
 MEAN_SLOW_TASK_INTERVAL_S = 6.0
@@ -244,8 +246,9 @@ class ShareWorker(Worker):
 
     def _work(self) -> bool:
         self._history.add("receive")
+        count = FINAL_BATCH_RECORDS if self._final else self._random.randint(1, MAX_BATCH_RECORDS)
         try:
-            messages = self._consumer.consume(self._random.randint(1, MAX_BATCH_RECORDS), POLL_TIMEOUT_S)
+            messages = self._consumer.consume(count, POLL_TIMEOUT_S)
         except RayQueueError as error:
             self._record_error("receive-failed", error)
             return False

@@ -39,8 +39,6 @@ WORKLOADS: dict[str, type[Workload]] = {
     "transaction": TransactionWorkload,
     "tiering": TieringWorkload,
 }
-# With these settings, the topics that hold the state of the coordinators are compacted continuously.
-COORDINATOR_TOPIC_CONFIG = {"segment.bytes": 4096, "min.cleanable.dirty.ratio": 0.01}
 START_TIMEOUT_S = 120.0
 ADMIN_TIMEOUT_MS = 2_000
 RECOVERY_TIMEOUT_S = 90.0
@@ -120,9 +118,10 @@ def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_
 def _wait_for_clients(context: FaultContext) -> None:
     """Enables frequent compaction of the coordinators' state, and waits until the clients are working."""
     workload, admin = context.workload, context.admin
+    config = {"segment.bytes": workload.coordinator_segment_bytes, "min.cleanable.dirty.ratio": 0.01}
 
     def configure(topic: str) -> bool:
-        admin.alter_topic_config(topic, COORDINATOR_TOPIC_CONFIG)
+        admin.alter_topic_config(topic, config)
         return True
 
     for topic in INTERNAL_TOPICS & {workload.coordinator_topic, *workload.topics}:

@@ -88,6 +88,8 @@ class Workload(ABC):
         client_libraries: The values of `Settings.clients` that the workload supports.
         needs_store: Whether the cluster must have an object store.
         coordinator_topic: The internal topic that holds the state of the groups. Its leaders are their coordinators.
+        coordinator_segment_bytes: The segment size of the internal topics. It should give a segment every few seconds.
+            Compaction then runs continuously, and still keeps up.
         topic: The topic whose leaders, followers and files are the targets of faults.
         clients: The latest process in each role.
     """
@@ -97,6 +99,7 @@ class Workload(ABC):
     client_libraries: ClassVar[tuple[str, ...]] = ("native",)
     needs_store: ClassVar[bool] = False
     coordinator_topic: ClassVar[str]
+    coordinator_segment_bytes: ClassVar[int] = 64 << 10
     topic = "chaos"
 
     def __init__(self, settings: Settings, directory: Path, bootstrap_servers: str, store: S3Server | None) -> None:
