@@ -176,9 +176,10 @@ class Workload(ABC):
         ]
         environment = {**os.environ, **python_environment()}
         with (self.directory / f"{name}.err").open("wb") as errors:
-            # In its own session, the client does not receive Ctrl-C from the terminal. The run stops it instead.
+            # In its own process group, the client does not receive Ctrl-C from the terminal. The run stops it instead.
+            # Linux can divide the CPU among sessions, so a new session would get as much as the whole cluster.
             process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stderr=errors, cwd=ROOT, env=environment, start_new_session=True
+                command, stdin=subprocess.PIPE, stderr=errors, cwd=ROOT, env=environment, process_group=0
             )
         client = self.clients[role] = Client(name, process)
         return client
