@@ -29,7 +29,6 @@ pytestmark = pytest.mark.compat
 
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "not-a-real-secret", "AWS_REGION": "us-east-1"}
 START_TIMEOUT_S = 120
-CREATE_BUCKETS = "s3.bucket.create -name events\ns3tables.bucket -create -name tables -account admin\n"
 
 
 @pytest.fixture(scope="module")
@@ -49,9 +48,12 @@ def bucket(ports: dict[str, int], tmp_path_factory: pytest.TempPathFactory) -> I
         patch.setenv("WEED_MASTER_VOLUME_GROWTH_COPY_1", "1")  # Each further volume would stall writes for seconds.
         server = subprocess.Popen([program, "mini", *options], stdout=log, stderr=log)
 
-        def has_bucket() -> bool:
+        def administer(command: str) -> None:
             shell = [program, "shell", f"-master=127.0.0.1:{ports['master.port']}"]
-            subprocess.run(shell, input=CREATE_BUCKETS, text=True, stdout=log, stderr=log)
+            subprocess.run(shell, input=f"{command}\n", text=True, stdout=log, stderr=log)
+
+        def has_bucket() -> bool:
+            administer("s3.bucket.create -name events")  # The command fails until the server has started.
             try:
                 # The first large write makes it allocate a volume.
                 open_store("s3://events").create("ready", bytes(1 << 20))
@@ -61,6 +63,7 @@ def bucket(ports: dict[str, int], tmp_path_factory: pytest.TempPathFactory) -> I
 
         try:
             wait_until(has_bucket, START_TIMEOUT_S)
+            administer("s3tables.bucket -create -name tables -account admin")
             yield "s3://events"
         finally:
             server.kill()
