@@ -138,7 +138,7 @@ class Queue:
         """Adds all items, or raises `Full` and adds none. Together, they can have up to 96 MiB."""
         run(self._handle.put(items, False, None))
 
-    # ItemRequest
+    # Taking
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:
         """Removes and returns the oldest item. A consumer that dies or is interrupted while it waits loses nothing.

@@ -9,7 +9,7 @@ the loop serves one lane for `ROUND_S`. The lanes get equal shares of the time:
 
 * Connections whose recent turns were short take turns in the *light* lane, so they never queue behind expensive work.
 * The other connections take turns in the *heavy* lane.
-* Handlers that have computed for `LONG_HANDLER_S` finish one after the other in the *long* lane. ItemRequest turns
+* Handlers that have computed for `LONG_HANDLER_S` finish one after the other in the *long* lane. Taking turns
   would keep the partial results of all of them in memory.
 * Peers that have not authenticated share one lane. The newest is first, so that a backlog does not block a real client.
 

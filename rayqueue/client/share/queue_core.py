@@ -370,7 +370,7 @@ class QueueCore:
         finally:
             self._room_order.release()
 
-    # ItemRequest
+    # Taking
 
     async def acquire(self, wanted: ItemRequest, timeout: float | None) -> bool:
         """Waits at most `timeout` seconds for the items, and returns whether `wanted` has them."""

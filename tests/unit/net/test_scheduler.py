@@ -82,7 +82,7 @@ async def test_light_connection_does_not_queue_behind_heavy_ones(process: Proces
 async def test_long_handlers_finish_one_after_the_other(process: Process) -> None:
     await asyncio.gather(*(process.start(number, 50, LONG_HANDLER_S / 4) for number in range(10)))
     changes = sum(first != second for first, second in zip(process.steps, process.steps[1:], strict=False))
-    assert changes < 100  # ItemRequest turns to the end would give 499.
+    assert changes < 100  # Taking turns to the end would give 499.
 
 
 @on_both_loops
