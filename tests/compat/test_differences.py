@@ -20,10 +20,13 @@ pytestmark = pytest.mark.compat
 ACCEPTED = "rayqueue serves a request that Kafka rejects."
 EMPTY_GROUP = "A group without members and offsets is removed immediately, and its former members can rejoin."
 ID_LENGTH = "A group id has at most 249 characters."
+SEQUENCE_GAP = "A batch that leaves a gap in the sequence numbers first gets a retriable error."
 # The probes whose responses differ. `docs/reference/kafka-protocol.md` describes each reason.
 DIFFERENCES = {
     "produce: base offset": ACCEPTED,
-    "produce: first sequence is not 0": "Such a batch of an unknown producer is accepted only when it is retried.",
+    "produce: first sequence is not 0": SEQUENCE_GAP,
+    "produce: sequence gap": SEQUENCE_GAP,
+    "produce: new epoch": SEQUENCE_GAP,
     "fetch: diverged log": "Only Kafka's followers send the last fetched epoch, so it is ignored.",
     "log: largest timestamp in an old version": ACCEPTED,
     "log: offsets of a repeated partition": ACCEPTED,

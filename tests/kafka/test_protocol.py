@@ -131,9 +131,9 @@ def test_duplicate_batch_is_acknowledged_and_a_gap_is_rejected(env):
     producer_id = connection.call(apis.INIT_PRODUCER_ID, {})["producer_id"]
     results = [
         connection.produce(topic, build_batch([b"a", b"b"], producer=(producer_id, 0, sequence)))
-        for sequence in (0, 2, 0, 6)
+        for sequence in (0, 2, 0, 6, 6)
     ]
-    expected = [(0, 0), (0, 2), (0, 0), (errors.OutOfOrderSequence.code, -1)]
+    expected = [(0, 0), (0, 2), (0, 0), (errors.NotLeaderOrFollower.code, -1), (errors.OutOfOrderSequence.code, -1)]
     assert [(result["error_code"], result["base_offset"]) for result in results] == expected
 
 

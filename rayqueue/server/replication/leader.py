@@ -256,8 +256,9 @@ class Leader:
                 f"Partition {self._partition} has leader epoch {self.epoch}, not {batch.leader_epoch}."
             )
         is_new_producer = batch.producer_id != NO_PRODUCER and batch.producer_id not in producers.entries
-        if is_new_producer and batch.is_pipelined:
-            producers.check_first(batch.producer_id, batch.base_sequence)
+        # A gap cannot cause duplicates for a transactional producer, because it aborts its transaction.
+        if batch.is_pipelined and (is_new_producer or not batch.transactional_id):
+            producers.check_pipelined(batch.producer_id, batch.producer_epoch, batch.base_sequence)
         if request.acks == ACKS_ALL and len(self.tracker.isr) < self._partition.config.min_insync_replicas:
             raise NotEnoughReplicas(self._describe_small_isr())
         if is_new_producer:

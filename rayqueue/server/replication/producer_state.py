@@ -25,7 +25,7 @@ from rayqueue.server.replication.producer_quota import Origin, ProducerQuota
 from rayqueue.server.replication.transaction_index import TransactionIndex, TransactionSnapshot
 
 RETAINED_BATCHES = 5  # An idempotent producer has at most this many batches in flight.
-MAX_DEFERRED_BATCHES = 1_000
+MAX_DEFERRED_PRODUCERS = 1_000
 # A producer that has been idle for this time can lose its place to a new one. By then, every client with its default
 # delivery timeout has stopped retrying.
 MIN_IDLE_MS = 300_000
@@ -95,24 +95,37 @@ class ProducerStateManager:
             raise CorruptRecord(f"Failed to decode a producer snapshot: {error}") from error
         self.entries = _in_order(stored.entries)
         self.transactions = TransactionIndex(stored.transactions)
-        self._deferred: list[tuple[int, int]] = []  # The producer ids and sequences that `check_first` has rejected.
+        self._deferred: dict[int, list[int]] = {}  # By producer id, the sequences that `check_pipelined` has rejected.
         self._quota = ProducerQuota()
 
-    def check_first(self, producer_id: int, base_sequence: int) -> None:
-        """Keeps a batch of an unknown producer from overtaking one that has failed or has gone to another leader.
+    def check_pipelined(self, producer_id: int, producer_epoch: int, base_sequence: int) -> None:
+        """Keeps a Kafka client's batch from overtaking one that has failed or has gone to another leader.
 
-        A sequence number above 0 can also mean that the producer has expired. A retry distinguishes the two cases,
+        Such a batch leaves a gap in the sequence numbers. `check` would accept it from an unknown producer, and would
+        otherwise raise `OutOfOrderSequence`. After that error, librdkafka sends all unacknowledged batches under a new
+        epoch, which duplicates those that are already in a log.
+
+        A gap can also be permanent, for example if the producer has expired. A retry distinguishes the two cases,
         because a Kafka client retries its oldest unacknowledged batch first. So such a batch is rejected once.
 
         Raises:
             NotLeaderOrFollower: The client must send the batch again. Every client retries after this error.
         """
-        if base_sequence == 0 or (producer_id, base_sequence) in self._deferred:
-            # This batch can still fail, so the batches behind it must be rejected again.
-            self._deferred = [batch for batch in self._deferred if batch[0] != producer_id]
+        entry = self.entries.get(producer_id)
+        if entry is None or producer_epoch > entry.producer_epoch:
+            leaves_gap = base_sequence != 0
+        else:
+            distance = (base_sequence - entry.next_sequence) % SEQUENCE_MODULUS
+            leaves_gap = producer_epoch == entry.producer_epoch and 0 < distance < SEQUENCE_MODULUS // 2
+        # A batch that passes can still fail, so the batches behind it must be rejected again.
+        deferred = self._deferred.pop(producer_id, [])
+        if not leaves_gap or base_sequence in deferred:
             return
-        self._deferred = [*self._deferred[-MAX_DEFERRED_BATCHES:], (producer_id, base_sequence)]
-        raise NotLeaderOrFollower(f"The leader has no earlier batch of producer {producer_id}. Send the batch again.")
+        if len(self._deferred) >= MAX_DEFERRED_PRODUCERS:
+            del self._deferred[next(iter(self._deferred))]
+        # The oldest batches remain, because they are retried first.
+        self._deferred[producer_id] = [*deferred[:RETAINED_BATCHES], base_sequence]
+        raise NotLeaderOrFollower(f"The leader lacks an earlier batch of producer {producer_id}. Send the batch again.")
 
     def admit(self, producer_id: int, origin: Origin, limit: int, wall_ms: int) -> None:
         """Gives a place to an unknown producer, whose first batch must be appended next.
