@@ -181,8 +181,16 @@ class KafkaEnv(Env):
         return self._clients.enter_context(closing(RawKafkaConnection(host, int(port))))
 
     def kafka_metadata(self, *topics: str) -> Message:
+        """Returns the metadata as soon as a node is online."""
+        return wait_until(lambda: self.try_kafka_metadata(*topics), TIMEOUT, "a node")
+
+    def try_kafka_metadata(self, *topics: str) -> Message | None:
+        """Returns the metadata, or None if the server closes the connection because no node is online."""
         with closing(self.connect()) as connection:
-            return connection.call(apis.METADATA, {"topics": [{"name": name} for name in topics]})
+            try:
+                return connection.call(apis.METADATA, {"topics": [{"name": name} for name in topics]})
+            except ConnectionError:
+                return None
 
     def connect_to_leader(self, topic: str, partition: int = 0) -> RawKafkaConnection:
         def leader_node() -> Message | None:

@@ -90,6 +90,14 @@ def test_each_replica_actor_is_a_node_whose_id_survives_a_restart(start_cluster)
     wait_until(lambda: env.kafka_metadata()["brokers"] == before["brokers"], TIMEOUT, "the node to return")
 
 
+def test_metadata_never_has_an_empty_list_of_nodes(start_cluster):
+    env = start_cluster(config={"num.replica.actors": 1})
+    env.cluster.stop_replica(0)
+    wait_until(lambda: env.try_kafka_metadata() is None, TIMEOUT, "the only node to be fenced")
+    env.cluster.start_replica(0)
+    assert len(env.kafka_metadata()["brokers"]) == 1
+
+
 def test_metadata_creates_topics_only_if_the_cluster_and_the_client_allow_it(env, start_cluster):
     def code(env, name, allowed):
         body = {"topics": [{"name": name}], "allow_auto_topic_creation": allowed}

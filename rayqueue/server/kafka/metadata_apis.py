@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, TRANSACTION_STATE_TOPIC, is_topic_name
 from rayqueue.errors import (
+    BrokerNotAvailable,
     GroupCoordinatorNotAvailable,
     InvalidTopic,
     ProtocolError,
@@ -66,7 +67,12 @@ class MetadataApis:
         if request.body.get("include_topic_authorized_operations"):
             async for topic in in_steps([topic for topic in topics if "name" in topic]):
                 topic["topic_authorized_operations"] = authorized_operations(caller, ResourceType.TOPIC, topic["name"])
-        return {**_describe_nodes(self._loader.state, request), **_cluster_operations(request), "topics": topics}
+        nodes = _describe_nodes(self._loader.state, request)
+        if not nodes["brokers"]:
+            # An empty list can make librdkafka drop all addresses, its bootstrap servers included, and never reconnect.
+            # This error closes the connection, so the client retries as it does while a Kafka cluster is down.
+            raise BrokerNotAvailable("No replica actor is online. Run `rayqueue status` to see which ones are down.")
+        return {**nodes, **_cluster_operations(request), "topics": topics}
 
     async def _create_missing(self, names: list[str]) -> dict[str, int]:
         """Creates topics if `auto.create.topics.enable` is set, and returns the error codes of the failures."""
