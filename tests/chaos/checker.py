@@ -53,6 +53,7 @@ class _ValueChecker:
 
     def __init__(self) -> None:
         self.acked: dict[str, Position] = {}
+        self._acked_without_offset: list[str] = []
         self._sent: set[str] = set()
         self._sent_by_producer: dict[str, list[str]] = defaultdict(list)
         self._failures: dict[str, str] = {}  # The error of each value whose send definitely failed.
@@ -68,8 +69,11 @@ class _ValueChecker:
                 assert event.value is not None
                 self._sent.add(event.value)
                 self._sent_by_producer[event.process].append(event.value)
+            case "ack" if event.offset is None:
+                assert event.value is not None
+                self._acked_without_offset.append(event.value)
             case "ack":
-                assert event.value is not None and event.partition is not None and event.offset is not None
+                assert event.value is not None and event.partition is not None
                 self._add_ack(event.value, Position(event.partition, event.offset))
             case "fail":
                 assert event.value is not None
@@ -81,7 +85,19 @@ class _ValueChecker:
             self._final_reads[event.process].update(value for _, _, value in event.records or ())
 
     def anomalies(self) -> list[Anomaly]:
-        return [*self._duplicate_acks, *self._missing_values(), *self._invalid_reads(), *self._reordered_sends()]
+        anomalies = self._locate_acks_without_offset()
+        anomalies += self._duplicate_acks
+        return [*anomalies, *self._missing_values(), *self._invalid_reads(), *self._reordered_sends()]
+
+    def _locate_acks_without_offset(self) -> list[Anomaly]:
+        """Gives each such acknowledgement the position at which its value was read, so that all checks apply to it."""
+        anomalies = []
+        for value in self._acked_without_offset:
+            if value in self._read_positions:
+                self._add_ack(value, min(self._read_positions[value]))
+            else:
+                anomalies.append(Anomaly("unseen", f"{value} was acknowledged, but no consumer read it"))
+        return anomalies
 
     def _add_ack(self, value: str, position: Position) -> None:
         first = self.acked.setdefault(value, position)

@@ -4,7 +4,8 @@ Every event has `time` (the machine's monotonic clock in nanoseconds), `process`
 when the client is restarted) and `event`:
 
     send         value, partition   The value is about to be sent. Without a partition, the producer chooses one.
-    ack          value, partition, offset
+    ack          value, partition,  librdkafka reports no offset if it infers the success of a batch from the
+                 offset             acknowledgement of a later batch.
     fail         value, error       The send definitely failed, so no consumer may read the value.
     unknown      value, error       The outcome of the send is unknown. The value may have been written.
     assign       offsets            The consumer continues from these offsets, which are keyed by partition.

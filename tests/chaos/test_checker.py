@@ -16,7 +16,7 @@ def send(value: str, process: str = "producer-0", partition: int | None = None) 
     return Event(0, process, "send", value=value, partition=partition)
 
 
-def ack(value: str, partition: int, offset: int, process: str = "producer-0") -> Event:
+def ack(value: str, partition: int, offset: int | None, process: str = "producer-0") -> Event:
     return Event(0, process, "ack", value=value, partition=partition, offset=offset)
 
 
@@ -119,6 +119,7 @@ VALID_HISTORIES = {
     "all values are acknowledged and read": [*SENT, *READ, *final_read(A, B, C)],
     "an empty history": [],
     "acknowledgements arrive out of order": [*SENT[:3], *reversed(SENT[3:]), *READ, *final_read(A, B, C)],
+    "an acknowledgement has no offset": [*SENT[:3], ack("a", 0, None), *SENT[4:], *READ, *final_read(A, B, C)],
     "a consumer rewinds": [*SENT, *READ, assign(p0=0), read(A, B), *final_read(A, B, C)],
     "a consumer without a start offset starts anywhere": [
         *SENT,
@@ -175,6 +176,8 @@ INVALID_HISTORIES = {
         ],
         "a final read is empty": [*SENT, *READ, *final_read(A, B, C), assign("final-1", p0=0, p1=0)],
         "there is no final read": [*SENT, *READ],
+        "a value without an offset is never read": [*SENT, send("d"), ack("d", 1, None), *final_read(A, B, C)],
+        "a value without an offset is lost later": [send("a"), ack("a", 0, None), assign(), read(A), *final_read()],
     },
     "vanished": {
         "an unacknowledged value was read and then lost": [

@@ -58,7 +58,7 @@ def lose_node_and_disk(context: FaultContext) -> Outcome:
 
 def lose_ray(context: FaultContext) -> Outcome:
     """Kills all Ray nodes and the GCS, and then restarts Ray and rayqueue on the same directories."""
-    old_servers = context.cluster.bootstrap_servers
+    old_servers = rayqueue.connect(CLUSTER_NAME).bootstrap_servers  # An earlier fault may have replaced a broker.
     pids = context.cluster.kill_ray()
     pause(DOWNTIME_S)
     context.cluster.start()
