@@ -24,6 +24,7 @@ from rayqueue.errors import (
     CorruptRecord,
     NotLeaderOrFollower,
     OffsetOutOfRange,
+    ProtocolError,
     RayQueueError,
     StorageError,
     UnknownSchemaVersion,
@@ -170,8 +171,9 @@ class Follower:
             self._fetch_failing_since_s = now_s
         message = f"Failed to replicate from broker {self._partition.record.leader}: {error}"
         if message != self._fetch_error:
-            # The leader may learn of a new topic later than this replica, and of a deleted one earlier.
-            is_expected = error.retriable or isinstance(error, UnknownTopicOrPartition)
+            # The leader may learn of a new topic later than this replica, and of a deleted one earlier. Its retention
+            # may also delete the records that this replica is about to copy.
+            is_expected = error.retriable or isinstance(error, (UnknownTopicOrPartition, OffsetOutOfRange))
             logger.log(logging.DEBUG if is_expected else logging.ERROR, "Partition %s: %s", self, message)
         self._fetch_error = message
         # Many partitions share a full disk, and at the usual pace their retries would keep the leaders busy.
@@ -203,7 +205,7 @@ class Follower:
                 return
             try:
                 self._append_replicated(log, batches)
-            except (StorageError, OffsetOutOfRange) as error:
+            except (StorageError, ProtocolError) as error:
                 if isinstance(error, StorageError) and not log.failed:
                     self._adopt_watermarks(log, part)  # They allow a follower with a full disk to delete records.
                 self._write_failed(log, error)
@@ -233,7 +235,7 @@ class Follower:
         for batch in batches:
             header = batch.header
             if header.base_offset != offset or not epoch <= header.leader_epoch <= self.epoch:
-                raise OffsetOutOfRange(
+                raise ProtocolError(
                     f"The batch at offset {header.base_offset} with epoch {header.leader_epoch} does not continue the "
                     f"log, which ends at offset {offset} with epoch {epoch}."
                 )
@@ -282,7 +284,7 @@ class Follower:
         elif divergence.epoch == NO_EPOCH:
             self._rewrite_log(partial(self._reset, log, offset, divergence.producers))
         elif not 0 <= offset < log.end_offset:
-            self.fetch_failed(OffsetOutOfRange(f"The leader reported a divergence at {offset}, outside of this log."))
+            self.fetch_failed(ProtocolError(f"The leader reported a divergence at {offset}, outside of this log."))
         elif offset >= log.start_offset:
             self._rewrite_log(partial(self._truncate, log, offset))
         else:
