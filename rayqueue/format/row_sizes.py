@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.format.column_types import is_text_or_bytes, value_offsets
+from rayqueue.format.column_types import is_text_or_bytes, offset_width, value_offsets
 
 Sizes = npt.NDArray[np.float64]
 # Returns the size of one value of a type, without the bytes of a string and without nested values.
@@ -68,6 +68,29 @@ def row_sizes(columns: Sequence[pa.Array], value_size: ValueSize = stored_size, 
     for column in columns:
         add(column, rows)
     return np.diff(ends) + fixed_size
+
+
+def size_bound(array: pa.Array) -> float:
+    """Returns a stored size that no value of a valid array exceeds. This takes much less time than `row_sizes`."""
+    kind = array.type
+    size = stored_size(kind)
+    if pa.types.is_struct(kind):
+        return sum(size_bound(array.field(index)) for index in range(kind.num_fields))
+    if pa.types.is_fixed_size_list(kind):
+        return int(kind.list_size) * size_bound(array.values)
+    if pa.types.is_nested(kind):
+        length = _max_length(array)
+        return size + length * size_bound(array.values) if length else size
+    return size + _max_length(array) if _has_variable_bytes(kind) else size
+
+
+def _max_length(array: pa.Array) -> int:
+    """Returns the length of the longest list, map, string or binary value, without a copy of the offsets."""
+    if not len(array):
+        return 0
+    width = offset_width(array.type)
+    offsets = np.frombuffer(array.buffers()[1], f"i{width}", len(array) + 1, array.offset * width)
+    return 0 if offsets[0] == offsets[-1] else int((offsets[1:] - offsets[:-1]).max())
 
 
 def _has_variable_bytes(kind: pa.DataType) -> bool:
