@@ -32,8 +32,7 @@ _PACKAGE = Path(__file__).parent
 _DOCS = _PACKAGE.parent / "docs"
 _PAGES = (_DOCS / "performance.md", _DOCS / "development" / "benchmarks.md")
 _CHART = _DOCS / "images" / "benchmark.png"
-# Where several of these files have a metric, the chart shows the figure from the last one.
-_CHARTED_RESULTS = ("published.json", "published-0.2.json")
+_CHARTED_RESULTS = _PACKAGE / "results" / "published.json"
 _TABLE = re.compile(r"(<!-- report: (.+?) -->\n).*?(<!-- end of report -->)", re.DOTALL)
 _RESULTS_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
 _baseline_option = click.option("--baseline", type=_RESULTS_FILE, help="Add a column that compares with these results.")
@@ -104,7 +103,7 @@ def run(
 ) -> None:
     """Run the workloads with the given NAMES, or all of them, and print the report.
 
-    A name may be a pattern, such as 'latency-*'. A full run takes about 25 minutes. If a workload fails, the run
+    A name may be a pattern, such as 'latency-*'. A full run takes about 40 minutes. If a workload fails, the run
     continues and exits with status 1. A missed target does not affect the exit status.
     """
     selected = _select(names)
@@ -173,9 +172,7 @@ def publish() -> None:
     with contextlib.chdir(_PACKAGE / "results"):
         for page in _PAGES:
             page.write_text(_TABLE.sub(replace, page.read_text()))
-        runs = [Results.load(Path(name)) for name in _CHARTED_RESULTS]
-    figures = {key: figure for run in runs for key, figure in run.figures.items()}
-    _draw_chart(Results(runs[0].environment | runs[-1].environment, figures), (), _CHART)
+    _draw_chart(Results.load(_CHARTED_RESULTS), (), _CHART)
     click.echo(f"Updated {', '.join(path.name for path in (*_PAGES, _CHART))}. Check the text that quotes figures.")
 
 
