@@ -18,6 +18,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import InvalidGroup, NotGroupCoordinator, ProtocolError, RayQueueError
 from rayqueue.net.framing import Buffer
+from rayqueue.net.scheduler import CONCURRENT_CALLS
 from rayqueue.net.server import ServerConnection
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol import kafka_groups, share, transactions
@@ -86,6 +87,7 @@ class GroupCoordinator(BrokerActor):
         self._shares = CoordinatorRuntime(self, SHARE_STATE_TOPIC, ShareCoordinatorShard)
         cluster, peers = ClusterService(self), PeerConnections(self)
         self._persister = ShardClient(self, cluster, peers, SHARE_STATE_TOPIC)
+        self._describe_slots = asyncio.Semaphore(CONCURRENT_CALLS)
         self._transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
         markers = MarkerSender(self.metadata, peers, ShardClient(self, cluster, peers, GROUPS_TOPIC))
         self._transactions = TransactionService(self, markers, cluster.new_producer_id)
@@ -224,7 +226,9 @@ class GroupCoordinator(BrokerActor):
         return self._groups.shard_for(request.group_id).call(heartbeat)
 
     async def _describe_share_offsets(self, request: share.ShareStateRequest) -> share.ShareGroupState:
-        return await self._persister.call(share.READ_SHARE_STATE, request)
+        # The memory account does not see a decoded response that waits for its turn, so only a few may exist.
+        async with self._describe_slots:
+            return await self._persister.call(share.READ_SHARE_STATE, request)
 
     async def _alter_share_offsets(self, request: share.AlterShareOffsetsRequest) -> Empty:
         """Changes the progress of a share group, once the group's shard has confirmed that it has no members."""

@@ -707,26 +707,27 @@ class ServerConnection(FramedConnection):
 
         A `RayQueueError` that the action raises closes the connection.
         """
-
-        def take_turn() -> None:
-            if self.closed:
-                return
-            if size and not self.charges.may_use(size):
-                self.charges.wait_to_read(size, partial(self.scheduler.submit, self.share, take_turn))
-                return
-            try:
-                action()
-                self.resume_reading()
-                if self._unparsed and not self._pauses:
-                    self.buffer_updated(0)
-            except RayQueueError as error:
-                self.frame_rejected(error)
-            except Exception:
-                log.exception("Failed to handle a request of %r", self)
-                self.close()
-
         self.pause_reading()
-        self.scheduler.submit(self.share, take_turn)
+        self.scheduler.submit(self.share, partial(self._take_turn, size, action))
+
+    def _take_turn(self, size: int, action: Callable[[], None]) -> None:
+        # A closure that repeats itself would be a reference cycle. It would keep the frame until a garbage collection.
+        if self.closed:
+            return
+        if size and not self.charges.may_use(size):
+            retry = partial(self._take_turn, size, action)
+            self.charges.wait_to_read(size, partial(self.scheduler.submit, self.share, retry))
+            return
+        try:
+            action()
+            self.resume_reading()
+            if self._unparsed and not self._pauses:
+                self.buffer_updated(0)
+        except RayQueueError as error:
+            self.frame_rejected(error)
+        except Exception:
+            log.exception("Failed to handle a request of %r", self)
+            self.close()
 
     def _postpone_frame(self, frame: memoryview, copy: bool) -> None:
         """Handles a frame when the connection's quotas allow it, its memory is available, and it has its turn.
@@ -734,36 +735,33 @@ class ServerConnection(FramedConnection):
         A client that disconnects has abandoned the requests that have a response, so they are discarded if they are
         throttled. It regards its one-way requests as complete, so they keep waiting.
         """
-        kept = memoryview(frame.tobytes()) if copy else frame
-
-        def release() -> None:
-            self._postponed_bytes = 0
-            if not self.closed:
-                self.charges.set_arriving(self._buffered_bytes)
-
-        def handle() -> None:
-            self._postponed_bytes, self._is_admitted = 0, True
-            self.frame_received(kept, False)
-            self._is_admitted = False
-            release()
-
         self._postponed_bytes = len(frame)
         self.charges.set_arriving(self._buffered_bytes + len(frame) if copy else len(frame))
-
-        def wait_for_quotas() -> None:
-            if self.closed:
-                return
-            if not (delay_s := self._frame_delay_s(kept)):
-                self.postpone(len(kept) * DECODED_SIZE_FACTOR, handle)
-                self.resume_reading()
-            elif self._has_disconnected() and not self._is_one_way(kept):
-                self.postpone(0, release)
-                self.resume_reading()
-            else:
-                asyncio.get_running_loop().call_later(min(delay_s, QUOTA_CHECK_INTERVAL_S), wait_for_quotas)
-
         self.pause_reading()
-        wait_for_quotas()
+        self._wait_for_quotas(memoryview(frame.tobytes()) if copy else frame)
+
+    def _wait_for_quotas(self, frame: memoryview) -> None:
+        if self.closed:
+            return
+        if not (delay_s := self._frame_delay_s(frame)):
+            self.postpone(len(frame) * DECODED_SIZE_FACTOR, partial(self._handle_postponed_frame, frame))
+            self.resume_reading()
+        elif self._has_disconnected() and not self._is_one_way(frame):
+            self.postpone(0, self._release_postponed_frame)
+            self.resume_reading()
+        else:
+            asyncio.get_running_loop().call_later(min(delay_s, QUOTA_CHECK_INTERVAL_S), self._wait_for_quotas, frame)
+
+    def _handle_postponed_frame(self, frame: memoryview) -> None:
+        self._postponed_bytes, self._is_admitted = 0, True
+        self.frame_received(frame, False)
+        self._is_admitted = False
+        self._release_postponed_frame()
+
+    def _release_postponed_frame(self) -> None:
+        self._postponed_bytes = 0
+        if not self.closed:
+            self.charges.set_arriving(self._buffered_bytes)
 
     def _is_one_way(self, frame: memoryview) -> bool:
         """Returns whether a request gets no response, like a produce request with `acks=0`."""

@@ -220,7 +220,8 @@ _SMALL_BATCH = build_batch([b"v"], timestamp=-1)
 
 def _largest(build: Callable[[int], Encoded], limit: int) -> bytes:
     """Returns the frame for about the largest argument up to `limit` that gives a legal request."""
-    first, growth = build(1), (build(11).fill - build(1).fill) / 10
+    first, step = build(1), min(10, limit - 1)
+    growth = step and (build(1 + step).fill - first.fill) / step
     if growth <= 0:
         return first.frame
     size = min(limit, 1 + int((1 - first.fill) / growth))

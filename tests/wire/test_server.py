@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import socket
 import ssl
 import struct
 import threading
+import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import wraps
@@ -19,7 +21,7 @@ import trustme
 import uvloop
 
 from rayqueue import errors
-from rayqueue.net import admission, memory
+from rayqueue.net import admission, memory, scheduler
 from rayqueue.net import server as server_module
 from rayqueue.net.connection import Connector
 from rayqueue.net.scheduler import Share
@@ -295,6 +297,25 @@ async def test_declared_size_of_a_frame_takes_no_memory(run):
         async with raw_client(server) as other:
             assert len((await other.call(frame(ECHO_BUFFERS.key, [], bytes(1 << 20))))[2]) == 1 << 20
         assert not server.memory.evictions
+
+
+@on_both_loops
+async def test_requests_that_waited_for_a_turn_are_freed_without_a_garbage_collection(run, monkeypatch):
+    monkeypatch.setattr(scheduler, "ROUND_S", 1e-9)  # One frame now ends a round or a turn, so the next one waits.
+    monkeypatch.setattr(scheduler, "TURN_S", 1e-9)
+    requests = frame(ECHO.key, b"", bytes(10_000)) * 10
+    async with serving() as server, raw_client(server) as client:
+        gc.disable()
+        tracemalloc.start()
+        try:
+            for _ in range(50):
+                client.writer.write(requests)
+                assert [(await client.receive())[0] for _ in range(10)] == [0] * 10
+            retained_bytes, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+            gc.enable()
+    assert retained_bytes < 10 * len(requests)
 
 
 @pytest.mark.parametrize("uses_tls", [False, True])
