@@ -108,6 +108,10 @@ class FramedConnection(asyncio.BufferedProtocol, ABC):
         """Returns the memory to allocate for a large frame of which `received` bytes have arrived, or 0 to wait."""
         return size
 
+    def allocate_frame(self, capacity: int) -> Buffer:
+        """Returns the memory for the large frame that is arriving. It replaces any smaller memory of that frame."""
+        return self._allocate(capacity)
+
     def input_buffered(self, size: int, nbytes: int) -> None:
         """Called after a read of `nbytes` that did not consist of whole frames. `size` bytes have not been handled."""
 
@@ -158,7 +162,7 @@ class FramedConnection(asyncio.BufferedProtocol, ABC):
             self.input_buffered(len(self._unparsed), nbytes)
 
     def _move_large_frame(self, received: memoryview, capacity: int) -> None:
-        self._large_frame = memoryview(self._allocate(capacity)).cast("B")
+        self._large_frame = memoryview(self.allocate_frame(capacity)).cast("B")
         self._large_frame[: len(received)] = received
         self._large_frame_filled = len(received)
 

@@ -44,6 +44,7 @@ class MemoryAccount:
     Attributes:
         limit_bytes: The budget for both directions together.
         arriving_bytes: The size of the requests that have not reached a handler.
+        reserved_bytes: The capacity of the incomplete frames that may use a memory pool.
         held_bytes: The size of the requests that handlers are using.
         response_bytes: The size of the responses that are being read or sent.
         unsent_bytes: The part of `response_bytes` that waits for the peers.
@@ -58,6 +59,7 @@ class MemoryAccount:
     def __init__(self, limit_bytes: int) -> None:
         self.limit_bytes = limit_bytes
         self.arriving_bytes = 0
+        self.reserved_bytes = 0
         self.held_bytes = 0
         self.response_bytes = 0
         self.unsent_bytes = 0
@@ -167,6 +169,7 @@ class Charges:
         self.connection = connection
         self.is_paused = False
         self._arriving = 0
+        self._reserved = 0
         self._held = 0
         self._unsent = 0
         self._sending = _Progress()
@@ -181,6 +184,24 @@ class Charges:
         self.account.arriving_bytes += size - self._arriving
         self._arriving = size
         self._update()
+
+    def reserve_frame(self, capacity: int) -> bool:
+        """Returns whether the arriving frame may take `capacity` bytes from a pool, instead of what it has now.
+
+        Memory from a pool is resident before the bytes arrive, because the pool reuses pages and asks for huge pages.
+        Such frames together must therefore fit into the budget. Further frames need memory that is allocated lazily.
+        """
+        self.release_frame()
+        if 2 * (self.account.reserved_bytes + capacity) > self.account.limit_bytes:
+            return False
+        self._reserved = capacity
+        self.account.reserved_bytes += capacity
+        return True
+
+    def release_frame(self) -> None:
+        """Undoes `reserve_frame`."""
+        self.account.reserved_bytes -= self._reserved
+        self._reserved = 0
 
     def hold(self, size: int) -> None:
         """Charges memory that a handler uses for a request."""
@@ -247,6 +268,7 @@ class Charges:
         """Releases the bytes of the transport. Handlers release theirs when they finish."""
         self.account.waiting_to_read.pop(self, None)
         self.set_arriving(0)
+        self.release_frame()
         self.all_sent()
         self.request_dispatched()
 

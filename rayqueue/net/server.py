@@ -124,7 +124,7 @@ class Server:
         max_request_bytes: The size of the largest request that a client may send.
         max_in_flight: The number of unanswered requests at which the server stops reading from a client.
         queued_max_bytes: The limit for `memory`.
-        allocate: Allocates the memory for large requests. It should not write to that memory.
+        allocate: Allocates the memory for large requests, for example from a pool. See `Charges.reserve_frame`.
         scheduler: Replaces the scheduler that uses the real clocks.
 
     Attributes:
@@ -667,6 +667,11 @@ class ServerConnection(FramedConnection):
             size = -(-size // FRAME_GROWTH_FACTOR)
         return size
 
+    def allocate_frame(self, capacity: int) -> Buffer:
+        if self.principal is Principal.MEMBER or self.charges.reserve_frame(capacity):
+            return super().allocate_frame(capacity)
+        return allocate_lazily(capacity)
+
     def get_buffer(self, sizehint: int) -> memoryview:
         if self._large_frame is None:
             return self._shared_buffer
@@ -683,6 +688,8 @@ class ServerConnection(FramedConnection):
             return
         self._buffered_bytes = size
         self.charges.set_arriving(size + self._postponed_bytes)
+        if self._large_frame is None:
+            self.charges.release_frame()
         needed = 0 if self._large_frame is None else self._large_frame_size
         if not self._pauses and nbytes and (self.scheduler.remaining_s <= 0 or not self.charges.may_use(needed)):
             self.postpone(needed, partial(self._pay_for_next_read, nbytes))

@@ -300,6 +300,24 @@ async def test_declared_size_of_a_frame_takes_no_memory(run):
 
 
 @on_both_loops
+async def test_incomplete_frames_take_no_more_than_their_budget_from_the_pool(run):
+    allocated, limit, request = [], 16 << 20, frame(ECHO_BUFFERS.key, [], bytes(1_000_000))
+    options = {"queued_max_bytes": limit, "allocate": lambda size: allocated.append(size) or bytearray(size)}
+    async with serving(**options) as server, AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(raw_client(server)) for _ in range(40)]
+        for client in clients:
+            client.writer.write(request[:100_000])
+        await wait_for(lambda: server.memory.arriving_bytes == 40 * 100_000)
+        assert limit // 4 < sum(allocated) <= limit // 2
+
+        for client in clients[:4]:  # The frames in the pool end by a disconnection or by their completion.
+            client.writer.close()
+        for client in clients[4:]:
+            assert len((await client.call(request[100_000:]))[2]) == 1_000_000
+        await wait_for(lambda: not server.memory.reserved_bytes)
+
+
+@on_both_loops
 async def test_requests_that_waited_for_a_turn_are_freed_without_a_garbage_collection(run, monkeypatch):
     monkeypatch.setattr(scheduler, "ROUND_S", 1e-9)  # One frame now ends a round or a turn, so the next one waits.
     monkeypatch.setattr(scheduler, "TURN_S", 1e-9)
