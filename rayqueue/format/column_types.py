@@ -450,10 +450,15 @@ def value_offsets(array: pa.Array) -> Int64Array:
     """
     if pa.types.is_fixed_size_list(array.type):
         return np.arange(array.offset, array.offset + len(array) + 1, dtype=np.int64) * int(array.type.list_size)
+    return stored_offsets(array).astype(np.int64)
+
+
+def stored_offsets(array: pa.Array) -> npt.NDArray[np.signedinteger[Any]]:
+    """Returns `value_offsets` as a view of the array's buffer, with 32 or 64 bits. The type must have offsets."""
     if not len(array):
         return np.zeros(1, np.int64)
-    dtype = np.dtype(f"i{offset_width(array.type)}")
-    return np.frombuffer(array.buffers()[1], dtype, len(array) + 1, array.offset * dtype.itemsize).astype(np.int64)
+    width = offset_width(array.type)
+    return np.frombuffer(array.buffers()[1], f"i{width}", len(array) + 1, array.offset * width)
 
 
 def list_lengths(array: pa.Array) -> Int64Array:

@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.format.column_types import is_text_or_bytes, offset_width, value_offsets
+from rayqueue.format.column_types import is_text_or_bytes, stored_offsets, value_offsets
 
 Sizes = npt.NDArray[np.float64]
 # Returns the size of one value of a type, without the bytes of a string and without nested values.
@@ -85,11 +85,8 @@ def size_bound(array: pa.Array) -> float:
 
 
 def _max_length(array: pa.Array) -> int:
-    """Returns the length of the longest list, map, string or binary value, without a copy of the offsets."""
-    if not len(array):
-        return 0
-    width = offset_width(array.type)
-    offsets = np.frombuffer(array.buffers()[1], f"i{width}", len(array) + 1, array.offset * width)
+    """Returns the length of the longest list, map, string or binary value."""
+    offsets = stored_offsets(array)
     return 0 if offsets[0] == offsets[-1] else int((offsets[1:] - offsets[:-1]).max())
 
 

@@ -18,8 +18,8 @@ import pyarrow as pa
 from rayqueue.client.arguments import epoch_ms
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.format.batches import serialize_batch
-from rayqueue.format.column_types import value_offsets
 from rayqueue.format.ipc import wire_crc_of
+from rayqueue.format.row_sizes import row_sizes
 from rayqueue.format.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
 
@@ -208,10 +208,10 @@ def record_too_large(record: str, size: int, limit: int, topic: str) -> RecordTo
 
 
 def check_row_sizes(batch: pa.RecordBatch, limit: int, topic: str) -> None:
-    """Raises `RecordTooLarge` if a row of the batch has more than `limit` bytes."""
-    if batch.num_rows == 0 or _fits(batch, limit - RECORD_OVERHEAD):
+    """Raises `RecordTooLarge` if a row of the batch has more than `limit` bytes, as the leader counts them."""
+    if batch.num_rows == 0 or _fits(batch, limit):
         return
-    sizes = row_sizes(batch)
+    sizes = row_sizes(batch.columns)
     row = int(sizes.argmax())
     if sizes[row] > limit:
         raise record_too_large(f"row {row} of the table", int(sizes[row]), limit, topic)
@@ -239,31 +239,6 @@ def split_by_size(batch: pa.RecordBatch, limit: int) -> Iterator[pa.RecordBatch]
 def _fits(batch: pa.RecordBatch, limit: int) -> bool:
     # The size of the whole buffers is an upper bound that is much faster to compute than `nbytes`.
     return bool(batch.get_total_buffer_size() <= limit or batch.nbytes <= limit)
-
-
-def row_sizes(batch: pa.RecordBatch) -> npt.NDArray[np.int64]:
-    """Returns the size of each row in bytes, including `RECORD_OVERHEAD`."""
-    sizes = np.full(batch.num_rows, RECORD_OVERHEAD, dtype=np.int64)
-    for column in batch.columns:
-        sizes += _value_sizes(column)
-    return sizes
-
-
-def _value_sizes(column: pa.Array) -> npt.NDArray[np.int64]:
-    kind, types, count = column.type, pa.types, len(column)
-    if column.null_count == count:
-        return np.zeros(count, dtype=np.int64)
-    if types.is_string(kind) or types.is_binary(kind) or types.is_large_string(kind) or types.is_large_binary(kind):
-        return np.diff(value_offsets(column))
-    if types.is_list(kind) or types.is_large_list(kind) or types.is_map(kind):
-        offsets = value_offsets(column)
-        if types.is_primitive(column.values.type):  # This avoids a size for each pixel of an image.
-            return np.diff(offsets) * int(column.values.type.bit_width) // 8
-        totals = np.concatenate([[0], np.cumsum(_value_sizes(column.values))]).astype(np.int64)
-        return np.diff(totals[offsets])
-    if types.is_struct(kind):
-        return sum(map(_value_sizes, column.flatten()), np.zeros(count, dtype=np.int64))
-    return np.full(count, math.ceil(column.nbytes / count), dtype=np.int64)
 
 
 # IPC messages

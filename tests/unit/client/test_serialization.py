@@ -10,17 +10,14 @@ import pytest
 
 from rayqueue.client.values.coercion import TableConverter
 from rayqueue.client.values.serialization import (
-    RECORD_OVERHEAD,
     check_row_sizes,
     encode_batch,
     make_serializer,
-    row_sizes,
     split_by_size,
     to_bytes,
 )
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.format.log_schema import UNTYPED_SCHEMA
-from rayqueue.format.schemas import HEADERS_TYPE
 
 
 @pytest.mark.parametrize(
@@ -71,17 +68,10 @@ def test_unknown_serializer_is_rejected() -> None:
         make_serializer("avro", "value")
 
 
-def test_row_sizes_include_nested_values() -> None:
-    batch = pa.record_batch(
-        {
-            "text": ["abc", None],
-            "list": pa.array([[1, 2], []], pa.list_(pa.int32())),
-            "struct": [{"b": b"xx"}, {"b": b"y" * 50}],
-            "map": pa.array([[("k", b"vv")], [("key", None)]], HEADERS_TYPE),
-        }
-    )
-    assert (row_sizes(batch) - RECORD_OVERHEAD).tolist() == [3 + 8 + 2 + 3, 50 + 3]
-    assert (row_sizes(batch.slice(1)) - RECORD_OVERHEAD).tolist() == [50 + 3]
+def test_size_limit_includes_the_offsets_of_nested_values_like_the_leader() -> None:
+    check_row_sizes(pa.record_batch({"words": [[""] * 200] * 2}), 1000, "t")
+    with pytest.raises(RecordTooLarge):
+        check_row_sizes(pa.record_batch({"words": [[""] * 300] * 2}), 1000, "t")
 
 
 def test_size_limit_applies_to_each_row() -> None:
