@@ -308,6 +308,7 @@ class ClientConnection(FramedConnection):
         finally:
             timer.cancel()
             self._calls.pop(correlation_id, None)
+            del future  # Its exception refers to this frame, and that cycle would keep the request.
 
     def subscribe(
         self, api: Api[Request, Response], request: Request, on_response: Callable[[Response, list[Buffer]], None]

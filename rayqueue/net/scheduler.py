@@ -184,7 +184,8 @@ class FairScheduler:
                 try:
                     yield awaited
                 except (Exception, asyncio.CancelledError) as failure:
-                    error = failure
+                    # The failed future refers to this frame, and that cycle would keep the handler's request.
+                    error, awaited = failure, None
 
     def _submit_long(self, step: Step) -> None:
         if self._running is self._long_handlers:

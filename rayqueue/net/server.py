@@ -444,7 +444,7 @@ class Server:
 
 def _to_wire_error(api: Api[Any, Any], error: BaseException) -> RayQueueError:
     if isinstance(error, RayQueueError):
-        return error
+        return error.with_traceback(None)  # The traceback would keep the request in a reference cycle.
     log.error("Failed to handle a %s request", api.name, exc_info=error)
     return RayQueueError(f"The server failed to handle the {api.name} request: {error!r}")
 

@@ -10,8 +10,9 @@ import ssl
 import struct
 import threading
 import tracemalloc
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from functools import wraps
 from typing import Any
 
@@ -334,6 +335,40 @@ async def test_requests_that_waited_for_a_turn_are_freed_without_a_garbage_colle
             tracemalloc.stop()
             gc.enable()
     assert retained_bytes < 10 * len(requests)
+
+
+@pytest.mark.parametrize("catches", [False, True])
+@on_both_loops
+async def test_request_whose_forwarding_fails_is_freed_without_a_garbage_collection(run, catches):
+    class State:
+        """Stands for the memory that a handler uses."""
+
+    states: weakref.WeakSet[State] = weakref.WeakSet()
+
+    def reject(_: Empty) -> Empty:
+        raise errors.GroupNotFound("The group does not exist.")
+
+    async def forward(_: Empty) -> Empty:
+        state = State()
+        states.add(state)
+        with suppress(errors.GroupNotFound) if catches else nullcontext():
+            await peer.call(rejecting, Empty(), TIMEOUT_S)
+        return Empty()
+
+    rejecting, forwarding = Api(20_010, "Reject", Empty, Empty), Api(20_011, "Forward", Empty, Empty)
+    async with serving() as server:
+        server.register(rejecting, reject)
+        server.register(forwarding, forward)
+        peer = await Connector(MEMBER_TOKEN).connect(HOST, server.port, TIMEOUT_S)
+        async with raw_client(server) as client:
+            gc.disable()
+            try:
+                code, _, _ = await client.call(frame(forwarding.key, []))
+                assert code == (0 if catches else errors.GroupNotFound.code)
+                await wait_for(lambda: not states)
+            finally:
+                gc.enable()
+                peer.close()
 
 
 @pytest.mark.parametrize("uses_tls", [False, True])

@@ -66,6 +66,7 @@ class LocalCoordinator:
             raise GroupCoordinatorNotAvailable(f"Failed to reach the group coordinator: {error}") from error
         finally:
             call.cancel()
+            del call  # Its exception refers to this frame, and that cycle would keep the request.
 
     def _leads(self, shard: int) -> bool:
         state = self._actor.metadata.state

@@ -140,6 +140,10 @@ class FetchResult(Generic[T]):
     has_records: bool = False
     size: int = 0
 
+    def add_error(self, key: GroupPartition, error: RayQueueError) -> None:
+        """Records the error of a partition without its traceback, which would keep the records in a reference cycle."""
+        self.errors[key] = error.with_traceback(None)
+
 
 class DelayedShareFetch:
     """Acquires the records of one fetch, now or as soon as a partition has some.
@@ -476,7 +480,7 @@ class SharePartitionManager:
             try:
                 attached.append(self._attach(session, key))
             except RayQueueError as error:
-                result.errors[key] = error
+                result.add_error(key, error)
             if not number % ITEMS_PER_STEP:
                 await asyncio.sleep(0)
         shares, deadline_s = [], self._context.loop.time() + COORDINATOR_WAIT_S
@@ -485,7 +489,7 @@ class SharePartitionManager:
                 can_wait = self._context.loop.time() < deadline_s
                 machine = await share.loaded() if can_wait else share.serving_machine()
             except RayQueueError as error:
-                result.errors[share.key] = error
+                result.add_error(share.key, error)
                 continue
             if params.held is not None and not session.closed and machine.holds_locks(session.member_id):
                 machine.reclaim(session.member_id, params.held.get(share.key, ()))
@@ -541,7 +545,7 @@ class SharePartitionManager:
                         _check_batch_size(result.size, limit)
                         deliveries[share] = []
                 except RayQueueError as error:
-                    result.errors[share.key] = error
+                    result.add_error(share.key, error)
             charges.add_response(result.size - charged)  # A single record can exceed the limit.
             charged = result.size
             if not params.provisional:
@@ -569,7 +573,7 @@ class SharePartitionManager:
             try:
                 await share.store()
             except RayQueueError as error:
-                result.errors[share.key] = error
+                result.add_error(share.key, error)
 
         await (store(shares[0]) if len(shares) == 1 else asyncio.gather(*map(store, shares)))
 
