@@ -9,9 +9,11 @@ the loop serves one lane for `ROUND_S`. The lanes get equal shares of the time:
 
 * Connections whose recent turns were short take turns in the *light* lane, so they never queue behind expensive work.
 * The other connections take turns in the *heavy* lane.
-* Handlers that have computed for `LONG_HANDLER_S` finish one after the other in the *long* lane. Taking turns
-  would keep the partial results of all of them in memory.
+* Handlers that have computed for `LONG_HANDLER_S` leave their connections, and move to the *long* lane.
 * Peers that have not authenticated share one lane. The newest is first, so that a backlog does not block a real client.
+
+The handlers of one connection compute one after the other, and so do those of the long lane. Taking turns would keep
+the partial results of all of them in memory.
 
 All methods must be called on the process's event loop.
 """
@@ -163,9 +165,9 @@ class FairScheduler:
         computed_s, has_yielded = 0.0, False
         while True:
             if self.remaining_s <= 0:
-                is_long = has_yielded and computed_s >= LONG_HANDLER_S
+                owner = self._long_handlers if has_yielded and computed_s >= LONG_HANDLER_S else share
                 try:
-                    yield from _Turn(self._submit_long if is_long else partial(self.submit, share))
+                    yield from _Turn(partial(self._submit_continuation if has_yielded else self.submit, owner))
                 except asyncio.CancelledError as cancellation:
                     error = cancellation
             started_s = self.clock()
@@ -187,11 +189,12 @@ class FairScheduler:
                     # The failed future refers to this frame, and that cycle would keep the handler's request.
                     error, awaited = failure, None
 
-    def _submit_long(self, step: Step) -> None:
-        if self._running is self._long_handlers:
-            self._long_handlers.steps.appendleft(step)  # The handler keeps its place until it finishes or waits.
+    def _submit_continuation(self, share: Share, step: Step) -> None:
+        """Submits the next step of a handler that is computing. It keeps its place until it finishes or waits."""
+        if self._running is share:
+            share.steps.appendleft(step)
         else:
-            self.submit(self._long_handlers, step)
+            self.submit(share, step)
 
     def _enqueue(self, share: Share) -> None:
         if share is self._long_handlers:

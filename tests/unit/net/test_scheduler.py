@@ -86,6 +86,14 @@ async def test_long_handlers_finish_one_after_the_other(process: Process) -> Non
 
 
 @on_both_loops
+async def test_handlers_of_one_connection_compute_one_after_the_other(process: Process) -> None:
+    share = Share(Principal.CLIENT)
+    await asyncio.gather(*(process.start(number, 10, LONG_HANDLER_S / 20, share) for number in range(64)))
+    changes = sum(first != second for first, second in zip(process.steps, process.steps[1:], strict=False))
+    assert changes < 70  # Taking turns would give more than 300.
+
+
+@on_both_loops
 async def test_unauthenticated_peers_share_one_lane_in_which_the_newest_is_first(process: Process) -> None:
     for number in range(1000):
         process.scheduler.submit(Share(), partial(process.work, number, 0.002))
