@@ -13,9 +13,9 @@ import pytest
 from tests.acceptance.support import Env
 
 
-def run_script(script: str, *arguments: object) -> None:
+def run_script(script: str, *arguments: object, soak: int = 1) -> None:
     command = [sys.executable, "-c", script, *map(str, arguments)]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=55)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=55 * soak)
     assert result.returncode == 0, result.stderr
     assert "Traceback" not in result.stderr, result.stderr
 
@@ -90,7 +90,7 @@ def test_interrupts_at_random_times_lose_and_duplicate_no_record(env: Env, mappe
     for partition in (0, 1):
         for _ in range(0, total, 50):
             env.fill(topic, 50, partition)
-    run_script(INTERRUPTS + INTERRUPTED_READS, env.servers, topic, mapped_reads, total)
+    run_script(INTERRUPTS + INTERRUPTED_READS, env.servers, topic, mapped_reads, total, soak=soak)
     assert [offset.committed for offset in env.admin.describe_group(topic).offsets] == [total, total]
 
 
