@@ -17,7 +17,7 @@ from rayqueue.format.batch_header import NO_PRODUCER
 from rayqueue.protocol.controller import AlterSchemaRequest
 from tests.simulation.framework import Nemesis, Result, problem_of
 from tests.simulation.partitions import typed_topic
-from tests.simulation.partitions.broker import TOPIC
+from tests.simulation.partitions.broker import TOPIC, WALL_CLOCK_START_MS
 from tests.simulation.partitions.coordinator import TOPIC_ID
 from tests.simulation.partitions.faults import KINDS, STORE_KINDS, Faults
 from tests.simulation.partitions.world import World
@@ -151,4 +151,6 @@ class Simulation:
         for consumer in world.consumers:
             world.loop.call_soon(consumer.rewind)
         world.run_for(0.5)  # Faults that were scheduled before the healing have happened by now.
+        for broker in world.brokers.values():  # No record expires on a broker whose clock is behind its timestamp.
+            broker.clock.step_wall(max(0, WALL_CLOCK_START_MS - broker.clock.wall_offset_ms))
         world.converge()
