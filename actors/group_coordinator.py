@@ -16,10 +16,9 @@ from rayqueue._internal.clock import boot_ms
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
-from rayqueue.errors import InvalidGroup, NotGroupCoordinator, ProtocolError, RayQueueError
+from rayqueue.errors import BrokerNotAvailable, InvalidGroup, NotGroupCoordinator, ProtocolError, RayQueueError
 from rayqueue.net.framing import Buffer
-from rayqueue.net.scheduler import CONCURRENT_CALLS
-from rayqueue.net.server import ServerConnection
+from rayqueue.net.server import MAX_FORWARDED_WAIT_S, ServerConnection
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol import kafka_groups, share, transactions
 from rayqueue.protocol.api import Empty
@@ -58,6 +57,8 @@ log = logging.getLogger(__name__)
 MAX_MEMBERS_PER_CONNECTION = 1_000
 # A connection is closed if this many assignments are pushed to it while its send buffer is full.
 MAX_UNREAD_PUSHES = 64
+# The memory account does not see a decoded state of a share group that waits for its turn, so only a few may exist.
+MAX_CONCURRENT_DESCRIBES = 32
 
 
 def coordinator_config(config: BrokerConfig, max_message_bytes: int) -> GroupCoordinatorConfig:
@@ -87,7 +88,7 @@ class GroupCoordinator(BrokerActor):
         self._shares = CoordinatorRuntime(self, SHARE_STATE_TOPIC, ShareCoordinatorShard)
         cluster, peers = ClusterService(self), PeerConnections(self)
         self._persister = ShardClient(self, cluster, peers, SHARE_STATE_TOPIC)
-        self._describe_slots = asyncio.Semaphore(CONCURRENT_CALLS)
+        self._describe_slots = asyncio.Semaphore(MAX_CONCURRENT_DESCRIBES)
         self._transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
         markers = MarkerSender(self.metadata, peers, ShardClient(self, cluster, peers, GROUPS_TOPIC))
         self._transactions = TransactionService(self, markers, cluster.new_producer_id)
@@ -226,9 +227,15 @@ class GroupCoordinator(BrokerActor):
         return self._groups.shard_for(request.group_id).call(heartbeat)
 
     async def _describe_share_offsets(self, request: share.ShareStateRequest) -> share.ShareGroupState:
-        # The memory account does not see a decoded response that waits for its turn, so only a few may exist.
-        async with self._describe_slots:
+        try:
+            async with asyncio.timeout(MAX_FORWARDED_WAIT_S):
+                await self._describe_slots.acquire()
+        except TimeoutError:
+            raise BrokerNotAvailable("The group coordinator is overloaded. Retry later.") from None
+        try:
             return await self._persister.call(share.READ_SHARE_STATE, request)
+        finally:
+            self._describe_slots.release()
 
     async def _alter_share_offsets(self, request: share.AlterShareOffsetsRequest) -> Empty:
         """Changes the progress of a share group, once the group's shard has confirmed that it has no members."""

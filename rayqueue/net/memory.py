@@ -6,6 +6,7 @@ that do not read cannot block producers.
 
 * While the requests exceed their budget, a connection that needs more than `ALLOWANCE_BYTES` waits. Incomplete requests
   could fill the budget and then wait for each other, so one connection at a time may finish its request.
+* Incomplete requests take memory from a pool only while their capacity fits into the budget.
 * While the responses exceed their budget, fetches read only a little at a time. At twice the budget, they wait.
 * While a budget is exceeded, a peer that keeps memory in use because it does not send or read is disconnected.
 
@@ -186,7 +187,7 @@ class Charges:
         self._update()
 
     def reserve_frame(self, capacity: int) -> bool:
-        """Returns whether the arriving frame may take `capacity` bytes from a pool, instead of what it has now.
+        """Releases the arriving frame's reservation, and reserves `capacity` bytes of a pool. Returns whether they fit.
 
         Memory from a pool is resident before the bytes arrive, because the pool reuses pages and asks for huge pages.
         Such frames together must therefore fit into the budget. Further frames need memory that is allocated lazily.

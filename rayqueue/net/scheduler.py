@@ -13,7 +13,7 @@ the loop serves one lane for `ROUND_S`. The lanes get equal shares of the time:
 * Peers that have not authenticated share one lane. The newest is first, so that a backlog does not block a real client.
 
 The handlers of one connection compute one after the other, and so do those of the long lane. Taking turns would keep
-the partial results of all of them in memory.
+more partial results in memory. A handler that waits in the long lane keeps the result of `LONG_HANDLER_S` of work.
 
 All methods must be called on the process's event loop.
 """
