@@ -152,13 +152,18 @@ def test_closed_consumer_rejects_calls(env: Env):
 
 
 RELEASES_SOCKETS = """
-import gc, os, sys
+import contextlib, gc, os, sys
 from rayqueue import Consumer
 from rayqueue.testing import wait_until
 
 def open_sockets():
     gc.collect()
-    return [fd for fd in os.listdir("/proc/self/fd") if "socket:" in os.path.realpath(f"/proc/self/fd/{fd}")]
+    sockets = []
+    for fd in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):  # The descriptor has been closed since it was listed.
+            if os.readlink(f"/proc/self/fd/{fd}").startswith("socket:"):
+                sockets.append(fd)
+    return sockets
 
 def connected_consumer():
     consumer = Consumer(sys.argv[2], bootstrap_servers=sys.argv[1], auto_offset_reset="earliest")
