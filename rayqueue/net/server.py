@@ -82,9 +82,10 @@ LINGER_S = 2.0
 # waited this long for its turn is therefore rejected, so that such requests cannot pile up.
 MAX_FORWARDED_WAIT_S = 10.0
 
-# The objects of a decoded message take about this many times its size, and a running handler takes a fixed amount.
+# The objects of a decoded message take about this many times its size.
 DECODED_SIZE_FACTOR = 16
-HANDLER_BYTES = 4096
+# A handler takes about this much while it waits, for its task, its coroutines, its futures and its timer.
+HANDLER_BYTES = 8192
 # The memory for a client's large frame is at most this many times the size of the part that has arrived.
 FRAME_GROWTH_FACTOR = 16
 MAX_READ_BYTES = 1 << 20
