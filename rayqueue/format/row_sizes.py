@@ -70,17 +70,30 @@ def row_sizes(columns: Sequence[pa.Array], value_size: ValueSize = stored_size, 
     return np.diff(ends) + fixed_size
 
 
-def size_bound(array: pa.Array) -> float:
+def find_oversized_row(columns: Sequence[pa.Array], limit: int) -> tuple[int, int] | None:
+    """Returns the index and the stored size of the largest row, or None if every row has at most `limit` bytes.
+
+    Producers and leaders both apply `max.message.bytes` with this function.
+    """
+    if sum(map(_size_bound, columns)) <= limit:  # This is almost always true, and the exact sizes are expensive.
+        return None
+    sizes = row_sizes(columns)
+    row = int(sizes.argmax())
+    size = int(sizes[row])
+    return (row, size) if size > limit else None
+
+
+def _size_bound(array: pa.Array) -> float:
     """Returns a stored size that no value of a valid array exceeds. This takes much less time than `row_sizes`."""
     kind = array.type
     size = stored_size(kind)
     if pa.types.is_struct(kind):
-        return sum(size_bound(array.field(index)) for index in range(kind.num_fields))
+        return sum(_size_bound(array.field(index)) for index in range(kind.num_fields))
     if pa.types.is_fixed_size_list(kind):
-        return int(kind.list_size) * size_bound(array.values)
+        return int(kind.list_size) * _size_bound(array.values)
     if pa.types.is_nested(kind):
         length = _max_length(array)
-        return size + length * size_bound(array.values) if length else size
+        return size + length * _size_bound(array.values) if length else size
     return size + _max_length(array) if _has_variable_bytes(kind) else size
 
 

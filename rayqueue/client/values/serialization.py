@@ -19,7 +19,7 @@ from rayqueue.client.arguments import epoch_ms
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.format.batches import serialize_batch
 from rayqueue.format.ipc import wire_crc_of
-from rayqueue.format.row_sizes import row_sizes
+from rayqueue.format.row_sizes import find_oversized_row
 from rayqueue.format.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
 
@@ -211,10 +211,9 @@ def check_row_sizes(batch: pa.RecordBatch, limit: int, topic: str) -> None:
     """Raises `RecordTooLarge` if a row of the batch has more than `limit` bytes, as the leader counts them."""
     if batch.num_rows == 0 or _fits(batch, limit):
         return
-    sizes = row_sizes(batch.columns)
-    row = int(sizes.argmax())
-    if sizes[row] > limit:
-        raise record_too_large(f"row {row} of the table", int(sizes[row]), limit, topic)
+    if oversized := find_oversized_row(batch.columns, limit):
+        row, size = oversized
+        raise record_too_large(f"row {row} of the table", size, limit, topic)
 
 
 def split_by_size(batch: pa.RecordBatch, limit: int) -> Iterator[pa.RecordBatch]:

@@ -53,7 +53,7 @@ from rayqueue.format.column_types import offset_width
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log_schema import LogSchema, SchemaHistory
 from rayqueue.format.projection import layout_converter
-from rayqueue.format.row_sizes import row_sizes, size_bound
+from rayqueue.format.row_sizes import find_oversized_row
 from rayqueue.format.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.protocol.replica import ProduceBatch
 
@@ -342,13 +342,10 @@ class _MessageFile:
 
 def _check_record_sizes(records: pa.RecordBatch, limit: int) -> None:
     """Rejects a batch that has a record above the limit."""
-    columns = records.columns
-    if sum(map(size_bound, columns)) <= limit:  # This is almost always true, and the exact sizes are expensive.
-        return
-    largest = int(row_sizes(columns).max())
-    if largest > limit:
+    if oversized := find_oversized_row(records.columns, limit):
+        _, size = oversized
         raise RecordTooLarge(
-            f"A record has {largest} bytes, which exceeds the topic's max.message.bytes ({limit}). Send smaller "
+            f"A record has {size} bytes, which exceeds the topic's max.message.bytes ({limit}). Send smaller "
             "records, or raise the limit with 'rayqueue topic alter-config'."
         )
 
