@@ -358,7 +358,7 @@ class Checker:
 
     def deleting_log(self, replica: Replica) -> None:
         """Checks that a replica may delete its log after a reassignment."""
-        replica.damaged, replica.start, replica.end = False, 0, 0
+        replica.damaged, replica.shortened, replica.start, replica.end = False, False, 0, 0
         for record in self._coordinator.partitions:
             self._check_isr(record)
 
