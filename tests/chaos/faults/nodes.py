@@ -17,6 +17,8 @@ from tests.chaos.waiting import pause, wait_for
 DOWNTIME_S = 3.0
 # Ray reports a node as alive for some time after all of its processes have exited.
 NODE_DEATH_TIMEOUT_S = 60.0
+# The internal topics have tiny segments in these runs, so a new replica can need minutes to copy a busy partition.
+REMOVAL_TIMEOUT_S = 300.0
 DISK_FULL_S = 8.0
 # Large writes fill the disk quickly, and small writes then take the remaining blocks.
 FILL_CHUNK_BYTES = (1 << 20, 4096)
@@ -49,7 +51,7 @@ def lose_node_and_disk(context: FaultContext) -> Outcome:
     cluster = rayqueue.connect(CLUSTER_NAME)
     new_broker_id = cluster.add_broker(node.node_id)
     for broker_id in broker_ids:
-        cluster.remove_broker(broker_id, timeout_s=RECOVERY_TIMEOUT_S)
+        cluster.remove_broker(broker_id, timeout_s=REMOVAL_TIMEOUT_S)
     return Outcome(
         f"node {node.number} with brokers {sorted(broker_ids)}",
         f"{evidence}; {node.home} was {disk_state}; the replicas moved to broker {new_broker_id}",
