@@ -22,7 +22,7 @@ from rayqueue.actors import group_coordinator
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.net.connection import Connector
-from rayqueue.protocol import controller, replica
+from rayqueue.protocol import controller, replica, share
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig
@@ -326,3 +326,11 @@ def test_member_that_stops_reading_is_disconnected(groups: Groups, monkeypatch, 
     asyncio.run(flood_and_rebalance())
     assert (group_coordinator.__name__, "WARNING") in [(record.name, record.levelname) for record in caplog.records]
     assert groups.offsets() == [1]
+
+
+def test_request_for_share_offsets_fails_if_no_slot_becomes_free(groups: Groups, monkeypatch):
+    monkeypatch.setattr(group_coordinator, "MAX_FORWARDED_WAIT_S", 0.01)
+    actor, request = groups.cluster._groups[0], share.ShareStateRequest("g")
+    monkeypatch.setattr(actor, "_describe_slots", asyncio.Semaphore(0))
+    with pytest.raises(errors.BrokerNotAvailable):
+        call(actor, share.DESCRIBE_SHARE_OFFSETS, request, None)
