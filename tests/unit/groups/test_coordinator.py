@@ -144,6 +144,20 @@ def test_loading_pushes_the_assignments_to_connected_members(shard):
     assert pushed == {"a": 2, "b": 2}
 
 
+def test_loading_pushes_no_assignment_to_a_member_whose_join_is_waiting(shard):
+    first, second = two_members(shard)
+    shard.step(Unload())
+    second.connect()
+    earlier = len(shard.pushes)
+    shard.load()
+    assert [push.stream for push in shard.pushes[earlier:]] == [first.stream]
+    second.join()
+    third = Member(shard, "c", "t")
+    third.join()
+    stabilize(first, second, third)
+    assert sorted(counts(first, second, third)) == [1, 1, 2]
+
+
 def test_reconciliation_continues_after_loading(shard):
     first, second = Member(shard, "a", "t"), Member(shard, "b", "t")
     first.join()
