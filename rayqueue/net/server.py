@@ -84,7 +84,7 @@ MAX_FORWARDED_WAIT_S = 10.0
 
 # The objects of a decoded message take about this many times its size.
 DECODED_SIZE_FACTOR = 16
-# A handler takes about this much while it waits, for its task, its coroutines, its futures and its timer.
+# The task, the coroutines, the futures and the timer of a waiting handler take about this many bytes.
 HANDLER_BYTES = 8192
 # The memory for a client's large frame is at most this many times the size of the part that has arrived.
 FRAME_GROWTH_FACTOR = 16

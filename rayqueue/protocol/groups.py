@@ -147,6 +147,8 @@ class GroupHeartbeatRequest(ApiMessage):
 class GroupHeartbeatResponse(ApiMessage):
     """Answers a heartbeat. The coordinator also sends it unsolicited when the member's assignment changes.
 
+    The coordinator sends no assignment on a connection until it has accepted a heartbeat from that connection.
+
     The member reacts to an error as follows:
 
     * `NotGroupCoordinator`: it keeps its partitions and looks up the coordinator again.

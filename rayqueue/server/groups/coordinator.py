@@ -239,21 +239,21 @@ class MemberStreams:
     A member opens a new stream when it abandons the previous one. A heartbeat on the old stream can still arrive after
     one on the new stream, and must be ignored. For example, a late join would free partitions that the member reads.
 
-    For the same reason, a stream receives no assignment before the shard has handled its first heartbeat. That
-    heartbeat may be a join that is waiting for the load.
+    A stream receives no assignment until the shard has accepted a heartbeat on it. A member whose join waits for the
+    load would treat the push as the response, and the join would then free those partitions.
     """
 
     def __init__(self) -> None:
         self._open: dict[GroupMember, set[int]] = {}
         self._newest: dict[GroupMember, int] = {}  # It is remembered for as long as any older stream is open.
-        self._answered: set[GroupMember] = set()  # The shard has handled a heartbeat on their newest stream.
+        self._accepted: set[GroupMember] = set()  # The members with an accepted heartbeat on their newest stream.
 
     def add(self, member: GroupMember, stream: int) -> None:
         """Records a new stream."""
         self._open.setdefault(member, set()).add(stream)
         if stream >= self._newest.get(member, stream):
             self._newest[member] = stream
-            self._answered.discard(member)
+            self._accepted.discard(member)
 
     def remove(self, member: GroupMember, stream: int) -> bool:
         """Records that a stream has closed, and returns whether it was the member's active one."""
@@ -261,7 +261,7 @@ class MemberStreams:
         self._open[member].remove(stream)
         if not self._open[member]:
             del self._open[member], self._newest[member]
-            self._answered.discard(member)
+            self._accepted.discard(member)
         return was_active
 
     def active(self, member: GroupMember) -> int | None:
@@ -273,13 +273,13 @@ class MemberStreams:
         """Returns whether heartbeats on this stream must be ignored."""
         return self.active(member) != stream
 
-    def mark_answered(self, member: GroupMember) -> None:
-        """Records that the shard has handled a heartbeat on the member's active stream."""
-        self._answered.add(member)
+    def mark_accepted(self, member: GroupMember) -> None:
+        """Records that the shard has accepted a heartbeat on the member's active stream."""
+        self._accepted.add(member)
 
     def for_assignments(self, member: GroupMember) -> int | None:
         """Returns the stream on which the shard may push an assignment to the member, or None."""
-        return self.active(member) if member in self._answered else None
+        return self.active(member) if member in self._accepted else None
 
 
 @dataclass(slots=True)
@@ -827,7 +827,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             interval_ms = self._config.heartbeat_interval_ms
             return GroupHeartbeatResponse(group_id, member_id, self.epoch, request.member_epoch, interval_ms)
         group = self._update_member(request, None)
-        self._streams.mark_answered((group_id, member_id))
+        self._streams.mark_accepted((group_id, member_id))
         return self._heartbeat_response(group, member_id)
 
     def _kafka_heartbeat(self, request: KafkaHeartbeatRequest) -> KafkaHeartbeatResponse:
