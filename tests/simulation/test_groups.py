@@ -23,7 +23,7 @@ FAULTS_FOR_MUTANT = {
     "offsets committed out of order": ["slow network", "lossy network"],
     "a zombie coordinator responds": ["zombie coordinator", "kill consumer"],
     "no ownership check on a commit": ["slow network", "lossy network", "add consumer", "kill consumer", "leave"],
-    "state kept after a failed append": ["failing appends"],
+    "state kept after a failed append": ["failing appends", "leave", "add consumer"],
     "skipped fence": ["failing appends"],
     "failed append counts as committed": ["failing appends"],
     **dict.fromkeys(KAFKA_MUTANTS, ("stall streams", "change topics", "leave")),
