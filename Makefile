@@ -130,7 +130,7 @@ test-multihost: $(DEV)
 compat: $(DEV)
 	$(BIN)/python -m pytest -m compat --verbose --timeout 900 tests/compat $(ARGS)
 
-CORES := client coordination groups replication
+CORES := client controller groups replication
 coverage: $(DEV)
 	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet -m "not soak" $(CORES:%=tests/unit/%) \
 	  tests/scenarios tests/simulation tests/wire $(ARGS)

@@ -44,18 +44,15 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.format import codec
-from rayqueue.health.disk_probe import CheckRoom, DiskProbe
-from rayqueue.net.audit import AuditEvent
+from rayqueue.metadata.records import Record, SettingsRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.net.connection import Allocator, Connector
-from rayqueue.net.listener import Listener
-from rayqueue.net.server import Server, allocate_lazily
 from rayqueue.net.tls import FileVersions, TlsContexts, file_versions, load_contexts, tls_files
 from rayqueue.protocol.api import Api, Empty, Identity
 from rayqueue.protocol.controller import Registered
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE
 from rayqueue.protocol.health import REPORT_HEALTH, ControllerReport, ProcessHealth, ProcessReport
 from rayqueue.protocol.metrics import METRICS, Histogram, ProcessMetrics
-from rayqueue.server.coordination.metadata import ClusterState, Record, SettingsRecord
 from rayqueue.server.coordinator_client import CoordinatorClient, MetadataLoader
 from rayqueue.server.data_files import (
     FEATURE_LEVEL_FILE,
@@ -66,6 +63,10 @@ from rayqueue.server.data_files import (
     write_file,
     write_json,
 )
+from rayqueue.server.disk_probe import CheckRoom, DiskProbe
+from rayqueue.server.network.audit import AuditEvent
+from rayqueue.server.network.listener import Listener
+from rayqueue.server.network.server import Server, allocate_lazily
 from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions
 from rayqueue.server.permissions import PERMISSIONS
 from rayqueue.server.tunnels import accept_tunnels

@@ -23,8 +23,9 @@ from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.supervisor import Supervised, Supervisor
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
-from rayqueue.health.poller import HealthService
-from rayqueue.net.server import ServerConnection
+from rayqueue.metadata.records import Record
+from rayqueue.metadata.responses import describe_cluster
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.groups import (
@@ -36,17 +37,18 @@ from rayqueue.protocol.health import DESCRIBE_HEALTH, ClusterReport, ProcessRepo
 from rayqueue.protocol.metrics import DiskMetrics, ProcessMetrics
 from rayqueue.server.address_book import AddressBook
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
-from rayqueue.server.coordination.metadata import ClusterState, Record, describe_cluster
 from rayqueue.server.data_files import read_json, write_json
+from rayqueue.server.health_poller import HealthService
 from rayqueue.server.kafka.handlers import serve_kafka_clients
+from rayqueue.server.network.server import ServerConnection
 from rayqueue.server.options import BrokerOptions
-from rayqueue.server.registry.reader import RegistryReader
+from rayqueue.server.schema_registry.reader import RegistryReader
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from rayqueue.server.tiering.manager import RemoteLogManager
 from rayqueue.server.tunnels import TunnelService
 
 if TYPE_CHECKING:
-    from rayqueue.server.registry.rest import RestApi
+    from rayqueue.server.schema_registry.rest import RestApi
 
 log = logging.getLogger(__name__)
 
@@ -286,7 +288,7 @@ class Broker(BrokerActor):
 
     def _accept_http(self, connection: ServerConnection, data: bytes) -> None:
         if self._registry_api is None:
-            from rayqueue.server.registry.rest import RestApi  # The import would delay the start of every actor.
+            from rayqueue.server.schema_registry.rest import RestApi  # The import would delay the start of every actor.
 
             self._registry_api = RestApi(self, self._registry_reader)
         self._registry_api.accept(connection, data)

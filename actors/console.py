@@ -16,10 +16,11 @@ from rayqueue.actors.actor import BrokerActor
 from rayqueue.console.app import create_app
 from rayqueue.console.connection import MAX_URL_BYTES, HttpConnections
 from rayqueue.console.context import ConsoleContext
-from rayqueue.net.server import Server
+from rayqueue.metadata.records import CONSOLE, Record
+from rayqueue.metadata.state import ClusterState
 from rayqueue.net.tls import TlsContexts
 from rayqueue.protocol.controller import REGISTER_CONSOLE, RegisterConsole
-from rayqueue.server.coordination.metadata import CONSOLE, ClusterState, Record
+from rayqueue.server.network.server import Server
 from rayqueue.server.options import BrokerOptions, console_url
 
 log = logging.getLogger(__name__)

@@ -1,6 +1,6 @@
 """The `Coordinator` actor: one replica of the metadata log, and the cluster's controller while it is the Raft leader.
 
-This module does the I/O for `coordination.node.CoordinatorNode`, which makes all decisions. Raft messages and session
+This module does the I/O for `controller.node.CoordinatorNode`, which makes all decisions. Raft messages and session
 changes are queued as events, and the node processes them together once per loop iteration. It processes a request
 immediately. Journal writes run on the disk thread while the node continues. That is safe, because Raft sends a message
 that depends on a write only after it has received `Persisted` for that write.
@@ -40,12 +40,15 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
-from rayqueue.format.log_schema import LogSchema, evolve
-from rayqueue.format.schema_changes import FieldChange, SchemaDefinition
-from rayqueue.format.schemas import parse_columns, serialize_schema
+from rayqueue.format.schema.log_schema import LogSchema, evolve
+from rayqueue.format.schema.schema_changes import FieldChange, SchemaDefinition
+from rayqueue.format.schema.schemas import parse_columns, serialize_schema
+from rayqueue.metadata.records import BrokerRecord
+from rayqueue.metadata.responses import describe_cluster
+from rayqueue.metadata.state import ClusterState
+from rayqueue.metadata.voter import Voter
 from rayqueue.net.addresses import format_addresses
 from rayqueue.net.framing import Buffer
-from rayqueue.net.server import ServerConnection
 from rayqueue.net.tls import load_contexts
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol import registry, security, tiering
@@ -53,8 +56,8 @@ from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.health import ControllerReport, ProcessReport
 from rayqueue.server.address_book import AddressBook
 from rayqueue.server.cluster_service import describe_or_create
-from rayqueue.server.coordination import node as effects
-from rayqueue.server.coordination.controller import (
+from rayqueue.server.controller import node as effects
+from rayqueue.server.controller.controller import (
     COMMAND_BYTES_MAX,
     MAX_WAIT_MS,
     Call,
@@ -65,12 +68,12 @@ from rayqueue.server.coordination.controller import (
     Stalled,
     Tick,
 )
-from rayqueue.server.coordination.metadata import BrokerRecord, ClusterState, describe_cluster
-from rayqueue.server.coordination.node import CoordinatorNode
-from rayqueue.server.coordination.planner import UNRESPONSIVE_MS
-from rayqueue.server.coordination.topics import ControllerContext
+from rayqueue.server.controller.node import CoordinatorNode
+from rayqueue.server.controller.planner import UNRESPONSIVE_MS
+from rayqueue.server.controller.topics import ControllerContext
 from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, save_token
 from rayqueue.server.metadata_publisher import MetadataPublisher, PublishedLog
+from rayqueue.server.network.server import ServerConnection
 from rayqueue.server.options import (
     Address,
     ClusterOverview,
@@ -273,7 +276,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         """Provides the addresses of the other coordinators, in case all of them have moved."""
         self.call_on_loop(lambda: self._update_addresses(addresses))
 
-    def delete(self, voter: raft.Voter) -> bool:
+    def delete(self, voter: Voter) -> bool:
         """Stops this coordinator and deletes its directory if it is `voter`. Returns whether it is.
 
         Raises:

@@ -23,13 +23,14 @@ import msgspec
 from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue.actors.supervisor import ProcessLock
 from rayqueue.errors import ClusterMismatch, RayQueueError, StorageError
-from rayqueue.server.coordination.metadata import SettingsRecord
-from rayqueue.server.coordination.recovery import QuorumRecovery, recover, replay_log
-from rayqueue.server.coordination.settings import StartSettings, plan_start
+from rayqueue.metadata.records import SettingsRecord
+from rayqueue.metadata.voter import Voter
+from rayqueue.server.controller.recovery import QuorumRecovery, recover, replay_log
+from rayqueue.server.controller.settings import StartSettings, plan_start
 from rayqueue.server.data_files import read_json, write_json
 from rayqueue.server.options import Address, MetadataReplica
 from rayqueue.server.raft.log import RaftLog
-from rayqueue.server.raft.messages import InstallSnapshot, Membership, Voter, first_entries
+from rayqueue.server.raft.messages import InstallSnapshot, Membership, first_entries
 from rayqueue.server.raft.storage import RaftStorage, open_or_rejoin, read_state
 
 log = logging.getLogger(__name__)

@@ -17,8 +17,9 @@ from rayqueue.actors.actor import BrokerActor
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import BrokerNotAvailable, InvalidGroup, NotGroupCoordinator, ProtocolError, RayQueueError
+from rayqueue.metadata.records import PartitionRecord, Record, RemoveTopicRecord, SettingsRecord, TopicRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.net.framing import Buffer
-from rayqueue.net.server import MAX_FORWARDED_WAIT_S, ServerConnection
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol import kafka_groups, share, transactions
 from rayqueue.protocol.api import Empty
@@ -31,22 +32,15 @@ from rayqueue.protocol.controller import (
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
-from rayqueue.server.coordination.metadata import (
-    ClusterState,
-    PartitionRecord,
-    Record,
-    RemoveTopicRecord,
-    SettingsRecord,
-    TopicRecord,
-)
+from rayqueue.server.coordinator_runtime.log import max_write_bytes
+from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Shard
+from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, Request
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import TopicMetadata, Topics
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
+from rayqueue.server.network.server import MAX_FORWARDED_WAIT_S, ServerConnection
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.peers import PeerConnections
-from rayqueue.server.runtime.log import max_write_bytes
-from rayqueue.server.runtime.runtime import CoordinatorRuntime, Shard
-from rayqueue.server.runtime.shard import NO_EPOCH, Request
 from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.share.coordinator import ShareCoordinatorShard, TopicsDeleted
 from rayqueue.server.transactions.markers import MarkerSender

@@ -23,13 +23,14 @@ from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.config.names import SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import BrokerNotAvailable, StorageError
+from rayqueue.metadata.records import Record
+from rayqueue.metadata.state import ClusterState
 from rayqueue.net.addresses import nonce_path
 from rayqueue.protocol.controller import DELETE_TOPICS, REGISTER_REPLICA_ACTOR, RegisterReplicaActor
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.replica import DataDirectory
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
-from rayqueue.server.coordination.metadata import ClusterState, Record
 from rayqueue.server.data_files import open_private, read_json, write_json
 from rayqueue.server.kafka.fetch import FetchApi
 from rayqueue.server.kafka.handlers import serve_kafka_clients

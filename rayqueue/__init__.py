@@ -22,7 +22,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from rayqueue import errors
-from rayqueue._internal import fork_detection  # noqa: F401
+from rayqueue._internal import fork_detection, stable_names  # noqa: F401
 from rayqueue._internal.version import __version__
 from rayqueue.errors import ConfigError, RayQueueError
 from rayqueue.types import (
@@ -140,6 +140,7 @@ def _find_actors(path: list[str]) -> None:
 
 
 _find_actors(__path__)
+stable_names.make_importable()
 
 
 if not TYPE_CHECKING:  # A type checker that sees a module-level __getattr__ accepts every misspelled name.

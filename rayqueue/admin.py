@@ -12,7 +12,6 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import pyarrow as pa
 
 from rayqueue.client.admin.core import AdminCore, admin_settings, hash_password
-from rayqueue.client.admin.dead_letters import DeadLetterCalls
 from rayqueue.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
@@ -39,9 +38,10 @@ from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.dead_letters import DeadLetterCalls
 from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
-from rayqueue.registry.schemas import ResolvedSchema
+from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.acls import Acl
 from rayqueue.types import TopicPartition
 

@@ -26,7 +26,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, NoReturn, ParamSpec
 import pyarrow as pa
 
 from rayqueue.client.admin.core import AdminCore, admin_settings, hash_password
-from rayqueue.client.admin.dead_letters import DeadLetterCalls
 from rayqueue.client.admin.descriptions import (
     ClusterDescription,
     GroupDescription,
@@ -72,6 +71,7 @@ from rayqueue.client.consumer.core import (
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.recipient import Recipient, notes_caller
 from rayqueue.client.consumer.subscription_state import Subscription
+from rayqueue.client.conversion.serialization import Headers
 from rayqueue.client.network.drivers import AsyncioDriver, resolve
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.producer.accumulator import OnDelivery
@@ -79,17 +79,17 @@ from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import AsyncBatchFuture, AsyncRecordFuture, FutureContext
 from rayqueue.client.share.core import ShareConsumerCore, subscribed_names
 from rayqueue.client.share.fetcher import Demand
-from rayqueue.client.values.serialization import Headers
 from rayqueue.config.clients import AdminConfig, ConsumerConfig, ShareConsumerConfig
+from rayqueue.dead_letters import DeadLetterCalls
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.health.status import ClusterStatus
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
-from rayqueue.registry.schemas import ResolvedSchema
+from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.acls import Acl
 from rayqueue.types import ConsumerGroupMetadata, RecordMetadata, TopicPartition, Watermarks
 
 if TYPE_CHECKING:
-    from rayqueue.client.share.async_queue import Queue
+    from rayqueue.async_queue import Queue
 
 __all__ = ["AdminClient", "Consumer", "Producer", "Queue", "ShareConsumer"]
 
@@ -1280,6 +1280,6 @@ if not TYPE_CHECKING:  # A type checker that sees a module-level __getattr__ acc
         """Imports `Queue` on first use, because it needs Ray, which takes a second to import."""
         if name != "Queue":
             raise AttributeError(f"module 'rayqueue.aio' has no attribute {name!r}")
-        from rayqueue.client.share.async_queue import Queue
+        from rayqueue.async_queue import Queue
 
         return Queue

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any
 
 from rayqueue._internal.progress import progress_bar
-from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session, rolling
+from rayqueue.actors.deployment import lifecycle, local_ray, rolling
 from rayqueue.actors.deployment import upgrade as upgrades
 from rayqueue.actors.deployment.status import collect_status
 from rayqueue.admin import AdminClient, with_groups, with_transactions
@@ -25,11 +25,12 @@ from rayqueue.config.settings import byte_size
 from rayqueue.errors import ConfigError, NotEnoughReplicas, RequestTimeout
 from rayqueue.health.status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
 from rayqueue.protocol.controller import DrainReason, PartitionInfo
-from rayqueue.server.coordination.drains import RemoveBroker
-from rayqueue.server.coordination.placement import Location, plan_rebalance
-from rayqueue.server.coordination.planner import check_selector
-from rayqueue.server.coordination.recovery import QuorumRecovery
-from rayqueue.server.coordination.settings import StartSettings
+from rayqueue.ray_api import named_actors, ray_session
+from rayqueue.server.controller.drains import RemoveBroker
+from rayqueue.server.controller.placement import Location, plan_rebalance
+from rayqueue.server.controller.planner import check_selector
+from rayqueue.server.controller.recovery import QuorumRecovery
+from rayqueue.server.controller.settings import StartSettings
 from rayqueue.server.options import ClusterOverview
 
 __all__ = [
@@ -345,7 +346,7 @@ def start(
         ClusterNotRunning: There is no Ray cluster at `RAY_ADDRESS`.
         RequestTimeout: A process did not become ready in time. An existing cluster continues to start.
     """
-    ray_actors.check_cluster_name(name)
+    named_actors.check_cluster_name(name)
     if brokers is not None and (isinstance(brokers, bool) or not isinstance(brokers, int) or brokers < 1):
         raise ConfigError(f"brokers must be a positive integer, or None for the default, not {brokers!r}.")
     if type(preferred_port) is not int or not (preferred_port == 0 or 1024 <= preferred_port <= 65_535):
@@ -354,14 +355,14 @@ def start(
         check_selector(node_selector)
     selector, level = None if node_selector is None else dict(node_selector), os.environ.get("RAYQUEUE_LOG", "INFO")
     settings, token = StartSettings.parse(config, selector, has_broker_count=brokers is not None)
-    started_ray = ray_session.attach_or_start(stay)
+    started_ray = local_ray.attach_or_start(stay)
     try:
         directory = None if data_dir is None else lifecycle.resolve_data_dir(os.fspath(data_dir))
         request = lifecycle.StartRequest(name, brokers, directory, settings, token, level, preferred_port)
         overview = lifecycle.start_cluster(request)
     except BaseException:
         if started_ray and not lifecycle.cluster_names():  # Another cluster may be using this Ray by now.
-            ray_session.stop_if_started()
+            local_ray.stop_if_started()
         raise
     _warn_about_few_nodes(overview, brokers or DEFAULT_REPLICAS_MAX)
     return Cluster(overview)
@@ -391,7 +392,7 @@ def connect(name: str = DEFAULT_NAME) -> Cluster:
     Raises:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
-    ray_actors.check_cluster_name(name)
+    named_actors.check_cluster_name(name)
     ray_session.attach()
     return Cluster(lifecycle.overview(name))
 
@@ -402,7 +403,7 @@ def status(name: str = DEFAULT_NAME) -> ClusterStatus:
     Raises:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
-    ray_actors.check_cluster_name(name)
+    named_actors.check_cluster_name(name)
     with ray_session.attached():
         settings = {"cluster": name}
         return with_transactions(with_groups(collect_status(name), settings), settings)
@@ -428,7 +429,7 @@ def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, time
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
         RequestTimeout: The cluster did not become healthy in time. The remaining brokers were not restarted.
     """
-    ray_actors.check_cluster_name(name)
+    named_actors.check_cluster_name(name)
     with ray_session.attached():
         restarted = rolling.rolling_restart(name, brokers, timeout_s)
         with AdminClient(cluster=name) as admin:
@@ -463,7 +464,7 @@ def upgrade(name: str = DEFAULT_NAME, timeout_s: float = 600.0) -> list[str]:
         RequestTimeout: The cluster was not healthy before a step. The remaining processes keep their release.
         RayQueueError: A process failed to start with this release. The remaining processes keep their release.
     """
-    ray_actors.check_cluster_name(name)
+    named_actors.check_cluster_name(name)
     with ray_session.attached():
         recreated = upgrades.upgrade_cluster(name, timeout_s)
         with AdminClient(cluster=name) as admin:
@@ -484,7 +485,7 @@ def finalize_upgrade(name: str = DEFAULT_NAME) -> int:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
         BrokerNotAvailable: The cluster has no active coordinator.
     """
-    ray_actors.check_cluster_name(name)
+    named_actors.check_cluster_name(name)
     with ray_session.attached():
         return upgrades.finalize_upgrade(name)
 
@@ -515,7 +516,7 @@ def recover_quorum(
         StorageError: No readable metadata has survived.
         ClusterNotRunning: Ray is not running.
     """
-    ray_actors.check_cluster_name(name)
+    named_actors.check_cluster_name(name)
     with ray_session.attached():
         directory = None if data_dir is None else lifecycle.resolve_data_dir(os.fspath(data_dir))
         recovery, _ = lifecycle.recover_quorum(name, directory, None)
@@ -536,11 +537,11 @@ def shutdown(name: str = DEFAULT_NAME) -> bool:
     Raises:
         StorageError: A process did not exit.
     """
-    ray_actors.check_cluster_name(name)
+    named_actors.check_cluster_name(name)
     if not ray_session.try_attach():
         return False
     discovery.forget(name)
     was_running = lifecycle.shut_down_cluster(name)
     if not lifecycle.cluster_names():
-        ray_session.stop_if_started()
+        local_ray.stop_if_started()
     return was_running

@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar
 
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.consumer.core import parse_offsets
+from rayqueue.client.conversion.serialization import RECORD_OVERHEAD, Headers, make_serializer
 from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.producer.accumulator import FIELD_COUNT, TIMESTAMP, OnDelivery, ProducerTopic, Record, TopicBatch
@@ -23,7 +24,6 @@ from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.transactions import TransactionManager
-from rayqueue.client.values.serialization import RECORD_OVERHEAD, Headers, make_serializer
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.settings import merge
 from rayqueue.consumer import Consumer

@@ -8,7 +8,8 @@ from typing import Any, Literal
 import ray
 from ray.util.queue import Empty, Full
 
-from rayqueue.client.share.queue_handle import QueueHandle, Task, item_count, run, run_async
+from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run, run_async
+from rayqueue.dead_letters import DeadLetterCalls
 
 __all__ = ["Empty", "Full", "Queue", "Task"]
 
@@ -195,7 +196,10 @@ class Queue:
         Args:
             limit: The maximum number of items to move. The default is all of them.
         """
-        return self._handle.resend_dead_letters(None if limit is None else item_count(limit))
+        count = None if limit is None else item_count(limit)
+        run(self._handle.size())  # This fails if the name now belongs to another queue.
+        calls = DeadLetterCalls(self._handle.settings)
+        return calls.run(lambda client: client.resend(self.name, count, None)).resent
 
     # Ending
 

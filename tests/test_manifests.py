@@ -16,7 +16,7 @@ import yaml
 
 from rayqueue.cli.main import cli
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.server.coordination.placement import COORDINATOR_PORT_OFFSET
+from rayqueue.server.controller.placement import COORDINATOR_PORT_OFFSET
 from rayqueue.server.options import BrokerOptions, external_options
 
 ROOT = Path(__file__).parents[1]

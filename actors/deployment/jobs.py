@@ -1,39 +1,32 @@
-"""Runs deployment code in the right Ray job: inside the cluster, and without the caller's runtime environment.
+"""Runs deployment code without the runtime environment of the caller's Ray job.
 
-Two kinds of caller cannot run it directly:
-
-* A process that is connected through Ray Client (`ray://`) has only a part of Ray's API. `on_cluster` runs a function
-  in a task on the head node instead.
-* A detached actor inherits the runtime environment of the job that creates it, and Ray has no option to prevent that.
-  The cluster would keep that job's secrets and working directory for its whole life. `in_clean_job` runs a function in
-  a new job, whose environment has only what is needed to import rayqueue.
+A detached actor inherits the runtime environment of the job that creates it, and Ray has no option to prevent that. The
+cluster would keep that job's secrets and working directory for its whole life. `in_clean_job` runs a function in a new
+job, whose environment has only what is needed to import rayqueue.
 """
 
 from __future__ import annotations
 
-import functools
 import json
 import logging
 import logging.handlers
 import multiprocessing
 import os
-import pickle
 import signal
 import subprocess
 import sys
 from collections.abc import Callable
 from multiprocessing.connection import Connection
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, TypeVar
 
 import ray
 import ray.exceptions
 import ray.util.client
 
-import rayqueue
-from rayqueue.actors.deployment.nodes import HEAD_RESOURCE, first_line, is_in_runtime_env_cache
-from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError
+from rayqueue.actors.deployment.nodes import is_in_runtime_env_cache
+from rayqueue.errors import ConfigError, RayQueueError
+from rayqueue.ray_api.ray_client import HEAD_RESOURCE, pickled_outcome, unpickle_outcome
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 # The fields of a runtime environment that provide the interpreter and its packages.
@@ -42,72 +35,6 @@ INTERPRETER_FIELDS = ("conda", "config", "container", "image_uri", "pip", "py_ex
 SERVER_PACKAGES = ("rayqueue", "google_crc32c", "msgspec", "numpy", "pyarrow")
 
 _CHILD_CODE = f"import json, sys; sys.path = json.loads(sys.argv[1]); import {__name__} as jobs; jobs.run_child()"
-
-
-def uses_ray_client() -> bool:
-    """Returns whether this process is connected through Ray Client."""
-    return ray.util.client.ray.is_connected()
-
-
-# Ray Client
-
-
-def on_cluster(function: Callable[P, T]) -> Callable[P, T]:
-    """Decorates a function so that it runs on the head node if the caller is connected through Ray Client."""
-
-    @functools.wraps(function)
-    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        if not uses_ray_client():
-            return function(*args, **kwargs)
-        return _run_on_head(functools.partial(wrapper, *args, **kwargs))
-
-    return wrapper
-
-
-def _run_on_head(call: Callable[[], T]) -> T:
-    # Ray pickles a nested function by value, so it also runs on a head that lacks rayqueue.
-    def run(version: str, pickled_call: bytes) -> bytes | None:
-        import importlib.util
-        import pickle
-
-        if importlib.util.find_spec("rayqueue") is None or importlib.import_module("rayqueue").__version__ != version:
-            return None
-        return pickle.loads(pickled_call)()
-
-    remote: Any = ray.remote(num_cpus=0, max_retries=0, resources={HEAD_RESOURCE: 0.001})(run)
-    task = remote.remote(rayqueue.__version__, pickle.dumps(functools.partial(_pickled_outcome, call)))
-    try:
-        outcome = ray.get(task)
-    except KeyboardInterrupt:
-        ray.cancel(task)
-        raise
-    except ray.exceptions.RayTaskError as error:
-        raise RayQueueError(f"The task on Ray's head node failed: {error}") from error
-    except ray.exceptions.RayError as error:
-        raise BrokerNotAvailable(f"Failed to run a task on Ray's head node: {first_line(error)}") from error
-    if outcome is None:
-        raise ConfigError(
-            f"Ray Client runs rayqueue on the head node, which does not have rayqueue {rayqueue.__version__}. Install "
-            "it there, or add it to the runtime_env of ray.init()."
-        )
-    return _unpickle_outcome(outcome)
-
-
-def _pickled_outcome(call: Callable[[], Any]) -> bytes:
-    try:
-        return pickle.dumps(call())
-    except RayQueueError as error:
-        return pickle.dumps(error)
-
-
-def _unpickle_outcome(outcome: bytes) -> Any:
-    result = pickle.loads(outcome)
-    if isinstance(result, RayQueueError):
-        raise result
-    return result
-
-
-# Runtime environments
 
 
 def in_clean_job(call: Callable[[], T]) -> T:
@@ -141,7 +68,7 @@ def in_clean_job(call: Callable[[], T]) -> T:
             raise
         finally:
             child.wait()
-    return _unpickle_outcome(message)
+    return unpickle_outcome(message)
 
 
 def needed_runtime_env(runtime_env: dict[str, Any], package_paths: list[str]) -> dict[str, Any]:
@@ -209,6 +136,6 @@ def run_child() -> None:
     try:
         address, runtime_env, call = connection.recv()
         ray.init(address=address, runtime_env=runtime_env, log_to_driver=False, logging_level=logging.ERROR)
-        connection.send(_pickled_outcome(call))
+        connection.send(pickled_outcome(call))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)

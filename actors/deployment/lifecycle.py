@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from rayqueue.actors.deployment import nodes, ray_actors, ray_session
-from rayqueue.actors.deployment.jobs import in_clean_job, on_cluster, uses_ray_client
+from rayqueue.actors.deployment import local_ray, nodes, ray_actors
+from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.nodes import NodeReport
-from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S, ActorName
+from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S
 from rayqueue.config.broker import default_data_dir
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -26,13 +26,17 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
+from rayqueue.metadata.records import SettingsRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import TokenSource
 from rayqueue.protocol.health import ProcessReport
-from rayqueue.server.coordination.drains import RemoveBroker
-from rayqueue.server.coordination.metadata import ClusterState, SettingsRecord
-from rayqueue.server.coordination.planner import coordinator_nodes, eligible_nodes, least_loaded
-from rayqueue.server.coordination.recovery import QuorumRecovery
-from rayqueue.server.coordination.settings import StartSettings, is_loopback, plan_start
+from rayqueue.ray_api import named_actors
+from rayqueue.ray_api.named_actors import ActorName
+from rayqueue.ray_api.ray_client import on_cluster, uses_ray_client
+from rayqueue.server.controller.drains import RemoveBroker
+from rayqueue.server.controller.planner import coordinator_nodes, eligible_nodes, least_loaded
+from rayqueue.server.controller.recovery import QuorumRecovery
+from rayqueue.server.controller.settings import StartSettings, is_loopback, plan_start
 from rayqueue.server.data_files import new_token
 from rayqueue.server.options import (
     ClusterOverview,
@@ -47,8 +51,6 @@ log = logging.getLogger("rayqueue.cluster")
 
 POLL_INTERVAL_S = 0.05
 START_TIMEOUT_S = 90.0
-# The limit for one attempt to get the overview. The active coordinator may hang and be replaced in the meantime.
-OVERVIEW_ATTEMPT_S = 2.0
 # An exiting process releases its lock and its port within this time. After that, another program is using them.
 MAX_WAITING_S = 15.0
 EXIT_TIMEOUT_S = 10.0
@@ -57,34 +59,12 @@ EXIT_TIMEOUT_S = 10.0
 @on_cluster
 def cluster_names() -> list[str]:
     """Returns the names of the clusters that have at least one actor."""
-    return ray_actors.cluster_names()
+    return named_actors.cluster_names()
 
 
-@on_cluster
-def overview(name: str, timeout_s: float = ray_actors.CALL_TIMEOUT_S) -> ClusterOverview:
-    """Returns the active coordinator's overview, waiting for an election if necessary.
-
-    Raises:
-        ClusterNotRunning: The cluster has no coordinator.
-        BrokerNotAvailable: No active coordinator responded in time.
-    """
-    deadline = time.monotonic() + timeout_s
-    while coordinators := ray_actors.find_all(name, "coordinator"):
-        try:
-            attempt_s = min(OVERVIEW_ATTEMPT_S, max(0.1, deadline - time.monotonic()))
-            return ray_actors.first_overview(list(coordinators.values()), attempt_s)
-        except BrokerNotAvailable:
-            if time.monotonic() >= deadline:
-                raise
-        time.sleep(POLL_INTERVAL_S)
-    others = ", ".join(map(repr, ray_actors.cluster_names()))
-    argument, option = ("", "") if name == "default" else (repr(name), f" --name {name}")
-    raise ClusterNotRunning(
-        f"The rayqueue cluster {name!r} is not running in this Ray cluster. "
-        + (f"The running clusters are {others}. Select one with cluster= or --name. " if others else "")
-        + f"To start it, call rayqueue.start({argument}) or run 'rayqueue start{option}'. "
-        "To restore existing data, use the same data directory as before."
-    )
+def overview(name: str, timeout_s: float = named_actors.CALL_TIMEOUT_S) -> ClusterOverview:
+    """Returns the active coordinator's overview, with its type. Raises the errors of `named_actors.overview`."""
+    return named_actors.overview(name, timeout_s)
 
 
 @on_cluster
@@ -94,13 +74,13 @@ def inspect_nodes(name: str) -> tuple[list[NodeReport], set[str]]:
     reports, _ = nodes.probe_all(running.requested_data_dir if running else default_data_dir(name, os.environ))
     eligible = eligible_nodes(reports, running.settings.node_selector if running else {})
     # A node with running actors may have rayqueue from the cluster's runtime environment, which this job lacks.
-    in_use = {node_id for node_id, _ in ray_actors.actor_pids(name)}
+    in_use = {node_id for node_id, _ in named_actors.actor_pids(name)}
     return reports, {report.node_id for report in reports if report.has_data or report in eligible} - in_use
 
 
 def running_options(name: str) -> CoordinatorOptions | None:
     """Returns the options of any coordinator that responds, whether or not it is active."""
-    coordinators = ray_actors.find_all(name, "coordinator")
+    coordinators = named_actors.find_all(name, "coordinator")
     responses = ray_actors.call_all(coordinators, "start_options", timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
     return next(iter(responses.values()), None)
 
@@ -116,7 +96,7 @@ def call_active(
     deadline = time.monotonic() + timeout_s
     while True:
         coordinator_id = overview(name, deadline - time.monotonic()).options.coordinator_id
-        active = ray_actors.find(coordinator_name(name, coordinator_id))
+        active = named_actors.find(coordinator_name(name, coordinator_id))
         try:
             if active is not None:
                 return ray_actors.call(active, method, *args, timeout_s=max(0.1, deadline - time.monotonic()))
@@ -186,12 +166,12 @@ def _start_coordinators(request: StartRequest, data_dir: str) -> ClusterOverview
 def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) -> ClusterOverview:
     """Completes a start. `created` is the first coordinator if this call has created it."""
     name = request.name
-    first = created if created is not None else next(iter(ray_actors.find_all(name, "coordinator").values()), None)
+    first = created if created is not None else next(iter(named_actors.find_all(name, "coordinator").values()), None)
     has_controller = False
     try:
         _wait_for_coordinator(name, first, is_new)
         # A caller that joins also formats, because the creator may have died before it could.
-        if is_new and (len(ray_actors.find_all(name, "coordinator")) == 1 or not _is_active(name)):
+        if is_new and (len(named_actors.find_all(name, "coordinator")) == 1 or not _is_active(name)):
             ray_actors.call(first, "format", timeout_s=START_TIMEOUT_S)
         if created is None:
             _check_same_deployment(overview(name, START_TIMEOUT_S).options, request)
@@ -209,14 +189,14 @@ def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) ->
         if may_recover and not is_new and not isinstance(error, ClusterNotRunning):
             message = f"{str(error).rstrip('.')}. The other processes keep starting. See 'rayqueue status'."
             raise type(error)(message) from error
-        if created is not None and created in ray_actors.find_all(name, "coordinator").values():
+        if created is not None and created in named_actors.find_all(name, "coordinator").values():
             shut_down_cluster(name)
         raise
 
 
 def _is_active(name: str) -> bool:
     try:
-        return bool(overview(name, OVERVIEW_ATTEMPT_S).metadata.cluster_id)
+        return bool(overview(name, named_actors.OVERVIEW_ATTEMPT_S).metadata.cluster_id)
     except (ClusterNotRunning, BrokerNotAvailable) as error:
         log.debug("Found no active cluster to join: %s", error)
         return False
@@ -239,7 +219,7 @@ def _apply_to_running_cluster(name: str, settings: StartSettings) -> None:
     if not settings.changes and settings.has_token is not False:
         return
     call_active(name, "apply_settings", settings)
-    reports = ray_actors.reports(ray_actors.find_all(name, "coordinator") | ray_actors.find_all(name, "broker"))
+    reports = ray_actors.reports(named_actors.find_all(name, "coordinator") | named_actors.find_all(name, "broker"))
     pending = {setting for report in reports.values() for setting in report.pending_settings}
     if waiting := sorted(pending.intersection(settings.changes)):
         log.warning("The change of %s is stored and waits for a restart. See 'rayqueue status'.", ", ".join(waiting))
@@ -255,7 +235,7 @@ def _plan_coordinators(request: StartRequest, data_dir: str) -> tuple[list[Coord
     # A node that gets no process does not need rayqueue or the data directory.
     check_usable(report for report in reports if report.has_data)
     placement = {one.voter.coordinator_id: node for one, node in nodes.find_metadata(reports, python_path)}
-    on_network = not ray_session.is_private()
+    on_network = not local_ray.is_private()
     settings = _plan_settings(replace(request.settings, on_network=on_network), placement, python_path)
     config = settings.config()
     if not placement:
@@ -295,7 +275,7 @@ def _plan_settings(request: StartSettings, placement: dict[int, NodeReport], pyt
 
     for coordinator_id, node in placement.items():
         task = nodes.run_on_node(node.node_id, python_path, settings_for_start, node.data_dir, coordinator_id, request)
-        return ray_actors.result(task, "settings_for_start", START_TIMEOUT_S)
+        return named_actors.result(task, "settings_for_start", START_TIMEOUT_S)
     return plan_start(ClusterState(), request)
 
 
@@ -348,7 +328,7 @@ class _StartMonitor:
 
 def _existing_coordinators(name: str, first: Any | None) -> dict[str, Any]:
     """Returns the handles of the coordinators, or raises `ClusterNotRunning` if `first` has been shut down."""
-    coordinators = ray_actors.find_all(name, "coordinator")
+    coordinators = named_actors.find_all(name, "coordinator")
     if first is None or first not in coordinators.values():
         raise ClusterNotRunning(f"Cluster {name!r} was shut down while it was starting. Start it again.")
     return coordinators
@@ -391,7 +371,7 @@ def _wait_until_ready(name: str, broker_id: int | None = None) -> ClusterOvervie
         missing = {actor: reason for actor, reason in cluster.missing.items() if is_awaited(actor)}
         # A broker has a session before it has finished starting, so only the broker knows when it is ready.
         actors = missing or filter(is_awaited, (broker_name(name, broker.broker_id) for broker in cluster.brokers))
-        reports = ray_actors.reports(ray_actors.find_each(actors))
+        reports = ray_actors.reports(named_actors.find_each(actors))
         starting = {actor: "is starting" for actor, report in reports.items() if report.state == "starting"}
         missing = missing or starting
         if not missing:
@@ -411,7 +391,7 @@ def wait_for_console(name: str, timeout_s: float = START_TIMEOUT_S) -> str | Non
     deadline, monitor = time.monotonic() + timeout_s, _StartMonitor()
     while (cluster := overview(name)).console_broker is not None:
         actor = console_name(name, cluster.console_broker)
-        report = ray_actors.reports(ray_actors.find_each([actor])).get(actor)
+        report = ray_actors.reports(named_actors.find_each([actor])).get(actor)
         if report and report.state == "running":
             return console_url(cluster.options.config, report.host, report.port)
         if report and (error := monitor.error(actor, report)):
@@ -454,25 +434,25 @@ def shut_down_cluster(name: str) -> bool:
         StorageError: A process did not exit.
     """
     # Any of the coordinators can become active next.
-    coordinators = ray_actors.find_all(name, "coordinator")
+    coordinators = named_actors.find_all(name, "coordinator")
     ray_actors.call_all(coordinators, "stop_placing", timeout_s=REPORT_TIMEOUT_S, level=logging.WARNING)
-    if not ray_actors.actor_names(name):
+    if not named_actors.actor_names(name):
         return False
-    processes = ray_actors.actor_pids(name)
+    processes = named_actors.actor_pids(name)
     # The coordinators stop first, so that they do not elect new leaders during the shutdown. They are killed last,
     # because the cluster counts as running while they exist.
-    coordinators = ray_actors.find_all(name, "coordinator")
+    coordinators = named_actors.find_all(name, "coordinator")
     ray_actors.stop(coordinators)
     # Brokers would restart the other actors, and group coordinators write to replica actors.
     for role in ("broker", "console", "groups", "replica"):
-        handles = ray_actors.find_all(name, role)
+        handles = named_actors.find_all(name, role)
         if role != "console":  # It needs no clean stop, and it must not delay the others.
             ray_actors.stop(handles)
-        processes |= ray_actors.actor_pids(name)  # An actor that has just started had no pid before.
+        processes |= named_actors.actor_pids(name)  # An actor that has just started had no pid before.
         for handle in handles.values():
-            ray_actors.kill(handle)
+            named_actors.kill(handle)
     for handle in coordinators.values():
-        ray_actors.kill(handle)
+        named_actors.kill(handle)
     if remaining := nodes.wait_for_actor_exits(processes, EXIT_TIMEOUT_S):
         raise StorageError(f"Processes {', '.join(map(str, remaining))} of cluster {name!r} did not exit. Kill them.")
     return True
@@ -538,6 +518,6 @@ def _find_survivor(data_dir: str) -> Callable[[bool], QuorumRecovery]:
     def recover(dry_run: bool) -> QuorumRecovery:
         arguments = node.data_dir, survivor.voter, brokers, dry_run
         task = nodes.run_on_node(node.node_id, python_path, coordinator_directory.recover_quorum, *arguments)
-        return ray_actors.result(task, "recover_quorum", START_TIMEOUT_S)
+        return named_actors.result(task, "recover_quorum", START_TIMEOUT_S)
 
     return recover

@@ -20,6 +20,7 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import rayqueue
+from rayqueue._internal.error_text import first_line
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.listeners import WILDCARD_HOSTS, value_for_node
 from rayqueue.errors import (
@@ -30,7 +31,8 @@ from rayqueue.errors import (
     StorageError,
     UnsupportedVersion,
 )
-from rayqueue.server.coordination.planner import Node, eligible_nodes, least_loaded
+from rayqueue.ray_api.ray_client import HEAD_RESOURCE
+from rayqueue.server.controller.planner import Node, eligible_nodes, least_loaded
 from rayqueue.server.options import MetadataReplica, external_options
 
 log = logging.getLogger("rayqueue.cluster")
@@ -38,7 +40,6 @@ log = logging.getLogger("rayqueue.cluster")
 PROBE_TIMEOUT_S = 60.0
 RUNTIME_ENV_TIMEOUT_S = 600.0
 
-HEAD_RESOURCE = "node:__internal_head__"
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
 
 
@@ -65,11 +66,6 @@ class NodeReport(Node):
     cluster_ids: frozenset[str] = frozenset()
     token: str = field(default="", repr=False)
     member_token: str = field(default="", repr=False)
-
-
-def first_line(error: BaseException) -> str:
-    """Returns the first line of an error message. Ray's messages often include a traceback."""
-    return str(error).partition("\n")[0]
 
 
 def list_nodes() -> list[NodeReport]:

@@ -1,7 +1,7 @@
 """Starts and stops the brokers and coordinators on the nodes of the Ray cluster.
 
 Every coordinator has a placer. The placer of the active coordinator passes the state of the cluster and of Ray's nodes
-to `coordination.planner` once per second, and carries out the resulting plan.
+to `controller.planner` once per second, and carries out the resulting plan.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.deployment import nodes as probes
 from rayqueue.actors.deployment.nodes import NodeReport, node_options
 from rayqueue.errors import ConfigError, NotController, RayQueueError
-from rayqueue.server.coordination.brokers import RetireCoordinators
-from rayqueue.server.coordination.drains import RemoveBroker
-from rayqueue.server.coordination.placement import DEFAULT_POOL_SIZE_MAX
-from rayqueue.server.coordination.planner import ClusterView, Plan, Planner, eligible_nodes
+from rayqueue.metadata.voter import Voter
+from rayqueue.server.controller.brokers import RetireCoordinators
+from rayqueue.server.controller.drains import RemoveBroker
+from rayqueue.server.controller.placement import DEFAULT_POOL_SIZE_MAX
+from rayqueue.server.controller.planner import ClusterView, Plan, Planner, eligible_nodes
 from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions, PlacementReport
-from rayqueue.server.raft.messages import Voter
 from rayqueue.server.raft.raft import QuorumStatus
 
 log = logging.getLogger(__name__)

@@ -3,9 +3,11 @@
 A client finds its cluster through Ray, `rayqueue upgrade` inspects actors of the previous release, and Ray restarts an
 actor with arguments that the previous release has pickled. Plain pickling fails in all these cases as soon as a class
 gains a field. `Portable` therefore pickles the fields by name. The receiver gives a missing field its default, and it
-omits the fields and the classes that it does not know.
+omits the fields and the classes that it does not know. A class is identified by its stable name, so it can move.
 
 That suits descriptions and options. A request whose fields must not be omitted belongs in an RPC.
+
+The pickles of other releases name this module, so it must not move.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from rayqueue._internal.stable_names import StableReference, stable_name
 from rayqueue.config.settings import Config
 
 
@@ -35,6 +38,8 @@ class Portable:
 
 class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, type) and stable_name(value) != (value.__module__, value.__qualname__):
+            return StableReference(value).__reduce__()
         kind = type(value)
         if isinstance(value, msgspec.Struct):
             fields = msgspec.structs.asdict(value)
@@ -42,7 +47,7 @@ class _Pickler(pickle.Pickler):
             fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
         else:
             return NotImplemented
-        return rebuild, (kind.__module__, kind.__name__, fields)
+        return rebuild, (*stable_name(kind), fields)
 
 
 def rebuild(module: str, name: str, fields: dict[str, Any]) -> Any:

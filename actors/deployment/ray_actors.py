@@ -1,8 +1,7 @@
-"""The Ray actor classes, and the functions that start, find, call and kill them.
+"""The Ray actor classes, and the functions that start, call and stop them.
 
 Every actor is detached, reserves no CPU, and is pinned to the node that has its data. Ray restarts its process
-indefinitely. If the node is lost, the placer starts the actor again wherever its directory reappears. A handle can be
-stale and a call can hang, so every call has a timeout, and no safety rule depends on one.
+indefinitely. If the node is lost, the placer starts the actor again wherever its directory reappears.
 """
 
 from __future__ import annotations
@@ -10,25 +9,37 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
-import re
 import time
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import ray
 import ray._private.state
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from rayqueue.actors.deployment.nodes import NodeReport, first_line, runtime_env
+from rayqueue._internal.error_text import first_line
+from rayqueue.actors.deployment.nodes import NodeReport, runtime_env
 from rayqueue.actors.deployment.portable import Portable
 from rayqueue.actors.process import set_up_process
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout, UnsupportedVersion
+from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.health import ProcessReport
-from rayqueue.server.coordination.drains import RemoveBroker
-from rayqueue.server.coordination.features import RaiseFeatureLevel
-from rayqueue.server.coordination.settings import StartSettings
+from rayqueue.ray_api.named_actors import (
+    CALL_TIMEOUT_S,
+    NAMESPACE,
+    ActorName,
+    actor_names,
+    find,
+    find_each,
+    invoke,
+    kill,
+    result,
+)
+from rayqueue.server.controller.drains import RemoveBroker
+from rayqueue.server.controller.features import RaiseFeatureLevel
+from rayqueue.server.controller.settings import StartSettings
 from rayqueue.server.options import (
     ActorOptions,
     Address,
@@ -41,27 +52,19 @@ from rayqueue.server.options import (
     group_coordinator_name,
     replica_name,
 )
-from rayqueue.server.raft.messages import Voter
 
 log = logging.getLogger(__name__)
 
-NAMESPACE = "rayqueue"
-CALL_TIMEOUT_S = 10.0
 REPORT_TIMEOUT_S = 3.0
 JOIN_TIMEOUT_S = 1.0
 STOP_TIMEOUT_S = 15.0
 APPLY_SETTINGS_TIMEOUT_S = 60.0
 # `report` must be answered while a slow call such as `stop` is in progress.
 MAX_CONCURRENCY = 8
-# A new actor whose process has exited this many times counts as unable to start.
-MAX_FAILED_STARTS = 3
 
 # Ray runs workers at nice 15 by default, and an unprivileged process cannot undo that. A server would wait behind every
 # task and miss its heartbeats. The variable is only set where it is needed, because it delays the start of a process.
 NORMAL_PRIORITY = {"RAY_worker_niceness": "0"}
-
-_CLUSTER_NAME = re.compile(r"[a-zA-Z0-9._-]{1,100}")
-_ACTOR_NAME = re.compile(r"[^/]+/(coordinator|broker)-(\d+)(?:/(groups|replica|console)(?:-(\d+))?)?")
 
 
 class _RayActor:
@@ -176,7 +179,7 @@ class GroupCoordinator(_RayActor):
 class Console(_RayActor):
     def __init__(self, options: BrokerOptions) -> None:
         from rayqueue.actors import console as actor
-        from rayqueue.actors.deployment import ray_session
+        from rayqueue.ray_api import ray_session
 
         set_up_process(options.log_file, options.log_level)
         self._server = actor.Console(options, ray_session.dashboard_url())
@@ -200,104 +203,6 @@ def _ray_class(methods: type[_RayActor]) -> Any:
 
     RayActor.__name__ = RayActor.__qualname__ = methods.__name__
     return ray.remote(RayActor)
-
-
-# Names
-
-
-class ActorName(NamedTuple):
-    """The parts of an actor's name.
-
-    Attributes:
-        role: "coordinator", "broker", "replica", "groups" or "console".
-        member_id: The id of the coordinator or broker.
-        number: The number of a replica actor, or -1.
-    """
-
-    role: str
-    member_id: int
-    number: int
-
-    @classmethod
-    def parse(cls, name: str) -> ActorName:
-        """Splits a name that `actor_names` returned."""
-        match = _ACTOR_NAME.fullmatch(name)
-        assert match is not None, name
-        return cls(match[3] or match[1], int(match[2]), int(match[4] or -1))
-
-
-def check_cluster_name(name: str) -> None:
-    """Raises `ConfigError` if `name` is not a valid cluster name."""
-    if not isinstance(name, str) or not _CLUSTER_NAME.fullmatch(name) or name in (".", ".."):
-        hint = " To connect to an address, use bootstrap_servers or --bootstrap-servers." if ":" in str(name) else ""
-        raise ConfigError(
-            f"Invalid cluster name {name!r}. A name has 1 to 100 letters, digits, dots, underscores or hyphens.{hint}"
-        )
-
-
-def _all_actor_names() -> list[str]:
-    actors = ray.util.list_named_actors(all_namespaces=True)
-    return sorted(one["name"] for one in actors if one["namespace"] == NAMESPACE and _ACTOR_NAME.fullmatch(one["name"]))
-
-
-def actor_names(cluster: str) -> list[str]:
-    """Returns the names of a cluster's actors."""
-    return [name for name in _all_actor_names() if name.startswith(cluster + "/")]
-
-
-def cluster_names() -> list[str]:
-    """Returns the names of the clusters that have at least one actor."""
-    return sorted({name.partition("/")[0] for name in _all_actor_names()})
-
-
-def pending_actor_names() -> set[str]:
-    """Returns the names of the actors whose first process has not started yet."""
-    actors = ray._private.state.actors().values()
-    return {actor["Name"] for actor in actors if actor["State"] in ("DEPENDENCIES_UNREADY", "PENDING_CREATION")}
-
-
-def actor_pids(cluster: str) -> set[tuple[str, int]]:
-    """Returns the node id and the pid of each of a cluster's actors, including those that do not respond."""
-    names = set(actor_names(cluster))
-    return {
-        (actor["Address"]["NodeID"], actor["Pid"])
-        for actor in ray._private.state.actors().values()
-        if actor["Name"] in names and actor["Pid"] and actor["State"] != "DEAD"
-    }
-
-
-def _actor_table(cluster: str) -> dict[str, dict[str, Any]]:
-    """Returns Ray's entries for the current and the former actors of a cluster, by actor id."""
-    entries = ray._private.state.actors().items()
-    prefix = cluster + "/"
-    return {key: one for key, one in entries if one["Name"].startswith(prefix) and _ACTOR_NAME.fullmatch(one["Name"])}
-
-
-def actor_ids(cluster: str) -> set[str]:
-    """Returns Ray's ids of the current and the former actors of a cluster."""
-    return set(_actor_table(cluster))
-
-
-def started_actor_names(cluster: str, earlier: Container[str]) -> list[str]:
-    """Returns the names of the actors that have a process, except those whose ids are in `earlier`."""
-    return [one["Name"] for key, one in _actor_table(cluster).items() if key not in earlier and one["State"] == "ALIVE"]
-
-
-def start_failures(cluster: str, earlier: Container[str]) -> dict[str, str]:
-    """Returns the reason for each actor that Ray cannot start, by name, except those whose ids are in `earlier`."""
-    failures = {}
-    for key, actor in _actor_table(cluster).items():
-        if key in earlier:
-            continue
-        cause = actor["DeathCause"]
-        if cause.HasField("creation_task_failure_context"):
-            traceback = cause.creation_task_failure_context.formatted_exception_string
-            failures[actor["Name"]] = traceback.strip().rpartition("\n")[2]
-        elif cause.HasField("runtime_env_failed_context"):
-            failures[actor["Name"]] = cause.runtime_env_failed_context.error_message
-        elif int(actor["NumRestarts"]) >= MAX_FAILED_STARTS:
-            failures[actor["Name"]] = "Its process keeps exiting. See its file in logs/ in the data directory."
-    return failures
 
 
 @contextlib.contextmanager
@@ -324,41 +229,7 @@ def maintenance_lock(cluster: str) -> Iterator[None]:
         kill(lock)
 
 
-# Finding and calling actors
-
-
-def find(name: str) -> Any | None:
-    """Returns the handle of an actor, or None if there is no actor with this name. The actor may be restarting."""
-    for _ in range(2):
-        try:
-            handle = ray.get_actor(name, NAMESPACE)
-        except ValueError:
-            return None
-        if ray._private.state.actors(handle._ray_actor_id.hex()).get("State") != "DEAD":
-            return handle
-        # The handle came from this process's cache. Killing the dead actor again removes it from there.
-        kill(handle)
-    return None
-
-
-def find_each(names: Iterable[str]) -> dict[str, Any]:
-    """Returns the handles of the named actors that exist, by name."""
-    return {name: handle for name in names if (handle := find(name)) is not None}
-
-
-def find_all(cluster: str, role: str) -> dict[str, Any]:
-    """Returns the handles of a cluster's actors with one role, by name."""
-    return find_each(name for name in actor_names(cluster) if ActorName.parse(name).role == role)
-
-
-def _invoke(handle: Any, method: str, *args: Any) -> Any:
-    """Starts a call of an actor's method, and returns the reference to its result."""
-    if not hasattr(handle, "invoke"):
-        raise UnsupportedVersion(
-            "The running cluster has rayqueue 0.1, which this release can neither use nor upgrade. Manage it with 0.1. "
-            "To copy its topics, start this release with another --name and --data-dir, and see docs/upgrades.md."
-        )
-    return handle.invoke.remote(method, *args)
+# Calling actors
 
 
 def call(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S) -> Any:
@@ -369,7 +240,7 @@ def call(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S
         RequestTimeout: The actor did not respond in time.
         BrokerNotAvailable: The actor is dead or restarting.
     """
-    return result(_invoke(handle, method, *args), method, timeout_s)
+    return result(invoke(handle, method, *map(Portable, args)), method, timeout_s)
 
 
 def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float, level: int) -> dict[str, Any]:
@@ -377,7 +248,7 @@ def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float,
 
     Failures are logged at `level`.
     """
-    references = {name: _invoke(handle, method, *args) for name, handle in handles.items()}
+    references = {name: invoke(handle, method, *map(Portable, args)) for name, handle in handles.items()}
     deadline = time.monotonic() + timeout_s
     results = {}
     for name, reference in references.items():
@@ -391,43 +262,6 @@ def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float,
 def reports(handles: dict[str, Any]) -> dict[str, ProcessReport]:
     """Returns the reports of the actors that respond, by name."""
     return call_all(handles, "report", timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
-
-
-def result(reference: Any, method: str, timeout_s: float) -> Any:
-    """Waits for the result of an actor call or a task. Raises the same errors as `call`."""
-    try:
-        return ray.get(reference, timeout=timeout_s)
-    except ray.exceptions.RayTaskError as error:
-        if isinstance(error.cause, RayQueueError):
-            raise type(error.cause)(str(error.cause)) from error
-        raise RayQueueError(f"The actor call {method} failed: {error.cause!r}") from error
-    except ray.exceptions.GetTimeoutError:
-        raise RequestTimeout(f"The actor call {method} timed out.") from None
-    except ray.exceptions.RayError as error:
-        raise BrokerNotAvailable(f"Cannot reach an actor: {first_line(error)}") from error
-
-
-def first_overview(coordinators: list[Any], timeout_s: float) -> ClusterOverview:
-    """Calls all coordinators concurrently, and returns the overview of the first active one that responds.
-
-    Raises:
-        BrokerNotAvailable: No active coordinator responded in time.
-    """
-    pending = [_invoke(handle, "overview") for handle in coordinators]
-    deadline = time.monotonic() + timeout_s
-    reason = f"No coordinator responded within {timeout_s:g} s."
-    while pending:
-        done, pending = ray.wait(pending, num_returns=1, timeout=max(0.0, deadline - time.monotonic()))
-        if not done:
-            break
-        try:
-            response = result(done[0], "overview", timeout_s)
-        except RayQueueError as error:
-            response = str(error)
-        if isinstance(response, ClusterOverview):
-            return response
-        reason = response
-    raise BrokerNotAvailable(reason)
 
 
 # Starting and stopping actors
@@ -476,7 +310,7 @@ def start_coordinator(options: CoordinatorOptions, nodes: list[NodeReport]) -> A
 
 def start_coordinator_through(broker: Any, options: CoordinatorOptions) -> None:
     """Starts a coordinator in the runtime environment of a broker, unless it exists. Raises the errors of `call`."""
-    call(broker, "start_coordinator", Portable(options))
+    call(broker, "start_coordinator", options)
 
 
 def start_broker(options: BrokerOptions) -> None:
@@ -538,8 +372,3 @@ def delete_coordinator(cluster: str, voter: Voter) -> None:
     # The result is false if a new coordinator has taken over the name.
     if handles and call_all(handles, "delete", voter, timeout_s=STOP_TIMEOUT_S, level=logging.WARNING).get(name, True):
         kill(handles[name])
-
-
-def kill(handle: Any, restart: bool = False) -> None:
-    """Kills an actor's process without waiting for it. Unless Ray restarts it, its name is free immediately."""
-    ray.kill(handle, no_restart=not restart)

@@ -9,10 +9,12 @@ from typing import NamedTuple
 
 from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.actors.deployment import ray_actors
-from rayqueue.actors.deployment.jobs import on_cluster
-from rayqueue.actors.deployment.lifecycle import OVERVIEW_ATTEMPT_S, POLL_INTERVAL_S, overview
+from rayqueue.actors.deployment.lifecycle import POLL_INTERVAL_S, overview
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RequestTimeout
-from rayqueue.server.coordination.planner import UNRESPONSIVE_MS
+from rayqueue.ray_api import named_actors
+from rayqueue.ray_api.named_actors import OVERVIEW_ATTEMPT_S
+from rayqueue.ray_api.ray_client import on_cluster
+from rayqueue.server.controller.planner import UNRESPONSIVE_MS
 from rayqueue.server.options import ClusterOverview, broker_name, coordinator_name
 
 log = logging.getLogger("rayqueue.cluster")
@@ -63,7 +65,7 @@ def rolling_restart(name: str, broker_ids: Iterable[int] | None, timeout_s: floa
         if broker_ids is None:
             active = coordinator_name(name, overview(name).options.coordinator_id)
             # The active coordinator is last, so that there is only one election.
-            for actor in sorted(ray_actors.find_all(name, "coordinator"), key=lambda actor: actor == active):
+            for actor in sorted(named_actors.find_all(name, "coordinator"), key=lambda actor: actor == active):
                 log.info("Restarting %s...", actor)
                 _restart_coordinator(actor, timeout_s)
                 wait_until(name, timeout_s)
@@ -79,7 +81,7 @@ def _restart_broker(name: str, broker_id: int, timeout_s: float) -> None:
 
 def shut_down_broker(name: str, broker_id: int) -> None:
     """Moves a broker's leaders away and kills its actors. The placer then starts the broker again."""
-    broker = ray_actors.find(broker_name(name, broker_id))
+    broker = named_actors.find(broker_name(name, broker_id))
     if broker is None:
         raise BrokerNotAvailable(f"Broker {broker_id} is not running. Run 'rayqueue status' for details.")
     timeout_s = CONTROLLED_SHUTDOWN_TIMEOUT_S
@@ -95,14 +97,14 @@ def shut_down_broker(name: str, broker_id: int) -> None:
 
 
 def _restart_coordinator(actor: str, timeout_s: float) -> None:
-    handles = ray_actors.find_each([actor])
+    handles = named_actors.find_each([actor])
     if not handles:
         return
     before = ray_actors.reports(handles).get(actor)
     try:
         ray_actors.stop(handles)
     finally:  # After Ctrl-C, the coordinator must not remain stopped.
-        ray_actors.kill(handles[actor], restart=True)
+        named_actors.kill(handles[actor], restart=True)
     deadline = time.monotonic() + timeout_s
     while True:
         report = ray_actors.reports(handles).get(actor)

@@ -9,14 +9,15 @@ import msgspec
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.actors.deployment import ray_actors
-from rayqueue.actors.deployment.jobs import on_cluster
 from rayqueue.actors.deployment.lifecycle import overview
 from rayqueue.actors.deployment.nodes import list_nodes
-from rayqueue.actors.deployment.ray_actors import ActorName
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning
 from rayqueue.health.model import HealthModel
 from rayqueue.health.status import ClusterStatus
 from rayqueue.protocol.health import ClusterReport, Process, ProcessReport
+from rayqueue.ray_api import named_actors
+from rayqueue.ray_api.named_actors import ActorName
+from rayqueue.ray_api.ray_client import on_cluster
 from rayqueue.server.options import (
     ClusterOverview,
     broker_name,
@@ -46,7 +47,7 @@ def collect_status(name: str) -> ClusterStatus:
         cluster = overview(name, OVERVIEW_TIMEOUT_S)
     except BrokerNotAvailable as error:
         log.info("Failed to get the overview of cluster %r: %s", name, error)
-    actors = set(ray_actors.actor_names(name))
+    actors = set(named_actors.actor_names(name))
     if not actors:
         raise ClusterNotRunning(f"Cluster {name!r} has just been shut down.")
     if cluster is not None:
@@ -86,9 +87,9 @@ def _expected_actors(cluster: ClusterOverview) -> set[str]:
 
 def _collect_reports(actors: set[str], cluster: ClusterOverview | None) -> list[tuple[Process, ProcessReport | None]]:
     """Returns each actor with its report, in the order for display."""
-    handles = ray_actors.find_each(actors)
+    handles = named_actors.find_each(actors)
     reports = ray_actors.reports(handles)
-    pending = ray_actors.pending_actor_names()
+    pending = named_actors.pending_actor_names()
     brokers = {broker.broker_id: broker for broker in cluster.brokers} if cluster else {}
     coordinators = {record.coordinator_id: record for record in cluster.coordinators} if cluster else {}
     served = {(ActorName.parse(actor).member_id, report.slot) for actor, report in reports.items()}

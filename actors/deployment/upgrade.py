@@ -18,12 +18,14 @@ from typing import Any
 
 from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.actors.deployment import lifecycle, nodes, ray_actors, rolling
-from rayqueue.actors.deployment.jobs import in_clean_job, on_cluster
-from rayqueue.actors.deployment.ray_actors import ActorName
+from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.rolling import Problem, member_of
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RayQueueError, StorageError
 from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.server.coordination.features import check_support
+from rayqueue.ray_api import named_actors
+from rayqueue.ray_api.named_actors import ActorName
+from rayqueue.ray_api.ray_client import on_cluster
+from rayqueue.server.controller.features import check_support
 from rayqueue.server.options import ClusterOverview, CoordinatorOptions, broker_name, coordinator_name
 
 log = logging.getLogger("rayqueue.cluster")
@@ -53,7 +55,7 @@ def finalize_upgrade(name: str) -> int:
     with ray_actors.maintenance_lock(name):
         THIS_RELEASE.check_level(lifecycle.overview(name).controller.feature_level)
         # The controller checks the registered processes. Only Ray knows the standbys, which register later.
-        reports = ray_actors.reports(ray_actors.find_each(ray_actors.actor_names(name)))
+        reports = ray_actors.reports(named_actors.find_each(named_actors.actor_names(name)))
         check_support([(actor, report.release) for actor, report in reports.items() if report.release], level)
         lifecycle.call_active(name, "raise_feature_level", level)
     return level
@@ -128,7 +130,7 @@ class _Upgrade:
     def _plan(self, cluster: ClusterOverview) -> list[str]:
         """Returns the members with an actor of another release, in order. If there is none, it returns all members."""
         members = list(self._node_ids(cluster))
-        reports = ray_actors.reports(ray_actors.find_each(ray_actors.actor_names(self._name)))
+        reports = ray_actors.reports(named_actors.find_each(named_actors.actor_names(self._name)))
         outdated = {member_of(actor) for actor, report in reports.items() if report.release != THIS_RELEASE}
         outdated |= {member for member in members if member not in reports or member == self._down}
         active = coordinator_name(self._name, cluster.options.coordinator_id)
@@ -172,7 +174,7 @@ class _Upgrade:
             rolling.wait_until(self._name, timeout_s, partial(self._not_started, member, before), check)
         except RayQueueError:
             with deferred_interrupts():
-                ray_actors.kill(created)
+                named_actors.kill(created)
                 self._restore_coordinator(member, options)
             raise
 
@@ -195,17 +197,17 @@ class _Upgrade:
         )
 
     def _recreate_coordinator(self, member: str, options: CoordinatorOptions) -> Any:
-        ray_actors.stop(ray_actors.find_each([member]))
+        ray_actors.stop(named_actors.find_each([member]))
         for _ in range(CREATE_ATTEMPTS):
-            if (previous := ray_actors.find(member)) is not None:
-                ray_actors.kill(previous)
+            if (previous := named_actors.find(member)) is not None:
+                named_actors.kill(previous)
             if (created := ray_actors.start_coordinator(options, [])) is not None:
                 return created
         raise BrokerNotAvailable("Another process keeps starting this coordinator.")
 
     def _restore_coordinator(self, member: str, options: CoordinatorOptions) -> None:
         """Lets a broker start the coordinator again, so that it inherits an environment that is known to work."""
-        for actor, broker in ray_actors.find_all(self._name, "broker").items():
+        for actor, broker in named_actors.find_all(self._name, "broker").items():
             try:
                 ray_actors.start_coordinator_through(broker, options)
             except RayQueueError as error:
@@ -225,14 +227,14 @@ class _Upgrade:
         def is_needed(actor: str) -> bool:
             return member_of(actor) == member and ActorName.parse(actor).role != "console"
 
-        earlier = ray_actors.actor_ids(self._name)
+        earlier = named_actors.actor_ids(self._name)
 
         def check() -> None:
-            for actor, reason in ray_actors.start_failures(self._name, earlier).items():
+            for actor, reason in named_actors.start_failures(self._name, earlier).items():
                 if is_needed(actor):
                     raise RayQueueError(f"Failed to start {actor}: {reason}")
-            started = ray_actors.started_actor_names(self._name, earlier)
-            for actor, report in ray_actors.reports(ray_actors.find_each(filter(is_needed, started))).items():
+            started = named_actors.started_actor_names(self._name, earlier)
+            for actor, report in ray_actors.reports(named_actors.find_each(filter(is_needed, started))).items():
                 if report.state == "failed":
                     raise RayQueueError(f"Failed to start {actor}: {report.problem}")
                 if report.release is not None and report.release != THIS_RELEASE:

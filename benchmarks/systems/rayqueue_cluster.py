@@ -14,7 +14,7 @@ from benchmarks.nodes import Node, one_per_host
 from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
 from benchmarks.systems.kafka_clients import KafkaClients
 from rayqueue.cli.perf.clients import RayqueueReader, RayqueueWriter
-from rayqueue.format.type_text import parse_schema
+from rayqueue.format.schema.type_text import parse_schema
 
 if TYPE_CHECKING:
     import ray.data

@@ -280,8 +280,9 @@ def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None
     """
     with show_progress():
         from rayqueue import cluster as api
-        from rayqueue.actors.deployment import lifecycle, ray_session
+        from rayqueue.actors.deployment import lifecycle
         from rayqueue.protocol.features import THIS_RELEASE
+        from rayqueue.ray_api import ray_session
 
         with ray_session.attached():
             if finalize:
@@ -338,10 +339,11 @@ def shutdown(cluster: str, as_json: bool) -> None:
 def _shut_down(name: str) -> tuple[dict[str, object], str]:
     """Stop a cluster, and return the result both as JSON fields and as a message."""
     from rayqueue import cluster as api
-    from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session
+    from rayqueue.actors.deployment import lifecycle
     from rayqueue.protocol.controller import TokenSource
+    from rayqueue.ray_api import named_actors, ray_session
 
-    ray_actors.check_cluster_name(name)
+    named_actors.check_cluster_name(name)
     overview = None
     if ray_session.try_attach():
         try:

@@ -203,10 +203,10 @@ def consume(
     settings = connection.settings()
 
     from rayqueue.cli.formatting import compile_format
-    from rayqueue.client.values.printed_records import format_json
     from rayqueue.config.clients import AdminConfig
     from rayqueue.data.connection import MetadataClient
     from rayqueue.data.record_consumer import RecordConsumer
+    from rayqueue.record_text.printed_records import format_json
 
     consumer_settings = {
         **settings,
@@ -302,8 +302,8 @@ def _fsync(path: Path) -> None:
 
 def _table_schema(client: MetadataClient, topic: str) -> pa.Schema:
     """Return the schema of the tables that a consumer returns for a topic. A pattern gets the untyped schema."""
-    from rayqueue.client.values.record_layout import RecordLayout
-    from rayqueue.client.values.tables import DEFAULT_TABLE_SCHEMA
+    from rayqueue.client.conversion.record_layout import RecordLayout
+    from rayqueue.client.conversion.tables import DEFAULT_TABLE_SCHEMA
 
     return DEFAULT_TABLE_SCHEMA if topic.startswith("^") else RecordLayout(client.topic(topic)).table_schema
 
@@ -431,7 +431,7 @@ class LineWriter:
         self._file = None if path is None else path.open(mode, buffering=0)
 
     def _check_last_line(self, path: Path) -> None:
-        from rayqueue.client.values.printed_records import Record
+        from rayqueue.record_text.printed_records import Record
 
         writes_lines = self._formatter(Record("", 0, 0, 0, None, None, None)).endswith(b"\n")
         if writes_lines and path.is_file() and path.stat().st_size:
@@ -442,7 +442,7 @@ class LineWriter:
 
     def write(self, table: pa.Table) -> None:
         """Write the records of a table and flush them."""
-        from rayqueue.client.values.printed_records import table_records
+        from rayqueue.record_text.printed_records import table_records
 
         data = b"".join(map(self._formatter, table_records(table)))
         if self._file is None:

@@ -144,7 +144,8 @@ def _run_checks(connection: ConnectionOptions, data_dir: Path | None) -> Iterato
 def _check_ray(name: str) -> Iterator[Check]:
     """Check that Ray is running, and then that each node can run this version of rayqueue."""
     try:
-        from rayqueue.actors.deployment import lifecycle, ray_session
+        from rayqueue.actors.deployment import lifecycle
+        from rayqueue.ray_api import ray_session
     except ModuleNotFoundError:
         yield Check("Ray", FAIL, "not installed", "Run \"pip install 'ray[default]'\", or pass --bootstrap-servers.")
         return

@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from rayqueue.cli.options import unescape
-from rayqueue.client.values.printed_records import Record
-from rayqueue.format.json_columns import encode_json
+from rayqueue.format.json.json_columns import encode_json
+from rayqueue.record_text.printed_records import Record
 
 Formatter = Callable[[Record], bytes]
 

@@ -10,8 +10,8 @@ from typing import IO, Any
 import msgspec
 
 from rayqueue.cli import output
-from rayqueue.client.values.input_records import InputRecord
 from rayqueue.errors import SerializationError
+from rayqueue.record_text.input_records import InputRecord
 
 # Only this much input is used to infer a schema.
 MAX_SAMPLES = 100_000

@@ -26,8 +26,8 @@ if TYPE_CHECKING:  # These modules import Arrow, which would slow down every oth
     import pyarrow as pa
 
     from rayqueue.cli.formatting import Formatter
-    from rayqueue.client.values.printed_records import Record
     from rayqueue.format.batch_header import BatchHeader
+    from rayqueue.record_text.printed_records import Record
     from rayqueue.server.storage.inspection import DumpedBatch, SalvagePlan, SegmentReport
 
 T = TypeVar("T")
@@ -86,7 +86,7 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
     if formatter is not None and (as_json or batches):
         raise click.UsageError("--format cannot be used with --json or --batches.")
     from rayqueue.cli.formatting import compile_format
-    from rayqueue.client.values.printed_records import format_json
+    from rayqueue.record_text.printed_records import format_json
     from rayqueue.server.storage import inspection
 
     format_record = format_json if as_json else formatter or compile_format(r"%o %T %k %v\n")
@@ -122,7 +122,7 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
 
 def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
     from rayqueue.format.batch_header import ABORT_MARKER, CONTROL_BATCH, TRANSACTIONAL
-    from rayqueue.format.log_schema import UNTYPED_SCHEMA
+    from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 
     header, marker = batch.header, None
     if header.attributes & TRANSACTIONAL and header.attributes & CONTROL_BATCH:
@@ -165,10 +165,10 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     """Return the records of a valid batch. The topic and the partition come from the name of its directory."""
     import pyarrow as pa
 
-    from rayqueue.client.values.printed_records import table_records
-    from rayqueue.client.values.tables import DEFAULT_TABLE_SCHEMA, LEADING_COLUMNS
+    from rayqueue.client.conversion.tables import DEFAULT_TABLE_SCHEMA, LEADING_COLUMNS
     from rayqueue.format.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
-    from rayqueue.format.log_schema import timestamp_position
+    from rayqueue.format.schema.log_schema import timestamp_position
+    from rayqueue.record_text.printed_records import table_records
 
     table = pa.Table.from_batches([batch.rows])
     header, count = batch.header, table.num_rows
@@ -197,9 +197,9 @@ def _typed_records(leading: list[Any], stored: pa.Table, user_columns: int, head
     """
     import pyarrow as pa
 
-    from rayqueue.client.values.printed_records import table_records
-    from rayqueue.client.values.record_layout import TOMBSTONE, record_schema
-    from rayqueue.format.log_schema import MetadataColumns
+    from rayqueue.client.conversion.record_layout import TOMBSTONE, record_schema
+    from rayqueue.format.schema.log_schema import MetadataColumns
+    from rayqueue.record_text.printed_records import table_records
 
     count, columns = stored.num_rows, stored.select(range(user_columns))
     names = MetadataColumns.for_columns(columns.column_names)
@@ -365,7 +365,7 @@ def _find_logs(path: Path) -> list[Path]:
 
     If there are no logs, the path itself is returned, so that reading it reports the error.
     """
-    from rayqueue.format.checkpoint import CHECKPOINT_FILE
+    from rayqueue.format.log.checkpoint import CHECKPOINT_FILE
 
     check_data_dir(path)
     if not path.is_dir() or _segments(path):

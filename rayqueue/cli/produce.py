@@ -21,9 +21,9 @@ from rayqueue.errors import RayQueueError, RecordTooLarge, SchemaMismatch, Seria
 
 if TYPE_CHECKING:
     from rayqueue.client.producer.futures import BatchFuture, RecordFuture
-    from rayqueue.client.values.input_records import InputRecord
-    from rayqueue.format.log_schema import LogSchema
+    from rayqueue.format.schema.log_schema import LogSchema
     from rayqueue.producer import Producer
+    from rayqueue.record_text.input_records import InputRecord
 
 # How long to wait for the records that were already sent, after an error or Ctrl-C.
 CLOSE_TIMEOUT_S = 5.0
@@ -142,7 +142,7 @@ def produce(
     from rayqueue.client.network.metadata import unknown_partition
     from rayqueue.config.clients import AdminConfig
     from rayqueue.data.connection import MetadataClient
-    from rayqueue.format.log_schema import LogSchema
+    from rayqueue.format.schema.log_schema import LogSchema
     from rayqueue.producer import Producer
 
     with closing(MetadataClient(AdminConfig.parse(settings))) as client:
@@ -293,7 +293,7 @@ class LineParser:
             SerializationError: A line lacks the key separator, or is not a valid record.
         """
         from rayqueue.cli.json_input import is_record, parse_record
-        from rayqueue.client.values.input_records import InputRecord
+        from rayqueue.record_text.input_records import InputRecord
 
         schema, separator = self.schema, self._separator
         columns = {*schema.declared, *schema.root.former_names}
@@ -328,8 +328,8 @@ def _send_tables(
     producer: Producer, topic: str, stream: IO[bytes], parser: LineParser, latest_schema: Callable[[], LogSchema]
 ) -> Iterator[BatchFuture]:
     """Send each chunk of lines as a table. If a line does not match the schema, a newer version may accept it."""
-    from rayqueue.client.values.input_records import RecordConverter
-    from rayqueue.format.json_columns import InvalidJson
+    from rayqueue.format.json.json_columns import InvalidJson
+    from rayqueue.record_text.input_records import RecordConverter
 
     converter = RecordConverter(parser.schema)
     for first, chunk in _read_chunks(stream):

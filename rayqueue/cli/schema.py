@@ -22,7 +22,7 @@ def read_schema_options(text: str | None, path: str | None) -> pa.Schema | None:
     if text is not None and path is not None:
         raise click.UsageError("--schema cannot be used with --schema-file.")
     from rayqueue.cli.schema_file import read_schema_file
-    from rayqueue.format.type_text import parse_schema
+    from rayqueue.format.schema.type_text import parse_schema
 
     if text is not None:
         return parse_schema(text)
@@ -32,8 +32,8 @@ def read_schema_options(text: str | None, path: str | None) -> pa.Schema | None:
 def propose_schema(stream: IO[bytes]) -> pa.Schema:
     """Return a schema for the sample records in a stream, and print the notes on its types."""
     from rayqueue.cli.json_input import read_samples
-    from rayqueue.client.values.schema_inference import infer_schema
-    from rayqueue.format.json_columns import InvalidJson
+    from rayqueue.client.conversion.schema_inference import infer_schema
+    from rayqueue.format.json.json_columns import InvalidJson
 
     samples = read_samples(stream)
     if not samples:
@@ -50,7 +50,7 @@ def propose_schema(stream: IO[bytes]) -> pa.Schema:
 
 def print_columns(columns: pa.Schema, key_column: str | None) -> None:
     """Print the columns of a typed topic as a table."""
-    from rayqueue.format.column_types import ColumnType
+    from rayqueue.format.schema.column_types import ColumnType
 
     rows = [
         (field.name, ColumnType(field), "yes" if field.nullable else "no", "yes" if field.name == key_column else "")

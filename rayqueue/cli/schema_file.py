@@ -7,12 +7,12 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue.client.values.record_layout import topic_columns
-from rayqueue.client.values.tables import LEADING_COLUMNS
+from rayqueue.client.conversion.record_layout import topic_columns
+from rayqueue.client.conversion.tables import LEADING_COLUMNS
 from rayqueue.errors import ConfigError
-from rayqueue.format.log_schema import MetadataColumns
-from rayqueue.format.schemas import DEFAULT_SCHEMA
-from rayqueue.format.type_text import parse_type
+from rayqueue.format.schema.log_schema import MetadataColumns
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.format.schema.type_text import parse_type
 
 
 def read_schema_file(path: str) -> pa.Schema | None:

@@ -103,7 +103,7 @@ def stop(name: str, timeout: float, as_json: bool) -> None:
     """
     output.reserve_stdout()
     import rayqueue
-    from rayqueue.actors.deployment import ray_session
+    from rayqueue.ray_api import ray_session
 
     with ray_session.attached():
         status = rayqueue.get_stage(name).stop(timeout)

@@ -162,7 +162,7 @@ def create(
         raise click.UsageError("--dry-run requires --infer-schema.")
     columns = read_schema_options(schema, schema_file) if samples is None else propose_schema(samples)
     if dry_run:
-        from rayqueue.format.column_types import ColumnType
+        from rayqueue.format.schema.column_types import ColumnType
 
         output.write_json({column.name: str(ColumnType(column)) for column in columns or ()})
         return

@@ -13,12 +13,12 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from rayqueue.console.security import AUTHENTICATOR
-from rayqueue.net.admission import UnauthenticatedConnections
 from rayqueue.net.connection import receive_buffer
-from rayqueue.net.listener import Listener
-from rayqueue.net.memory import Charges, MemoryAccount
-from rayqueue.net.scheduler import FairScheduler, Principal, Share
-from rayqueue.net.stream import ScheduledStream, TlsStream
+from rayqueue.server.network.admission import UnauthenticatedConnections
+from rayqueue.server.network.listener import Listener
+from rayqueue.server.network.memory import Charges, MemoryAccount
+from rayqueue.server.network.scheduler import FairScheduler, Principal, Share
+from rayqueue.server.network.stream import ScheduledStream, TlsStream
 
 # The cursor of a page of messages has an entry for each partition.
 MAX_URL_BYTES = 256 << 10

@@ -11,8 +11,9 @@ from aiohttp import web
 from rayqueue import aio
 from rayqueue.client.admin.settings import AffectedTopic
 from rayqueue.errors import BrokerNotAvailable, UnknownTopicOrPartition
+from rayqueue.metadata.records import Record
+from rayqueue.metadata.state import ClusterState
 from rayqueue.net.addresses import format_addresses
-from rayqueue.server.coordination.metadata import ClusterState, Record
 from rayqueue.server.coordinator_client import MetadataListener
 from rayqueue.server.process import ServerProcess
 

@@ -12,14 +12,14 @@ from typing import Any, Literal
 import pyarrow as pa
 from aiohttp import web
 
-from rayqueue.client.values.printed_records import Record, format_json, json_fields
 from rayqueue.console.http import read_query, write
 from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import StorageLayout, small_slices
 from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.json_columns import encode_json
+from rayqueue.format.json.json_columns import encode_json
+from rayqueue.record_text.printed_records import Record, format_json, json_fields
 from rayqueue.security.acls import Operation
 
 Batches = Iterable[pa.RecordBatch]

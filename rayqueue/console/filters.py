@@ -16,7 +16,8 @@ import pyarrow.compute as pc
 
 from rayqueue.console.records import StorageLayout
 from rayqueue.errors import ConfigError
-from rayqueue.format.column_types import (
+from rayqueue.format.json.json_columns import InvalidJson, JsonRows, encode_json
+from rayqueue.format.schema.column_types import (
     UUID,
     ColumnType,
     fixed_width_values,
@@ -25,9 +26,8 @@ from rayqueue.format.column_types import (
     list_lengths,
     validity,
 )
-from rayqueue.format.fields import SchemaField
-from rayqueue.format.json_columns import InvalidJson, JsonRows, encode_json
-from rayqueue.format.schemas import binary_array
+from rayqueue.format.schema.fields import SchemaField
+from rayqueue.format.schema.schemas import binary_array
 
 Mask = npt.NDArray[np.bool_]
 ArrayTest = Callable[[pa.Array], Mask]

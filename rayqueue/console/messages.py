@@ -18,7 +18,6 @@ import pyarrow.compute as pc
 from aiohttp import web
 
 from rayqueue import aio
-from rayqueue.client.values.input_records import InputRecord, RecordConverter
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.http import json_response, read_body, read_query, send_events
@@ -28,11 +27,12 @@ from rayqueue.console.records import TIMESTAMP, StorageLayout
 from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.data.topic_range import Slice
 from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.format.json_columns import InvalidJson
-from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.json.json_columns import InvalidJson
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.metadata.responses import describe_topic
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES
+from rayqueue.record_text.input_records import InputRecord, RecordConverter
 from rayqueue.security.acls import Operation
-from rayqueue.server.coordination.metadata import describe_topic
 
 Event = tuple[str, Any]
 Record = dict[str, Any]

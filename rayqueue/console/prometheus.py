@@ -25,11 +25,11 @@ from rayqueue.console.visibility import visible_sample
 from rayqueue.console.visitor import on_cluster, requires
 from rayqueue.health.status import PartitionStatus
 from rayqueue.net.addresses import format_address
-from rayqueue.net.rejections import MAX_TOPICS_PER_ERROR
 from rayqueue.protocol.groups import SHARE_GROUP
 from rayqueue.protocol.metrics import BUCKETS_S, Histogram, ProcessMetrics, ReplicaMetrics
 from rayqueue.protocol.replica import LogDescription
 from rayqueue.security.acls import Operation
+from rayqueue.server.network.rejections import MAX_TOPICS_PER_ERROR
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 

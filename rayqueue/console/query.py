@@ -22,8 +22,8 @@ from rayqueue.console.reader import Selection
 from rayqueue.console.security import not_a_write
 from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.errors import BrokerNotAvailable, ConfigError, from_code
-from rayqueue.net.slots import UserSlots
 from rayqueue.security.acls import Operation
+from rayqueue.server.network.slots import UserSlots
 
 log = logging.getLogger(__name__)
 

@@ -21,13 +21,13 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from rayqueue.client.values.decoding import to_storage
+from rayqueue.client.conversion.decoding import to_storage
 from rayqueue.console.reader import Selection, TopicReader
 from rayqueue.console.records import preview_cell, small_slices
 from rayqueue.console.sql_table import SqlTable, quote
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.json_columns import JsonRows, encode_json
+from rayqueue.format.json.json_columns import JsonRows, encode_json
+from rayqueue.format.schema.column_types import ColumnType
 
 MAX_ROWS = 1_000
 MAX_RESULT_BYTES = 8 << 20

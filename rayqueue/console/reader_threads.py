@@ -17,7 +17,7 @@ from aiohttp import web
 
 from rayqueue.console.reader import TopicReader
 from rayqueue.console.visitor import Visitor
-from rayqueue.net.slots import UserSlots
+from rayqueue.server.network.slots import UserSlots
 
 log = logging.getLogger(__name__)
 

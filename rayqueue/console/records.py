@@ -13,11 +13,11 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from rayqueue.client.values.printed_records import Record, format_json, table_records
-from rayqueue.client.values.record_layout import USER_COLUMNS, RecordLayout
+from rayqueue.client.conversion.record_layout import USER_COLUMNS, RecordLayout
 from rayqueue.errors import RecordTooLarge
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.json_columns import MAX_CONVERSION_BYTES, JsonRows, encode_json
+from rayqueue.format.json.json_columns import MAX_CONVERSION_BYTES, JsonRows, encode_json
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.record_text.printed_records import Record, format_json, table_records
 
 # The positions of the metadata columns in a batch.
 PARTITION, OFFSET, TIMESTAMP = 1, 2, 3

@@ -13,7 +13,7 @@ import pyarrow as pa
 from aiohttp import web
 
 from rayqueue.client.admin.schema_changes import SchemaEdit, plan_changes
-from rayqueue.client.values.schema_inference import propose_fields
+from rayqueue.client.conversion.schema_inference import propose_fields
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response
 from rayqueue.console.reader import Selection, TopicReader
@@ -22,10 +22,10 @@ from rayqueue.console.records import PREVIEW_BYTES, StorageLayout, describe_byte
 from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.data.topic_range import Slice, TopicRange
 from rayqueue.errors import IncompatibleSchema, SchemaMismatch
-from rayqueue.format.column_types import ColumnType
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.metadata.responses import describe_topic
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.security.acls import Operation
-from rayqueue.server.coordination.metadata import describe_topic
 
 # A scan reads the newest records of the partitions in turns, until it reaches one of these limits.
 MAX_SCANNED_RECORDS = 1_000_000

@@ -14,8 +14,8 @@ import pyarrow as pa
 from aiohttp import web
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.values.decoding import with_declared_types
-from rayqueue.client.values.record_layout import HEADERS, RESCUED_ERROR, RESCUED_VALUE, TOMBSTONE
+from rayqueue.client.conversion.decoding import with_declared_types
+from rayqueue.client.conversion.record_layout import HEADERS, RESCUED_ERROR, RESCUED_VALUE, TOMBSTONE
 from rayqueue.config.topic import TopicConfig
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body
@@ -26,14 +26,14 @@ from rayqueue.console.records import StorageLayout
 from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.errors import OffsetOutOfRange, SchemaMismatch
-from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE
+from rayqueue.metadata.responses import describe_topic
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action
-from rayqueue.server.coordination.metadata import describe_topic
 
 routes = web.RouteTableDef()
 

@@ -15,7 +15,7 @@ from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.health import Process
 from rayqueue.protocol.metrics import ProcessMetrics
-from rayqueue.registry.subjects import RegistrySize
+from rayqueue.schema_registry.subjects import RegistrySize
 
 
 class Rates(NamedTuple):

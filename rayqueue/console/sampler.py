@@ -42,8 +42,10 @@ from rayqueue.console.sample import (
 )
 from rayqueue.console.timeline import Timeline
 from rayqueue.health.model import HealthModel
-from rayqueue.health.poller import ProcessPoller, cluster_report, expected_processes
 from rayqueue.health.status import ClusterStatus, TopicStatus
+from rayqueue.metadata.records import ProducerIdsRecord, Record
+from rayqueue.metadata.responses import describe_cluster
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import MetadataRequest, TopicInfo
 from rayqueue.protocol.groups import SHARE_GROUP, DescribeGroupResponse, shard_of
@@ -59,12 +61,7 @@ from rayqueue.protocol.replica import (
     TimestampQuery,
 )
 from rayqueue.protocol.share import SharePartitionSummary
-from rayqueue.server.coordination.metadata import (
-    ClusterState,
-    ProducerIdsRecord,
-    Record,
-    describe_cluster,
-)
+from rayqueue.server.health_poller import ProcessPoller, cluster_report, expected_processes
 
 T = TypeVar("T")
 Key = TypeVar("Key", RecordKey, RangeKey)

@@ -16,10 +16,10 @@ from rayqueue.console.http import json_response, read_body, read_query
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.errors import ConfigError
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.log_schema import field_tree
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.log_schema import field_tree
+from rayqueue.metadata.responses import describe_topic
 from rayqueue.security.acls import Operation
-from rayqueue.server.coordination.metadata import describe_topic
 
 # A field's path with dots, or its names from the column down.
 Path = str | tuple[str, ...]

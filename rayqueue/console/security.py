@@ -36,9 +36,10 @@ from rayqueue.console.http import json_response, read_body
 from rayqueue.console.sessions import Session, UserSessions
 from rayqueue.console.visitor import VISITOR, Needs, Visitor, needs_of, public, requires
 from rayqueue.errors import AuthenticationError, AuthorizationError
-from rayqueue.net.audit import AuditEvent
+from rayqueue.metadata.records import Record
+from rayqueue.metadata.state import ClusterState
 from rayqueue.security.acls import MAX_USER_CHARACTERS, ResourceType, canonical_host
-from rayqueue.server.coordination.metadata import ClusterState, Record
+from rayqueue.server.network.audit import AuditEvent
 from rayqueue.server.options import BrokerOptions
 
 H = TypeVar("H", bound=Handler)

@@ -16,10 +16,11 @@ from dataclasses import dataclass
 from rayqueue import aio
 from rayqueue.console.context import ConsoleContext
 from rayqueue.errors import BrokerNotAvailable, ConfigError
+from rayqueue.metadata.records import Record, RemoveUserRecord, UserRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.security.acls import check_user_name
 from rayqueue.security.delegation import find_delegation
 from rayqueue.security.sasl import wrong_credentials
-from rayqueue.server.coordination.metadata import ClusterState, Record, RemoveUserRecord, UserRecord
 
 # A further login ends the user's oldest session.
 MAX_SESSIONS_PER_USER = 32

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
-from rayqueue.client.values.record_layout import KEY
+from rayqueue.client.conversion.record_layout import KEY
 from rayqueue.console.records import OFFSET, PARTITION, TIMESTAMP, StorageLayout
-from rayqueue.format.column_types import UUID, ColumnType, children_of, with_children, with_fields
-from rayqueue.format.json_columns import JsonRows
+from rayqueue.format.json.json_columns import JsonRows
+from rayqueue.format.schema.column_types import UUID, ColumnType, children_of, with_children, with_fields
 
 _METADATA_COLUMNS = {PARTITION: "partition", OFFSET: "offset", TIMESTAMP: "timestamp"}
 _SYSTEM_COLUMNS = ("key", "headers", "tombstone", "rescued_value", "rescued_error")

@@ -17,7 +17,6 @@ from typing import Annotated, Any, Literal
 import msgspec
 from aiohttp import web
 
-from rayqueue.client.admin.dead_letters import read_dead_letters
 from rayqueue.client.admin.descriptions import (
     GroupOffset,
     OffsetReset,
@@ -41,14 +40,15 @@ from rayqueue.console.schemas import describe_columns
 from rayqueue.console.security import not_a_write
 from rayqueue.console.visibility import Visibility, visible_sample, without_figure
 from rayqueue.console.visitor import VISITOR, on_cluster, on_id, on_topic, requires
+from rayqueue.dead_letters import read_dead_letters
 from rayqueue.errors import GroupCoordinatorNotAvailable, GroupNotFound, UnknownTopicOrPartition
-from rayqueue.format.log_schema import field_tree
-from rayqueue.format.type_text import parse_schema
+from rayqueue.format.schema.log_schema import field_tree
+from rayqueue.format.schema.type_text import parse_schema
 from rayqueue.health.status import LONG_TRANSACTION_S, PartitionStatus
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.groups import SHARE_GROUP
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action
-from rayqueue.server.coordination.metadata import ClusterState
 from rayqueue.types import TopicPartition
 
 TOPIC, GROUP = ResourceType.TOPIC, ResourceType.GROUP

@@ -14,24 +14,23 @@ import ray
 from ray.data import DataContext, Dataset, Datasink
 from ray.data.block import Block, BlockAccessor
 
-from rayqueue.actors.deployment.jobs import uses_ray_client
-from rayqueue.actors.deployment.nodes import HEAD_RESOURCE
+from rayqueue.client.conversion.coercion import CONVERSION_ERRORS, exact_array
+from rayqueue.client.conversion.decoding import to_declared
 from rayqueue.client.producer.accumulator import ProducerTopic
-from rayqueue.client.values.coercion import CONVERSION_ERRORS, exact_array
-from rayqueue.client.values.decoding import to_declared
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.transaction import TransactionPlan, WriteTransaction
 from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
 from rayqueue.errors import CommitOutcomeUnknown, ConfigError, RayQueueError, SchemaMismatch, WriteFailed
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.column_types import PICKLED_OBJECT
-from rayqueue.format.log_schema import KAFKA_COLUMNS, LogSchema
-from rayqueue.format.schemas import HEADERS_TYPE, declared_type
+from rayqueue.format.schema.column_types import PICKLED_OBJECT
+from rayqueue.format.schema.log_schema import KAFKA_COLUMNS, LogSchema
+from rayqueue.format.schema.schemas import HEADERS_TYPE, declared_type
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.protocol.transactions import AddWriterRequest
+from rayqueue.ray_api.ray_client import HEAD_RESOURCE, uses_ray_client
 
 if TYPE_CHECKING:
     from ray.data._internal.execution.interfaces import TaskContext

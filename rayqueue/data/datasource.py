@@ -37,12 +37,10 @@ from ray.data._internal.execution.execution_callback import ExecutionCallback
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
-from rayqueue.actors.deployment.jobs import uses_ray_client
-from rayqueue.actors.deployment.nodes import HEAD_RESOURCE
 from rayqueue.client.arguments import column_names
+from rayqueue.client.conversion.decoding import column_to_storage, to_declared
+from rayqueue.client.conversion.tables import TopicLayout, allowing_nulls, concat_tables
 from rayqueue.client.producer.partitioner import Int64Array
-from rayqueue.client.values.decoding import column_to_storage, to_declared
-from rayqueue.client.values.tables import TopicLayout, allowing_nulls, concat_tables
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
@@ -60,11 +58,12 @@ from rayqueue.data.topic_range import (
 )
 from rayqueue.errors import ConfigError, RangeChanged
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.column_types import ColumnType, normalize
-from rayqueue.format.log_schema import KAFKA_COLUMNS, MetadataColumns
-from rayqueue.format.row_sizes import null_size
+from rayqueue.format.schema.column_types import ColumnType, normalize
+from rayqueue.format.schema.log_schema import KAFKA_COLUMNS, MetadataColumns
+from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
+from rayqueue.ray_api.ray_client import HEAD_RESOURCE, uses_ray_client
 
 log = logging.getLogger("rayqueue.data")
 

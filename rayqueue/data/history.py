@@ -8,14 +8,14 @@ from itertools import pairwise
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.values.tables import PartitionRows, TableBuilder, TopicLayout
+from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.batches import Offsets, int64_values
-from rayqueue.format.column_types import fixed_width_values
-from rayqueue.format.projection import projection
-from rayqueue.remote.manifests import RemoteTopic
-from rayqueue.remote.parquet_columns import convert
-from rayqueue.remote.reader import MetadataCache, RemoteLogReader
+from rayqueue.format.log.batches import Offsets, int64_values
+from rayqueue.format.log.projection import projection
+from rayqueue.format.schema.column_types import fixed_width_values
+from rayqueue.format.tiered.manifests import RemoteTopic
+from rayqueue.format.tiered.parquet_columns import convert
+from rayqueue.format.tiered.reader import MetadataCache, RemoteLogReader
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
 Decode = Callable[[PartitionRows], PartitionRows]

@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names
+from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.metadata import PartitionQuery
-from rayqueue.client.values.tables import TopicLayout
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.consumer import Consumer
 from rayqueue.data.history import HistoryReader
@@ -38,7 +38,7 @@ from rayqueue.errors import (
     UnsupportedVersion,
     Wakeup,
 )
-from rayqueue.format.column_types import ColumnType
+from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.protocol.controller import RemotePointer, TopicInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP
 from rayqueue.types import TopicPartition

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from rayqueue.client.conversion.record_layout import RecordLayout
 from rayqueue.client.network.metadata import PartitionQuery
-from rayqueue.client.values.record_layout import RecordLayout
 from rayqueue.consumer import Consumer
 from rayqueue.types import TopicPartition
 

@@ -39,8 +39,8 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, positive_int
-from rayqueue.client.values.arrays import column_to_numpy, convert_columns, null_error
-from rayqueue.client.values.tables import TopicLayout, concat_tables, to_dataframe
+from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns, null_error
+from rayqueue.client.conversion.tables import TopicLayout, concat_tables, to_dataframe
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
@@ -55,8 +55,8 @@ from rayqueue.data.topic_range import (
     resolve_range,
 )
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.log_schema import MetadataColumns
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.log_schema import MetadataColumns
 
 log = logging.getLogger("rayqueue.data")
 

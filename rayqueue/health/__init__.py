@@ -1,1 +1,1 @@
-"""The health of a cluster: how the facts are collected, which of them are problems, and how they are shown."""
+"""The health of a cluster: which facts are problems, and how they are shown."""

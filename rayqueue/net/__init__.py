@@ -1,1 +1,1 @@
-"""The network layer: Kafka's framing, the asyncio server and connections, and the blocking connections of clients."""
+"""The part of the network layer that clients and servers share: framing, connections, TLS and addresses."""

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from rayqueue.format.schema_changes import FieldChanges, SchemaDefinition
+from rayqueue.format.schema.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.features import THIS_RELEASE, Release
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
@@ -21,7 +21,7 @@ _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the r
 
 
 class DrainReason(enum.Enum):
-    """The reason why a broker is out of service. See `coordination.drains`."""
+    """The reason why a broker is out of service. See `controller.drains`."""
 
     REMOVAL = "removing"
     NODE_DRAIN = "draining"
@@ -409,10 +409,10 @@ class ResignReason(enum.IntEnum):
     # The log cannot be opened, but it is not corrupt. The replica is treated as fenced until it sends `ReportLogEnds`
     # or restarts.
     OFFLINE = 1
-    # The log has corrupt or missing data. See `coordination.partitions.mark_suspect`.
+    # The log has corrupt or missing data. See `controller.partitions.mark_suspect`.
     SUSPECT = 2
     # The sender is a follower that has committed records which the leader lacks. The leader must resign instead of the
-    # sender. See `coordination.partitions.replace_suspect_leader`.
+    # sender. See `controller.partitions.replace_suspect_leader`.
     SUSPECT_LEADER = 3
 
 
@@ -517,7 +517,7 @@ class ReassignPartitionsResponse(ChangeResponse):
 
 # --- Processes ---
 #
-# Every registration names the release of the process. See `coordination.features`. `host` and `port` are the
+# Every registration names the release of the process. See `controller.features`. `host` and `port` are the
 # address of its internal listener, and `external` is the advertised address of its external listener, if it has one.
 
 

@@ -5,8 +5,15 @@ from __future__ import annotations
 from rayqueue.protocol.api import Api, Empty, Name
 from rayqueue.protocol.controller import ChangeResponse
 from rayqueue.protocol.versions import ApiMessage
-from rayqueue.registry.schemas import SchemaType
-from rayqueue.registry.subjects import Compatibility, LinkedSchema, Mode, RegistryExtract, StoredSchema, SubjectVersion
+from rayqueue.schema_registry.schemas import SchemaType
+from rayqueue.schema_registry.subjects import (
+    Compatibility,
+    LinkedSchema,
+    Mode,
+    RegistryExtract,
+    StoredSchema,
+    SubjectVersion,
+)
 
 # To a broker
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rayqueue.format.schema_changes import SchemaDefinition
+from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.protocol.api import Api, Empty, Name, TopicId
 from rayqueue.protocol.controller import ChangeResponse, RemotePointer, TopicsResponse
 from rayqueue.protocol.versions import ApiMessage

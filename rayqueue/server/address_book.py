@@ -9,23 +9,18 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
-from rayqueue.net.listener import Listener
-from rayqueue.net.scheduler import in_steps
+from rayqueue.metadata.records import BrokerRecord, CoordinatorRecord, GroupActorRecord, ReplicaActorRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import BrokerInfo, MetadataResponse, PartitionInfo
 from rayqueue.protocol.groups import GroupCoordinatorAddress
-from rayqueue.server.coordination.metadata import (
-    BrokerRecord,
-    ClusterState,
-    CoordinatorRecord,
-    GroupActorRecord,
-    ReplicaActorRecord,
-)
-from rayqueue.server.coordination.placement import (
+from rayqueue.server.controller.placement import (
     COORDINATOR_PORT_OFFSET,
     DEFAULT_POOL_SIZE_MAX,
     GROUPS_PORT_OFFSET,
     REPLICA_PORT_OFFSET,
 )
+from rayqueue.server.network.listener import Listener
+from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.options import Address
 
 Registration = BrokerRecord | CoordinatorRecord | GroupActorRecord | ReplicaActorRecord

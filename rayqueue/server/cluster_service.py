@@ -14,10 +14,10 @@ from typing import Any
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS
 from rayqueue.errors import GroupCoordinatorNotAvailable, TopicAlreadyExists
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.groups import FindGroupCoordinatorRequest, GroupCoordinatorAddress, shard_of
-from rayqueue.server.coordination.metadata import ClusterState
 from rayqueue.server.process import ServerProcess
 
 log = logging.getLogger(__name__)

@@ -23,10 +23,11 @@ from rayqueue._internal.backoff import doubled
 from rayqueue._internal.condition import Condition
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import BrokerNotAvailable, NotController, RayQueueError, RequestTimeout
+from rayqueue.metadata.records import Record, decode_record
+from rayqueue.metadata.state import ClusterState
 from rayqueue.net.connection import ClientConnection, Connector
 from rayqueue.protocol.api import Api, Request, Response
 from rayqueue.protocol.controller import HEARTBEAT, NO_FETCH, NOT_ACTIVE, HeartbeatRequest, HeartbeatResponse
-from rayqueue.server.coordination.metadata import ClusterState, Record, decode_record
 from rayqueue.server.options import Address
 
 log = logging.getLogger(__name__)

@@ -16,12 +16,12 @@ from functools import partial
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import StorageError
+from rayqueue.metadata.records import without_credentials
 from rayqueue.net.framing import Buffer
-from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.controller import HEARTBEAT, NO_FETCH, NOT_ACTIVE, HeartbeatRequest, HeartbeatResponse
-from rayqueue.server.coordination.controller import Applied, SessionClosed, SessionOpened, Stalled
-from rayqueue.server.coordination.metadata import without_credentials
-from rayqueue.server.coordination.node import SessionEvent
+from rayqueue.server.controller.controller import Applied, SessionClosed, SessionOpened, Stalled
+from rayqueue.server.controller.node import SessionEvent
+from rayqueue.server.network.server import ServerConnection
 
 log = logging.getLogger(__name__)
 

@@ -14,18 +14,19 @@ import msgspec
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.listeners import is_first_port, value_for_node
+from rayqueue.metadata.records import BrokerRecord, CoordinatorRecord, ReplicaActorRecord, SettingsRecord
+from rayqueue.metadata.voter import Voter
 from rayqueue.net.addresses import format_address, format_addresses, format_urls
 from rayqueue.protocol.controller import MetadataResponse
 from rayqueue.protocol.health import ControllerReport
-from rayqueue.server.coordination.metadata import BrokerRecord, CoordinatorRecord, ReplicaActorRecord, SettingsRecord
-from rayqueue.server.coordination.placement import (
+from rayqueue.server.controller.placement import (
     CONSOLE_PORT_OFFSET,
     COORDINATOR_PORT_OFFSET,
     DEFAULT_POOL_SIZE_MAX,
     GROUPS_PORT_OFFSET,
     REPLICA_PORT_OFFSET,
 )
-from rayqueue.server.raft.messages import Membership, Voter
+from rayqueue.server.raft.messages import Membership
 from rayqueue.server.raft.raft import QuorumStatus
 
 Address = tuple[str, int]

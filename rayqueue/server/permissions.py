@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from rayqueue.config.group import DEAD_LETTER_SETTING
 from rayqueue.config.names import INTERNAL_TOPICS, dead_letter_queue_name
-from rayqueue.net.access import Permission
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import (
     controller,
     groups,
@@ -29,7 +29,7 @@ from rayqueue.protocol import (
 from rayqueue.protocol.api import Api
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action, Caller
-from rayqueue.server.coordination.metadata import ClusterState
+from rayqueue.server.network.access import Permission
 
 ALTER, ALTER_CONFIGS, CREATE, DELETE = Operation.ALTER, Operation.ALTER_CONFIGS, Operation.CREATE, Operation.DELETE
 DESCRIBE, DESCRIBE_CONFIGS, READ, WRITE = (

@@ -7,8 +7,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
 from rayqueue.net.connection import Connector
-from rayqueue.net.server import Server
 from rayqueue.server.coordinator_client import CoordinatorClient, MetadataLoader
+from rayqueue.server.network.server import Server
 from rayqueue.server.options import BrokerOptions
 
 T = TypeVar("T")

@@ -14,11 +14,12 @@ from dataclasses import dataclass, field
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.errors import RayQueueError
+from rayqueue.metadata.voter import Voter
 from rayqueue.net.connection import ClientConnection, Connector
 from rayqueue.protocol.controller import RAFT, RaftRequest
 from rayqueue.server.coordinator_client import Spawn
 from rayqueue.server.options import Address
-from rayqueue.server.raft.messages import AnyMessage, PeerLost, Voter, encode
+from rayqueue.server.raft.messages import AnyMessage, PeerLost, encode
 
 log = logging.getLogger(__name__)
 

@@ -12,16 +12,16 @@ from functools import partial
 from typing import Any, cast
 
 from rayqueue.errors import BrokerNotAvailable, ProtocolError
+from rayqueue.metadata.records import BrokerRecord
 from rayqueue.net.connection import receive_buffer
 from rayqueue.net.framing import Buffer, set_stall_timeout
-from rayqueue.net.listener import Listener, ListenerName
-from rayqueue.net.server import Server, ServerConnection
-from rayqueue.net.slots import UserSlots
-from rayqueue.net.stream import ScheduledStream
 from rayqueue.protocol import tunnels as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.server.address_book import Registration, processes_by_proxy_offset
-from rayqueue.server.coordination.metadata import BrokerRecord
+from rayqueue.server.network.listener import Listener, ListenerName
+from rayqueue.server.network.server import Server, ServerConnection
+from rayqueue.server.network.slots import UserSlots
+from rayqueue.server.network.stream import ScheduledStream
 from rayqueue.server.process import ServerProcess
 
 # Each tunnel takes two sockets of the broker.

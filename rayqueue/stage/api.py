@@ -10,7 +10,6 @@ from typing import Any, get_args
 
 import ray
 
-from rayqueue.actors.deployment import ray_session
 from rayqueue.admin import AdminClient
 from rayqueue.client.arguments import column_names, positive_int, timeout_seconds
 from rayqueue.config.clients import AdminConfig, ConsumerConfig, ProducerConfig
@@ -19,6 +18,7 @@ from rayqueue.data.connection import connect
 from rayqueue.data.reader import check_selection
 from rayqueue.data.topic_range import OnMissing, ValueFormat, check_on_missing
 from rayqueue.errors import ConfigError, RequestTimeout, StageFailed, StageNotFound, TopicAlreadyExists
+from rayqueue.ray_api import ray_session
 from rayqueue.stage.spec import BatchFormat, StageSpec
 from rayqueue.stage.status import StageStatus
 from rayqueue.stage.supervisor import StageSupervisor

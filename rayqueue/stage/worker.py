@@ -22,11 +22,10 @@ import pyarrow as pa
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.client.admin.stages import StageProgress
+from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns
+from rayqueue.client.conversion.tables import TopicLayout, to_dataframe
 from rayqueue.client.producer.accumulator import TopicBatch
 from rayqueue.client.share.core import error_text
-from rayqueue.client.values.arrays import column_to_numpy, convert_columns
-from rayqueue.client.values.printed_records import table_records
-from rayqueue.client.values.tables import TopicLayout, to_dataframe
 from rayqueue.consumer import Consumer
 from rayqueue.data.connection import connect
 from rayqueue.data.record_consumer import RecordConsumer
@@ -42,8 +41,9 @@ from rayqueue.errors import (
     UndecodableValue,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.json_columns import encode_json
+from rayqueue.format.json.json_columns import encode_json
 from rayqueue.protocol import share
+from rayqueue.record_text.printed_records import table_records
 from rayqueue.stage.output import OutputProducer
 from rayqueue.stage.spec import StageSpec
 from rayqueue.types import TopicPartition

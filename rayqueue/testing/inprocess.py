@@ -28,10 +28,10 @@ from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, s
 from rayqueue.config.settings import to_text
 from rayqueue.errors import RequestTimeout
 from rayqueue.format.ipc import PREFIX
+from rayqueue.metadata.records import SettingsRecord
 from rayqueue.net.addresses import format_addresses, format_urls
 from rayqueue.protocol.controller import TokenSource
-from rayqueue.server.coordination.metadata import SettingsRecord
-from rayqueue.server.coordination.settings import StartSettings
+from rayqueue.server.controller.settings import StartSettings
 from rayqueue.server.data_files import (
     CLIENT_TOKEN_FILE,
     MEMBER_TOKEN_FILE,

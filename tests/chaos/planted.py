@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
 
-from rayqueue.remote.manifests import RemoteTopic
+from rayqueue.format.tiered.manifests import RemoteTopic
 from tests.chaos.processes import python_environment
 from tests.simulation.partitions.mutants import TIERED_MUTANTS
 from tests.simulation.shares import mutants as share_mutants

@@ -17,7 +17,7 @@ from random import Random
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from rayqueue.remote.store import ObjectExists, ObjectMissing
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing
 from tests.simulation.memory_store import MemoryStore
 
 # The disturbances.

@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 
 import rayqueue
 from rayqueue.errors import RayQueueError
-from rayqueue.remote.manifests import STORE_MARKER, Manifest, find_topics
+from rayqueue.format.tiered.manifests import STORE_MARKER, Manifest, find_topics
 from tests.chaos import tiering_checker
 from tests.chaos.history import FINAL_READER_PREFIX, Anomaly, Event, Recorder
 from tests.chaos.log_clients import value_of

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord
-from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schema_changes import ROOT_ID, AddField, DropField, RenameField, SchemaUpdate, WidenField
-from rayqueue.format.schemas import TIMESTAMP_TYPE, serialize_schema
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schema_changes import ROOT_ID, AddField, DropField, RenameField, SchemaUpdate, WidenField
+from rayqueue.format.schema.schemas import TIMESTAMP_TYPE, serialize_schema
 from tests.codec.json_samples import SAMPLES, mutate_text
 from tests.codec.twins import (
     check_json_parser,

@@ -13,15 +13,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rayqueue.client.conversion.decoding import to_storage
 from rayqueue.client.producer.partitioner import partitions_of_keys
-from rayqueue.client.values.decoding import to_storage
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RecordTooLarge
-from rayqueue.format import json_columns
 from rayqueue.format.codec import partition_of
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE
+from rayqueue.format.json import json_columns
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
 from tests.acceptance.column_samples import SUPPORTED, nested
 from tests.codec.twins import check_json_parser, check_json_writer, kafka_payload, plain_records
@@ -339,8 +339,8 @@ def test_conversion_does_not_import_pandas(tmp_path):
     program = """
 import sys, pyarrow as pa
 from rayqueue.config.topic import TopicConfig
-from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schema_changes import SchemaDefinition
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.protocol.kafka.json_records import JsonCodec
 batch = pa.ipc.open_stream(sys.argv[1]).read_next_batch()
 schema = LogSchema(SchemaDefinition(sys.stdin.buffer.read(), "id"))

@@ -15,10 +15,10 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
-from rayqueue.format.batches import encode_batch, with_offsets
 from rayqueue.format.codec import plain
 from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH, KafkaRun
-from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
+from rayqueue.format.log.batches import encode_batch, with_offsets
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.protocol.kafka import records
 from tests.codec.twins import NO_LIMIT, NOW_MS, check_kafka_records, header_of, kafka_payload, store
 from tests.kafka.support import build_batch, parse_batches, parse_records, replace_payload

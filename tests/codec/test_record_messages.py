@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from rayqueue.errors import CorruptRecord
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import ENTRY_SIZE
-from rayqueue.format.batches import encode_batch
 from rayqueue.format.codec import plain
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.log.batches import encode_batch
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from tests.codec.twins import check_record_message, check_stored_batches, check_twins, header_of, store, store_rows
 
 blobs = st.none() | st.binary(max_size=12)

@@ -15,12 +15,12 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import BatchHeader, pack_entry
-from rayqueue.format.batches import encode_batch
 from rayqueue.format.codec import plain
 from rayqueue.format.codec.types import JsonConverter, KafkaRun
-from rayqueue.format.json_layout import json_layout
-from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.json.json_layout import json_layout
+from rayqueue.format.log.batches import encode_batch
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES, MAX_VALUE_BYTES, JsonCodec
 
 _EXTENSION = "rayqueue.format.codec._compiled"

@@ -11,7 +11,7 @@ import obstore.store
 import pytest
 
 from rayqueue import errors
-from rayqueue.remote.store import open_store
+from rayqueue.format.tiered.store import open_store
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.iceberg_support import WITH_TABLE, catalog_of, offsets_in, wait_for_table
 from tests.acceptance.support import Env

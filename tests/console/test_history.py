@@ -9,8 +9,9 @@ from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.console.history import DURATION_MS, Series
 from rayqueue.console.sampler import ProgressMeter
 from rayqueue.console.timeline import MAX_EVENTS, Timeline
-from rayqueue.format.schema_changes import UNTYPED
-from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Record, TopicRecord
+from rayqueue.format.schema.schema_changes import UNTYPED
+from rayqueue.metadata.records import PartitionRecord, Record, TopicRecord
+from rayqueue.metadata.state import ClusterState
 
 
 def test_series_keeps_one_point_per_step_for_an_hour() -> None:

@@ -20,7 +20,7 @@ from rayqueue import Acl
 from rayqueue.console import query, sessions
 from rayqueue.console.reader_threads import MAX_READERS_PER_USER
 from rayqueue.errors import AuthenticationError, TopicAuthorizationFailed
-from rayqueue.net import access
+from rayqueue.server.network import access
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import take, unique_name
 from tests.acceptance.transaction_support import commit_stage_progress

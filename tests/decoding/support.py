@@ -11,15 +11,15 @@ import fastavro
 import pyarrow as pa
 from google.protobuf import message_factory
 
+from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.client.decoding.columns import Column
 from rayqueue.client.decoding.decoder import TopicDecoder
 from rayqueue.client.decoding.registries import compile_schema
-from rayqueue.client.values.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.config.clients import ConsumerConfig
-from rayqueue.format.schema_changes import UNTYPED
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.schema.schema_changes import UNTYPED
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_protobuf
+from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, parse_protobuf
 
 
 def record(name: str = "Row", /, **fields: Any) -> dict[str, Any]:

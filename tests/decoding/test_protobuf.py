@@ -15,7 +15,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.registry.schemas import ResolvedSchema, SchemaType
+from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType
 from tests.decoding.support import bad_rows, decode, frame, message_class, proto_source
 
 INT32, INT64 = st.integers(-(2**31), 2**31 - 1), st.integers(-(2**63), 2**63 - 1)

@@ -30,7 +30,7 @@ Record = NextRemoveTopicRecord | (
 """
 _NEXT_HANDLER = f"""
 def _delete_topics(image, request, context):
-    from rayqueue.server.coordination.metadata import NextRemoveTopicRecord
+    from rayqueue.metadata.records import NextRemoveTopicRecord
 
     result = topics.delete_topics(image.state, request)
     if image.state.feature_level >= {NEXT_LEVEL}:
@@ -108,8 +108,8 @@ def next_release(directory: Path) -> Build:
     """Returns a build with one more feature level, and with changes that the compatibility policy allows."""
     build = Build(directory, NEXT_RELEASE)
     build.replace("protocol/features.py", r"max_level=\d+", f"max_level={NEXT_LEVEL}")
-    build.replace("server/coordination/metadata.py", r"\nRecord = \(\n", _NEXT_RECORD)
-    build.replace("server/coordination/controller.py", r"\Z", _NEXT_HANDLER)
+    build.replace("metadata/records.py", r"\nRecord = \(\n", _NEXT_RECORD)
+    build.replace("server/controller/controller.py", r"\Z", _NEXT_HANDLER)
     setting = f'    next_setting: int = setting(0, integer(0, 9), "A setting.", level={NEXT_LEVEL})\n'
     build.replace("config/broker.py", r"(?=    num_partitions: )", setting)
 

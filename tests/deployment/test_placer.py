@@ -13,7 +13,7 @@ from rayqueue.actors.deployment import nodes, placer
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import ConfigError
-from rayqueue.server.coordination.metadata import SettingsRecord
+from rayqueue.metadata.records import SettingsRecord
 from rayqueue.testing import wait_until
 from tests.unit.actors.servers import HOST, MEMBER_TOKEN, Servers
 

@@ -19,10 +19,10 @@ import ray
 import rayqueue
 from rayqueue import errors
 from rayqueue._internal.files import OsFiles
-from rayqueue.actors.deployment import ray_actors
 from rayqueue.cluster import Cluster, finalize_upgrade, restart, upgrade
+from rayqueue.metadata.records import split_batch
 from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.server.coordination.metadata import split_batch
+from rayqueue.ray_api import named_actors
 from rayqueue.server.raft.messages import RECORDS
 from rayqueue.server.raft.storage import read_state
 from rayqueue.testing import wait_until
@@ -172,7 +172,7 @@ def test_cluster_from_a_wheel_is_upgraded_by_a_job_with_the_next_wheel(new, data
 
         return rayqueue.__file__, "JOB_SECRET" in os.environ
 
-    for actor in ray_actors.actor_names(NAME):
+    for actor in named_actors.actor_names(NAME):
         path, has_secret = ray.get(ray.get_actor(actor, "rayqueue").__ray_call__.remote(origin))
         assert "py_modules_files" in path and not has_secret
 

@@ -25,18 +25,20 @@ from rayqueue.actors.broker import BrokerIdentity
 from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorIdentity
 from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.format import batch_header, checkpoint, ipc
+from rayqueue.format import batch_header, ipc
+from rayqueue.format.log import checkpoint
+from rayqueue.metadata import records as metadata_records
+from rayqueue.metadata import state as metadata_state
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.versions import NEWEST_VERSION, versioned_fields
 from rayqueue.server import data_files
-from rayqueue.server.coordination import metadata
-from rayqueue.server.coordination.drains import RemoveBroker
-from rayqueue.server.coordination.settings import StartSettings
+from rayqueue.server.controller.drains import RemoveBroker
+from rayqueue.server.controller.settings import StartSettings
+from rayqueue.server.coordinator_runtime.records import BarrierKey, OwnerKey, ShardOwner
 from rayqueue.server.groups import records as group_records
 from rayqueue.server.raft import messages as raft_messages
 from rayqueue.server.raft import storage as raft_storage
 from rayqueue.server.replication.producer_state import ProducerSnapshot
-from rayqueue.server.runtime.records import BarrierKey, OwnerKey, ShardOwner
 from rayqueue.server.share import coordinator as share_coordinator
 from rayqueue.server.transactions import records as transaction_records
 
@@ -101,9 +103,9 @@ def _layouts() -> Iterator[tuple[str, str]]:
             yield f"response {api.key} {api.name}, version {version}", describe(api.response, version)
     for request in RAY_REQUESTS:
         yield f"request {request.__name__} through Ray", describe(request)
-    for record in get_args(metadata.Record):
+    for record in get_args(metadata_records.Record):
         yield f"metadata record {_tag(record)}", f"level {record.required_level}: {describe(record)}"
-    yield f"metadata snapshot, version {metadata.SNAPSHOT_VERSION}", describe(metadata._ImageSnapshot)
+    yield f"metadata snapshot, version {metadata_state.SNAPSHOT_VERSION}", describe(metadata_state._ImageSnapshot)
     for name, setting in BrokerConfig.all_settings().items():
         yield f"setting {name}", f"level {setting.level}: text"
     for message in get_args(raft_messages.AnyMessage):

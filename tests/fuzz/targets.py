@@ -27,11 +27,11 @@ from rayqueue.format.batch_header import (
     pack_entry,
     parse_entries,
 )
-from rayqueue.format.batches import encode_batch, with_offsets
 from rayqueue.format.codec import plain
-from rayqueue.format.log_schema import UNTYPED_SCHEMA, LogSchema, SchemaHistory
-from rayqueue.format.schema_changes import ROOT_ID, AddField, DropField, RenameField, SchemaUpdate, WidenField
-from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema
+from rayqueue.format.log.batches import encode_batch, with_offsets
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema, SchemaHistory
+from rayqueue.format.schema.schema_changes import ROOT_ID, AddField, DropField, RenameField, SchemaUpdate, WidenField
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.json_records import JsonCodec
 from rayqueue.protocol.replica import ProduceBatch

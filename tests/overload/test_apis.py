@@ -22,11 +22,11 @@ from rayqueue.console.app import MAX_REQUEST_BYTES as MAX_HTTP_BODY_BYTES
 from rayqueue.errors import ConcurrentTransactions, NotGroupCoordinator
 from rayqueue.net import framing
 from rayqueue.net.addresses import format_address
-from rayqueue.net.http import MAX_BODY_BYTES
 from rayqueue.protocol import controller, groups, share, transactions
 from rayqueue.protocol.api import HandshakeRequest, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
+from rayqueue.server.network.http import MAX_BODY_BYTES
 from rayqueue.testing import wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT
 from tests.kafka.support import FETCH_VERSION, fetch_request, request_frame

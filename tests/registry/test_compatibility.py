@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.errors import InvalidSchema
-from rayqueue.registry.checks import ParsedSchema
-from rayqueue.registry.protobuf_source import to_source
-from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_protobuf
-from rayqueue.registry.subjects import Compatibility
+from rayqueue.schema_registry.checks import ParsedSchema
+from rayqueue.schema_registry.protobuf_source import to_source
+from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, parse_protobuf
+from rayqueue.schema_registry.subjects import Compatibility
 from tests.registry.support import record
 
 

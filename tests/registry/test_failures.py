@@ -12,8 +12,8 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 from google.protobuf import message_factory
 
 import rayqueue
-from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_protobuf
-from rayqueue.server.registry import reader
+from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, parse_protobuf
+from rayqueue.server.schema_registry import reader
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.registry.support import TIMEOUT_S, Rest, record
 

@@ -8,8 +8,8 @@ from contextlib import closing
 import psutil
 import pytest
 
-from rayqueue.net.http import MAX_BODY_BYTES
-from rayqueue.server.registry import checker
+from rayqueue.server.network.http import MAX_BODY_BYTES
+from rayqueue.server.schema_registry import checker
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.registry.support import TIMEOUT_S, Rest, record
 from tests.security.support import TOKEN
@@ -79,7 +79,11 @@ def doubling_json_schema(levels: int) -> str:
 
 def workers() -> set[psutil.Process]:
     children = psutil.Process().children()
-    return {one for one in children if one.status() != "zombie" and "rayqueue.server.registry.worker" in one.cmdline()}
+    return {
+        one
+        for one in children
+        if one.status() != "zombie" and "rayqueue.server.schema_registry.worker" in one.cmdline()
+    }
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import fastavro
 import pytest
 
 from rayqueue.errors import InvalidSchema
-from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_json_schema, parse_protobuf
+from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_json_schema, parse_protobuf
 
 
 def avro_record(name, fields, **references):

@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from rayqueue import aio, errors
-from rayqueue.registry import subjects
-from rayqueue.registry.schemas import parse_avro, parse_protobuf
-from rayqueue.server.coordination import registry as controller
+from rayqueue.schema_registry import subjects
+from rayqueue.schema_registry.schemas import parse_avro, parse_protobuf
+from rayqueue.server.controller import registry as controller
 from tests.acceptance.cli_support import FAILURE, Cli
 from tests.registry.support import record, reference
 from tests.security.support import TOKEN

@@ -10,7 +10,7 @@ import trustme
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.server.registry.rest import ROUTES
+from rayqueue.server.schema_registry.rest import ROUTES
 from rayqueue.testing import InProcessCluster
 from tests.acceptance.support import TIMEOUT
 from tests.registry.support import Rest, basic, exchange, record, reference

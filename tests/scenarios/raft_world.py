@@ -25,8 +25,9 @@ from itertools import count
 from random import Random
 from typing import Any
 
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft import messages
-from rayqueue.server.raft.messages import Entry, Membership, Voter, first_entries
+from rayqueue.server.raft.messages import Entry, Membership, first_entries
 from rayqueue.server.raft.raft import RaftConfig, RaftNode
 from tests.simulation.quorum import formatting
 from tests.simulation.quorum.node import DiskState

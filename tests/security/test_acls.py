@@ -17,9 +17,9 @@ from rayqueue.cli import output
 from rayqueue.client.network import discovery
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.data.connection import connect as connect_connector
-from rayqueue.net import server
 from rayqueue.protocol import controller, replica
 from rayqueue.protocol.api import Empty
+from rayqueue.server.network import server
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, take, unique_name

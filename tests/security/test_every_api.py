@@ -16,12 +16,12 @@ import pytest
 
 import rayqueue
 from rayqueue import Acl, errors
-from rayqueue.net.server import Server
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import controller, replica, share, transactions
 from rayqueue.protocol.api import Api, Empty, Identity, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import KafkaApi
-from rayqueue.server.coordination.metadata import ClusterState
+from rayqueue.server.network.server import Server
 from rayqueue.server.permissions import PERMISSIONS
 from rayqueue.testing import InProcessCluster
 from tests.kafka.support import RawKafkaConnection

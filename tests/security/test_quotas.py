@@ -11,9 +11,9 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.net.quotas import BURST_S
 from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.kafka import apis
+from rayqueue.server.network.quotas import BURST_S
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, take, unique_name

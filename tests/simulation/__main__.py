@@ -57,7 +57,9 @@ MUTANTS: Mapping[str, Mutants] = {
 
 def _run(seed: int, name: str, trace: bool, kinds: list[str]) -> Result:
     logging.getLogger("rayqueue").setLevel(logging.ERROR)  # The injected faults cause many warnings.
-    logging.getLogger("rayqueue.server.runtime").setLevel(logging.CRITICAL)  # They also make loads fail repeatedly.
+    logging.getLogger("rayqueue.server.coordinator_runtime").setLevel(
+        logging.CRITICAL
+    )  # They also make loads fail repeatedly.
     result: Result = SIMULATIONS[name](seed, trace, kinds).run()
     return result
 

@@ -13,6 +13,7 @@ from random import Random
 from typing import Any
 
 from rayqueue.errors import RayQueueError
+from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
     CreateTopicsRequest,
@@ -26,16 +27,16 @@ from rayqueue.protocol.controller import (
     TopicSpec,
     TopicsResponse,
 )
-from rayqueue.server.coordination import node as coordinator
-from rayqueue.server.coordination.controller import Applied, Call, FormatCluster, Publish, SessionOpened, Tick
-from rayqueue.server.coordination.node import CoordinatorNode, Respond
-from rayqueue.server.coordination.topics import ControllerContext, TopicCreator
-from rayqueue.server.raft.messages import Membership, PeerLost, Voter, first_entries
+from rayqueue.server.controller import node as coordinator
+from rayqueue.server.controller.controller import Applied, Call, FormatCluster, Publish, SessionOpened, Tick
+from rayqueue.server.controller.node import CoordinatorNode, Respond
+from rayqueue.server.controller.topics import ControllerContext, TopicCreator
+from rayqueue.server.raft.messages import Membership, PeerLost, first_entries
 from rayqueue.server.raft.raft import RaftConfig, RaftNode
 from tests.simulation.framework import Mutants, Nemesis, Network, Process, Result, Scheduler, Trace, between, problem_of
 from tests.simulation.quorum.faults import Faults, restart
 from tests.simulation.quorum.node import Checker, DiskState, Node
-from tests.unit.coordination.harness import FakeSchemas, stored_settings
+from tests.unit.controller.harness import FakeSchemas, stored_settings
 
 BROKER, ACTOR = "the broker", "the replica actor"
 

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 
 from rayqueue.format import ipc
-from rayqueue.remote.store import ObjectExists, ObjectMissing
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing
 
 
 class MemoryStore:

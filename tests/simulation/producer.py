@@ -23,8 +23,8 @@ from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
 from rayqueue.format.batch_header import BatchHeader
 from rayqueue.format.ipc import split_message, wire_crc
-from rayqueue.format.schema_changes import UNTYPED
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.schema.schema_changes import UNTYPED
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.net import framing
 from rayqueue.producer import BaseProducer
 from rayqueue.protocol.api import HANDSHAKE, HandshakeResponse, Identity, encode

@@ -8,8 +8,8 @@ from typing import get_args
 
 import pytest
 
+from rayqueue.server.coordinator_runtime.shard import Event
 from rayqueue.server.groups.coordinator import GroupEvent
-from rayqueue.server.runtime.shard import Event
 from tests.simulation.framework import planted, slow_but, soak_but
 from tests.simulation.groups.mutants import KAFKA_MUTANTS, MUTANTS, RARE
 from tests.simulation.groups.simulation import MIN_COMMITS, MIN_FAULTS, Simulation

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from rayqueue.errors import NotGroupCoordinator
-from rayqueue.server.runtime.records import RecordCodec, StoredStruct
-from rayqueue.server.runtime.shard import CoordinatorShard
+from rayqueue.server.coordinator_runtime.records import RecordCodec, StoredStruct
+from rayqueue.server.coordinator_runtime.shard import CoordinatorShard
 from tests.simulation.framework import Clock, Scheduler
 from tests.simulation.runtime.leaders import InternalPartition, Leaders
 from tests.simulation.runtime.process import CoordinatorProcess

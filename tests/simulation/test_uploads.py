@@ -22,16 +22,17 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRemoteObject, OffsetOutOfRange, RayQueueError, RemoteStorageError, RequestTimeout
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import NO_PRODUCER, BatchHeader, pack_entry
-from rayqueue.format.batches import encode_batch
-from rayqueue.format.log_schema import UNTYPED_SCHEMA
-from rayqueue.format.schema_changes import UNTYPED
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.log.batches import encode_batch
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
+from rayqueue.format.schema.schema_changes import UNTYPED
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.format.tiered.manifests import KEPT_ENTRIES, Journal, Manifest, RemoteTopic, TopicDescriptor, mark_store
+from rayqueue.format.tiered.parquet_columns import file_layout
+from rayqueue.metadata.records import PartitionRecord, RemoteLogRecord, TopicRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.controller import RemotePointer
-from rayqueue.remote.manifests import KEPT_ENTRIES, Journal, Manifest, RemoteTopic, TopicDescriptor, mark_store
-from rayqueue.remote.parquet_columns import file_layout
-from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, RemoteLogRecord, TopicRecord
-from rayqueue.server.coordination.tiering import commit_remote_log
+from rayqueue.server.controller.tiering import commit_remote_log
 from rayqueue.server.tiering import restore
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState, pointer_to
 from tests.simulation.framework import planted

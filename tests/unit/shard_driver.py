@@ -7,8 +7,8 @@ from itertools import count
 from typing import Any, Generic, TypeVar
 
 from rayqueue.errors import RayQueueError
-from rayqueue.server.runtime.records import EncodedRecord
-from rayqueue.server.runtime.shard import (
+from rayqueue.server.coordinator_runtime.records import EncodedRecord
+from rayqueue.server.coordinator_runtime.shard import (
     Append,
     Committed,
     CoordinatorShard,

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 import rayqueue
+from rayqueue.client.conversion.serialization import header_pairs, timestamp_ms
 from rayqueue.client.network import client as network
 from rayqueue.client.producer.futures import BatchFuture, RecordFuture
-from rayqueue.client.values.serialization import header_pairs, timestamp_ms
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import BrokerNotAvailable, ConfigError, InvalidTopic, RayQueueError, SerializationError

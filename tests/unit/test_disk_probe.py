@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from rayqueue._internal.files import AppendFile, FileSystem, OsFiles, Piece
-from rayqueue.health import disk_probe
-from rayqueue.health.disk_probe import DiskProbe
+from rayqueue.server import disk_probe
+from rayqueue.server.disk_probe import DiskProbe
 from rayqueue.testing.faulty_disk import FaultyDisk
 
 

@@ -7,8 +7,8 @@ import pytest
 from rayqueue import errors
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.protections import weakening_changes
-from rayqueue.server.coordination.metadata import ClusterState
-from rayqueue.server.coordination.settings import StartSettings, plan_start
+from rayqueue.metadata.state import ClusterState
+from rayqueue.server.controller.settings import StartSettings, plan_start
 from rayqueue.server.options import ExternalOptions, external_options
 
 TLS = {"security.protocol": "SSL", "ssl.certificate.location": "/node.pem", "ssl.key.location": "/node.key"}

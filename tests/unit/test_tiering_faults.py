@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteStorageError
+from rayqueue.format.tiered.manifests import GroupOffsets, Manifest, RemoteTopic, mark_store
+from rayqueue.format.tiered.store import open_store
 from rayqueue.protocol.controller import RemotePointer
-from rayqueue.remote.manifests import GroupOffsets, Manifest, RemoteTopic, mark_store
-from rayqueue.remote.store import open_store
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import RemoteState
 from rayqueue.server.tiering.restore import with_manifests

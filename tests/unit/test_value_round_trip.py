@@ -15,12 +15,12 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from rayqueue.client.values.coercion import RowValidator, TableConverter
-from rayqueue.client.values.printed_records import format_json
+from rayqueue.client.conversion.coercion import RowValidator, TableConverter
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.json_columns import InvalidJson
-from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schemas import leaf_types
+from rayqueue.format.json.json_columns import InvalidJson
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schemas import leaf_types
+from rayqueue.record_text.printed_records import format_json
 from tests.schemas import typed_schema
 from tests.unit.cli.support import parse_lines, print_rows
 

@@ -14,9 +14,9 @@ import pyarrow as pa
 from rayqueue import errors
 from rayqueue.config.clients import AdminConfig
 from rayqueue.data.connection import MetadataClient
-from rayqueue.format.batches import decode, unpack_entries
-from rayqueue.format.log_schema import UNTYPED_SCHEMA
-from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
+from rayqueue.format.log.batches import decode, unpack_entries
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, Endpoint, TopicInfo, TopicSpec
 from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest
 from rayqueue.protocol.replica import (

@@ -8,9 +8,9 @@ import pytest
 
 from rayqueue import Consumer, errors
 from rayqueue._internal.files import OsFiles
-from rayqueue.format import checkpoint
 from rayqueue.format.batch_header import COMPRESSION_CODES
-from rayqueue.format.mapped import MappedLog
+from rayqueue.format.log import checkpoint
+from rayqueue.format.log.mapped import MappedLog
 from rayqueue.net.addresses import is_local_directory
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import TopicInfo
@@ -118,7 +118,7 @@ def test_consumer_streams_a_log_whose_disk_format_it_does_not_know(cluster, wire
     produce(wire.connect(topic), batch_of(topic, values))
     checkpoint.write_checkpoint(OsFiles(), str(tmp_path), checkpoint.Checkpoint(version=checkpoint.VERSION + 1))
     read_checkpoint = Mock(side_effect=lambda files, _: checkpoint.read_checkpoint(files, str(tmp_path)))
-    monkeypatch.setattr("rayqueue.format.mapped.read_checkpoint", read_checkpoint)
+    monkeypatch.setattr("rayqueue.format.log.mapped.read_checkpoint", read_checkpoint)
     monkeypatch.setattr(MappedLog, "_read", read_segment := Mock())
     with Consumer(bootstrap_servers=cluster.bootstrap_servers) as consumer:
         consumer.assign([(topic.name, 0, 0)])

@@ -13,11 +13,11 @@ from msgspec import inspect
 
 from rayqueue import AdminClient, Consumer, NewTopic, Producer, TopicPartition, errors
 from rayqueue.format.batch_header import COMPRESSION_CODES
-from rayqueue.net.scheduler import ITEMS_PER_STEP, ROUND_S
 from rayqueue.protocol import controller, groups, replica, tunnels
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Api
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import FETCH, PING, FetchPartition, FetchRequest
+from rayqueue.server.network.scheduler import ITEMS_PER_STEP, ROUND_S
 from rayqueue.server.replication import log_validator
 from rayqueue.server.replication.context import READ_THREADS, VALIDATION_THREADS
 from rayqueue.server.replication.fetch_session import MAX_SUBSCRIPTIONS_PER_PARTITION
@@ -241,7 +241,7 @@ def test_clients_split_their_requests_for_many_partitions(tmp_path):
 
 
 def test_large_changes_of_the_metadata_are_split_and_applied_in_steps(cluster: InProcessCluster, monkeypatch):
-    for module in ("rayqueue.client.admin.core", "rayqueue.server.coordination.topics"):
+    for module in ("rayqueue.client.admin.core", "rayqueue.server.controller.topics"):
         monkeypatch.setattr(f"{module}.MAX_CHANGED_PARTITIONS", 10)
     monkeypatch.setattr("rayqueue.server.replication.replica_manager.PARTITIONS_PER_METADATA_STEP", 1)
     names = [unique_name("t") for _ in range(3)]

@@ -14,10 +14,10 @@ from rayqueue import errors
 from rayqueue.client.admin.schema_changes import describe_versions
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
-from rayqueue.format.column_types import MAX_DEPTH
-from rayqueue.format.log_schema import LogSchema, SchemaHistory, evolve
-from rayqueue.format.projection import projection
-from rayqueue.format.schema_changes import (
+from rayqueue.format.log.projection import projection
+from rayqueue.format.schema.column_types import MAX_DEPTH
+from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, evolve
+from rayqueue.format.schema.schema_changes import (
     MAX_CHANGES,
     MAX_SCHEMA_BYTES,
     ROOT_ID,
@@ -28,7 +28,7 @@ from rayqueue.format.schema_changes import (
     RenameField,
     SchemaUpdate,
 )
-from rayqueue.format.schemas import serialize_schema, timestamp_array
+from rayqueue.format.schema.schemas import serialize_schema, timestamp_array
 from rayqueue.protocol.controller import ALTER_SCHEMA, CREATE_TOPICS, AlterSchemaRequest, CreateTopicsRequest, TopicSpec
 from rayqueue.server.replication.log_validator import LogValidator
 from tests.acceptance.support import unique_name

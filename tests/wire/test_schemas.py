@@ -15,11 +15,11 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS, SPARSE_BATCH, BatchLayout
-from rayqueue.format.batches import gap_batch
-from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.format.schema_changes import MAX_SCHEMA_BYTES, SchemaDefinition
-from rayqueue.format.schemas import MAX_COLUMNS, deserialize_schema, serialize_schema
-from rayqueue.format.segment import _MAX_METADATA_BYTES
+from rayqueue.format.log.batches import gap_batch
+from rayqueue.format.log.segment import _MAX_METADATA_BYTES
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.schema.schema_changes import MAX_SCHEMA_BYTES, SchemaDefinition
+from rayqueue.format.schema.schemas import MAX_COLUMNS, deserialize_schema, serialize_schema
 from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, TopicInfo, TopicSpec
 from rayqueue.server.replication.log_validator import LogValidator
 from tests.acceptance.pickles import PickledParameters, malicious_pickle

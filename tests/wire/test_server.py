@@ -22,13 +22,13 @@ import trustme
 import uvloop
 
 from rayqueue import errors
-from rayqueue.net import admission, memory, scheduler
-from rayqueue.net import server as server_module
 from rayqueue.net.connection import Connector
-from rayqueue.net.scheduler import Share
-from rayqueue.net.server import Server, ServerConnection
 from rayqueue.protocol.api import HANDSHAKE, Api, Empty, HandshakeRequest, Identity
 from rayqueue.protocol.tunnels import ACCEPT_TUNNEL, AcceptTunnelRequest, ProxyAddress
+from rayqueue.server.network import admission, memory, scheduler
+from rayqueue.server.network import server as server_module
+from rayqueue.server.network.scheduler import Share
+from rayqueue.server.network.server import Server, ServerConnection
 from rayqueue.server.tunnels import accept_tunnels
 
 HOST = "127.0.0.1"

@@ -8,10 +8,10 @@ import pytest
 
 from rayqueue import AdminClient, Producer, Queue
 from rayqueue.errors import ProtocolError
-from rayqueue.net.memory import Charges
 from rayqueue.protocol import controller
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import SHARE_FETCH, ShareFetchRequest
+from rayqueue.server.network.memory import Charges
 from rayqueue.testing import InProcessCluster
 from tests.raw_connection import RawConnection, call
 

@@ -15,10 +15,10 @@ from rayqueue.client.network.scheduler import TaskScheduler
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import UnsupportedVersion
 from rayqueue.net.connection import Connector
-from rayqueue.net.server import Server
 from rayqueue.protocol.api import Api, Identity
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.server.network.server import Server
 
 HOST, TOKEN, TIMEOUT_S = "127.0.0.1", "member", 30.0
 

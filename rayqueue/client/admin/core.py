@@ -92,10 +92,10 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_code,
 )
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.log_schema import LogSchema, evolve, field_tree
-from rayqueue.format.schema_changes import MAX_SCHEMA_BYTES, SchemaUpdate
-from rayqueue.format.schemas import (
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.log_schema import LogSchema, evolve, field_tree
+from rayqueue.format.schema.schema_changes import MAX_SCHEMA_BYTES, SchemaUpdate
+from rayqueue.format.schema.schemas import (
     deserialize_schema,
     serialize_schema,
 )
@@ -182,8 +182,8 @@ from rayqueue.protocol.share import (
     StartOffset,
 )
 from rayqueue.protocol.tiering import RESTORE_TOPIC, RestoreTopicRequest
-from rayqueue.registry.schemas import ResolvedSchema
-from rayqueue.registry.subjects import resolve
+from rayqueue.schema_registry.schemas import ResolvedSchema
+from rayqueue.schema_registry.subjects import resolve
 from rayqueue.security.acls import Acl, AclFilter, check_user_name
 from rayqueue.security.quotas import QuotaEntity, QuotaType, check_limit
 from rayqueue.security.scram import SALT_BYTES, ScramCredential, ScramMechanism

@@ -10,7 +10,7 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.client.admin.schema_changes import resolved_columns
-from rayqueue.format.column_types import ColumnType
+from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
 from rayqueue.protocol.groups import (

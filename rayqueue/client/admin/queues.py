@@ -21,7 +21,7 @@ from rayqueue.config.names import check_topic_name, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import ConfigError
-from rayqueue.format.json_columns import bytes_to_json
+from rayqueue.format.json.json_columns import bytes_to_json
 from rayqueue.protocol.controller import DeleteTopicsRequest, OpenQueueRequest, TopicInfo
 from rayqueue.protocol.share import SharePartitionSummary
 

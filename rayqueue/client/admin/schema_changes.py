@@ -11,13 +11,13 @@ from typing import Any, NamedTuple, TypeAlias
 
 import pyarrow as pa
 
-from rayqueue.client.values.decoding import resolve
-from rayqueue.client.values.tables import pandas_field
+from rayqueue.client.conversion.decoding import resolve
+from rayqueue.client.conversion.tables import pandas_field
 from rayqueue.errors import ConfigError, IncompatibleSchema, SchemaMismatch
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.fields import FieldTree, SchemaField, check_widening, child_fields, incompatible
-from rayqueue.format.log_schema import MetadataColumns, evolve, field_tree
-from rayqueue.format.schema_changes import (
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.fields import FieldTree, SchemaField, check_widening, child_fields, incompatible
+from rayqueue.format.schema.log_schema import MetadataColumns, evolve, field_tree
+from rayqueue.format.schema.schema_changes import (
     AddField,
     DropField,
     FieldChange,
@@ -28,8 +28,8 @@ from rayqueue.format.schema_changes import (
     SchemaUpdate,
     WidenField,
 )
-from rayqueue.format.schemas import leaf_types, opaque_columns, serialize_schema
-from rayqueue.format.type_text import parse_type
+from rayqueue.format.schema.schemas import leaf_types, opaque_columns, serialize_schema
+from rayqueue.format.schema.type_text import parse_type
 from rayqueue.protocol.controller import TopicInfo
 
 # A field's name, or the names from the column down to a nested field, either joined by dots or as a tuple.

@@ -20,9 +20,9 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.consumer.message import LazyMessage, Message
-from rayqueue.client.values.decoding import to_python
-from rayqueue.client.values.serialization import decode_numpy
-from rayqueue.client.values.tables import CONVERSION_ERRORS, PartitionRows, TopicLayout
+from rayqueue.client.conversion.decoding import to_python
+from rayqueue.client.conversion.serialization import decode_numpy
+from rayqueue.client.conversion.tables import CONVERSION_ERRORS, PartitionRows, TopicLayout
 from rayqueue.errors import ConfigError, CorruptRecord, SerializationError
 from rayqueue.format.batch_header import (
     CONTROL_BATCH,
@@ -35,18 +35,18 @@ from rayqueue.format.batch_header import (
     count_valid_entries,
     parse_entries,
 )
-from rayqueue.format.batches import (
+from rayqueue.format.codec.types import Records
+from rayqueue.format.log.batches import (
     check_crc,
     message_size,
     offsets_of,
     read_records,
     unpack_entries,
 )
-from rayqueue.format.codec.types import Records
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.log_schema import key_bytes
-from rayqueue.format.projection import read_batches
-from rayqueue.format.transactions import AbortedTransactions
+from rayqueue.format.log.projection import read_batches
+from rayqueue.format.log.transactions import AbortedTransactions
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.log_schema import key_bytes
 from rayqueue.net.framing import Buffer
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 

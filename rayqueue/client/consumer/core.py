@@ -48,11 +48,11 @@ from rayqueue.client.consumer.subscription_state import (
     SubscriptionState,
     TopicPartitionState,
 )
+from rayqueue.client.conversion.tables import to_dataframe, untyped_table_schema
 from rayqueue.client.metrics import CommitCounters, Metrics, latency_metrics
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import SLOW_RESPONSE_S, ClusterMetadata, PartitionQuery, unknown_partition
 from rayqueue.client.network.scheduler import Future, Operation
-from rayqueue.client.values.tables import to_dataframe, untyped_table_schema
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import (
     ClientClosed,

@@ -30,11 +30,11 @@ import pyarrow as pa
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches, Deserializers, resolve_deserializer
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.subscription_state import COMMITTED, SubscriptionState, TopicPartitionState
+from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Task
-from rayqueue.client.values.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import (
     AuthenticationError,
@@ -51,8 +51,8 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format.ipc import CRC_RELEASES_GIL
-from rayqueue.format.mapped import MappedLog
-from rayqueue.format.transactions import AbortedTransaction, AbortedTransactions
+from rayqueue.format.log.mapped import MappedLog
+from rayqueue.format.log.transactions import AbortedTransaction, AbortedTransactions
 from rayqueue.net.addresses import is_local_directory, may_be_local_host
 from rayqueue.net.framing import Buffer, negotiate_version
 from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Empty

@@ -9,11 +9,11 @@ from functools import partial
 from typing import Any
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch
-from rayqueue.client.values.tables import TopicLayout
+from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
-from rayqueue.format.mapped import MappedLog
-from rayqueue.format.transactions import AbortedTransactions
+from rayqueue.format.log.mapped import MappedLog
+from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.groups import CommittedOffset, GroupPartition
 from rayqueue.types import TopicPartition

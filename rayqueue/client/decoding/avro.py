@@ -29,7 +29,7 @@ import pyruhvro
 
 from rayqueue.client.decoding.columns import JSON_COLUMN, MAX_FIELDS, VALUE, Column, Kind
 from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, is_panic
-from rayqueue.format.column_types import (
+from rayqueue.format.schema.column_types import (
     MAX_DEPTH,
     boolean_array,
     children_of,
@@ -37,7 +37,7 @@ from rayqueue.format.column_types import (
     validity,
     with_children,
 )
-from rayqueue.registry import avro_names
+from rayqueue.schema_registry import avro_names
 
 # A value may have one item for each of its bytes, and this many more.
 _MAX_EMPTY_ITEMS = 1000

@@ -15,9 +15,9 @@ from functools import cached_property
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue.format.column_types import ColumnType, children_of, flatten, with_children
-from rayqueue.format.row_sizes import null_size
-from rayqueue.format.schemas import metadata_column, nulls
+from rayqueue.format.schema.column_types import ColumnType, children_of, flatten, with_children
+from rayqueue.format.schema.row_sizes import null_size
+from rayqueue.format.schema.schemas import metadata_column, nulls
 
 # A small schema can use a named type many times, so that its columns grow exponentially.
 MAX_FIELDS = 10_000

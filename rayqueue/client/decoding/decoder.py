@@ -23,20 +23,20 @@ import numpy as np
 import pyarrow as pa
 from msgspec.structs import replace
 
+from rayqueue.client.conversion.schema_inference import observed_type
+from rayqueue.client.conversion.tables import PartitionRows, TopicLayout
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.decoding.catalog import SchemaCatalog
 from rayqueue.client.decoding.columns import MAX_FIELDS, NO_COLUMNS, VALUE, Column, conform, merge
 from rayqueue.client.decoding.json_values import PLAIN_JSON, JsonReader
 from rayqueue.client.decoding.writers import MAX_DECODED_BYTES, MAX_STEP_ROWS, BinaryWriter, Writer, WriterSchema
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.values.schema_inference import observed_type
-from rayqueue.client.values.tables import PartitionRows, TopicLayout
 from rayqueue.config.clients import DeserializingConfig
 from rayqueue.errors import ConfigError, SchemaMismatch, UndecodableValue
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.column_types import Int64Array, boolean_array, validity, value_offsets
-from rayqueue.format.schema_changes import SchemaDefinition
-from rayqueue.format.schemas import binary_array, check_columns, nulls, serialize_schema
+from rayqueue.format.schema.column_types import Int64Array, boolean_array, validity, value_offsets
+from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.format.schema.schemas import binary_array, check_columns, nulls, serialize_schema
 from rayqueue.protocol.controller import TopicInfo
 
 log = logging.getLogger("rayqueue.consumer")

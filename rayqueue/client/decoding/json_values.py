@@ -17,10 +17,10 @@ from referencing.exceptions import Unresolvable
 from rayqueue.client.decoding.columns import JSON_COLUMN, NO_COLUMNS, VALUE, Column, Kind, as_row, merge, struct_array
 from rayqueue.client.decoding.writers import MAX_DECODED_BYTES, FieldCounter, SingleWriterSchema, Writer
 from rayqueue.errors import InvalidSchema, RecordTooLarge
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.json_columns import InvalidJson, JsonRows
-from rayqueue.registry.json_references import JsonSchema
-from rayqueue.registry.schemas import ResolvedSchema
+from rayqueue.format.json.json_columns import InvalidJson, JsonRows
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.schema_registry.json_references import JsonSchema
+from rayqueue.schema_registry.schemas import ResolvedSchema
 
 _SCALAR_TYPES = {"boolean": pa.bool_(), "integer": pa.int64(), "number": pa.float64(), "string": pa.string()}
 _NULL_COLUMN = Column.leaf(pa.null())

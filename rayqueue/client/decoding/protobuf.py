@@ -28,7 +28,7 @@ from google.protobuf.message import DecodeError
 from rayqueue.client.decoding.columns import JSON_COLUMN, Column, Kind
 from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, Writer, WriterSchema, is_panic
 from rayqueue.errors import InvalidSchema
-from rayqueue.format.column_types import children_of, flatten, with_children
+from rayqueue.format.schema.column_types import children_of, flatten, with_children
 
 _SCALAR_TYPES = {
     FieldDescriptor.CPPTYPE_BOOL: pa.bool_(),

@@ -34,7 +34,7 @@ from rayqueue.errors import (
     SubjectNotFound,
     TopicAuthorizationFailed,
 )
-from rayqueue.registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_protobuf
+from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_protobuf
 
 T = TypeVar("T")
 

@@ -92,11 +92,11 @@ def _ask_ray(name: str) -> _Location:
             f"Cannot find the cluster {name!r}, because Ray does not work in a forked process. Call "
             f"rayqueue.connect({name!r}) before the fork, or pass bootstrap_servers."
         )
-    from rayqueue.actors.deployment import lifecycle, ray_actors, ray_session  # Importing Ray takes a second.
+    from rayqueue.ray_api import named_actors, ray_session  # Importing Ray takes a second.
 
-    ray_actors.check_cluster_name(name)
+    named_actors.check_cluster_name(name)
     with _lookup_lock, ray_session.attached():
-        overview = lifecycle.overview(name)
+        overview = named_actors.overview(name)
     return remember(
         name, overview.metadata.cluster_id, overview.bootstrap_servers, overview.options.token, overview.options.config
     )
@@ -106,7 +106,7 @@ def current_ray_process() -> RayProcess:
     """Returns the Ray job and actor of this process. It neither imports Ray nor blocks."""
     if sys.modules.get("ray") is None or has_inherited_ray_connection():
         return RayProcess()
-    from rayqueue.actors.deployment import ray_session
+    from rayqueue.ray_api import ray_session
 
     return RayProcess(*ray_session.job_and_actor_ids())
 

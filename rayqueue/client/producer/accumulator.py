@@ -36,27 +36,27 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.network.client import NodeConnection
-from rayqueue.client.network.scheduler import Future
-from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
-from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, Partitioner, Rows
-from rayqueue.client.values.coercion import RowValidator, TableConverter
-from rayqueue.client.values.serialization import (
+from rayqueue.client.conversion.coercion import RowValidator, TableConverter
+from rayqueue.client.conversion.serialization import (
     check_row_sizes,
     encode_batch,
     make_serializer,
     split_by_size,
 )
+from rayqueue.client.network.client import NodeConnection
+from rayqueue.client.network.scheduler import Future
+from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
+from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, Partitioner, Rows
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, BatchLayout
 from rayqueue.format.codec import SMALL_BATCH_BYTES, SMALL_BATCH_RECORDS, write_message
-from rayqueue.format.column_types import boolean_array
 from rayqueue.format.ipc import declared_decompressed_size
-from rayqueue.format.log_schema import LogSchema, SchemaHistory, timestamp_position
-from rayqueue.format.projection import projection
-from rayqueue.format.schemas import (
+from rayqueue.format.log.projection import projection
+from rayqueue.format.schema.column_types import boolean_array
+from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, timestamp_position
+from rayqueue.format.schema.schemas import (
     DEFAULT_SCHEMA,
     HEADERS_TYPE,
     binary_array,

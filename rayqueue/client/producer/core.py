@@ -19,6 +19,16 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.client.conversion.serialization import (
+    RECORD_OVERHEAD,
+    Headers,
+    header_pairs,
+    make_serializer,
+    record_too_large,
+    split_by_size,
+    timestamp_ms,
+    to_bytes,
+)
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Operation, Task
@@ -37,16 +47,6 @@ from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.partitioner import Int64Array, key_to_bytes
 from rayqueue.client.producer.sender import Sender
 from rayqueue.client.producer.transactions import TransactionManager
-from rayqueue.client.values.serialization import (
-    RECORD_OVERHEAD,
-    Headers,
-    header_pairs,
-    make_serializer,
-    record_too_large,
-    split_by_size,
-    timestamp_ms,
-    to_bytes,
-)
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import (
     BrokerNotAvailable,

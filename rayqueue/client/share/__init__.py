@@ -1,1 +1,1 @@
-"""The internals of `ShareConsumer` and `Queue`."""
+"""The internals of `ShareConsumer`. `client.queue` builds on them."""

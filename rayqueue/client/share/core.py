@@ -17,6 +17,7 @@ from rayqueue.client.arguments import positive_int, topic_list
 from rayqueue.client.consumer.completed_fetch import DecodedBatches, Deserializers, resolve_deserializer
 from rayqueue.client.consumer.membership import LEAVE_TIMEOUT_S
 from rayqueue.client.consumer.message import Message, topic_id_of
+from rayqueue.client.conversion.tables import LEADING_COLUMNS, TableBuilder, TopicLayout, untyped_table_schema
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.coordinators import CoordinatorClient
@@ -26,7 +27,6 @@ from rayqueue.client.network.scheduler import Future, Task, TaskScheduler
 from rayqueue.client.share.acknowledgements import runs
 from rayqueue.client.share.fetcher import AcquiredBatches, Demand, ShareFetcher
 from rayqueue.client.share.leaders import LeaderClient
-from rayqueue.client.values.tables import LEADING_COLUMNS, TableBuilder, TopicLayout, untyped_table_schema
 from rayqueue.config.clients import ShareConsumerConfig
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.errors import (
@@ -44,7 +44,7 @@ from rayqueue.errors import (
     UnknownMember,
     Wakeup,
 )
-from rayqueue.format.schemas import metadata_column
+from rayqueue.format.schema.schemas import metadata_column
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
 from rayqueue.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, GroupPartition
 from rayqueue.protocol.share import (

@@ -21,9 +21,7 @@ import pyarrow as pa
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import InvalidRecord, RecordTooLarge
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.column_types import ColumnType, boolean_array
-from rayqueue.format.former_names import ConflictingNames
-from rayqueue.format.json_columns import (
+from rayqueue.format.json.json_columns import (
     MAX_CONVERSION_BYTES,
     NULL_IN_REQUIRED_FIELD,
     InvalidJson,
@@ -31,9 +29,11 @@ from rayqueue.format.json_columns import (
     RowHook,
     encode_json,
 )
-from rayqueue.format.log_schema import LogSchema, key_bytes, parse_key
-from rayqueue.format.projection import projection
-from rayqueue.format.schemas import DEFAULT_SCHEMA, binary_array
+from rayqueue.format.log.projection import projection
+from rayqueue.format.schema.column_types import ColumnType, boolean_array
+from rayqueue.format.schema.former_names import ConflictingNames
+from rayqueue.format.schema.log_schema import LogSchema, key_bytes, parse_key
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, binary_array
 
 # The memory that the null and missing fields of one batch may take.
 MAX_NULL_BYTES = 64 << 20

@@ -1,4 +1,4 @@
 """The state machine of the group coordinator. It is deterministic and performs no I/O.
 
-`coordinator.GroupCoordinatorShard` is the entry point. It runs on `rayqueue.server.runtime`.
+`coordinator.GroupCoordinatorShard` is the entry point. It runs on `rayqueue.server.coordinator_runtime`.
 """

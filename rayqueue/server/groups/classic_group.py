@@ -56,6 +56,7 @@ from rayqueue.protocol.kafka_groups import (
     SyncGroupRequest,
     SyncGroupResponse,
 )
+from rayqueue.server.coordinator_runtime.timers import TimerKey, Timers
 from rayqueue.server.groups import consumer_protocol
 from rayqueue.server.groups.group import ClassicState, ShardState, check_id, fenced_instance_error
 from rayqueue.server.groups.records import (
@@ -67,7 +68,6 @@ from rayqueue.server.groups.records import (
     ClassicMemberKey,
     Record,
 )
-from rayqueue.server.runtime.timers import TimerKey, Timers
 
 EMPTY = "Empty"
 PREPARING_REBALANCE = "PreparingRebalance"

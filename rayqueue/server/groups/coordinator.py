@@ -1,7 +1,7 @@
 """The state machine for the groups of one shard, which is one partition of the offsets topic.
 
-`rayqueue.server.runtime.shard` describes how a shard is loaded, and when its responses are sent. A request handler
-returns records, and only the replay of records changes the state.
+`rayqueue.server.coordinator_runtime.shard` describes how a shard is loaded, and when its responses are sent. A request
+handler returns records, and only the replay of records changes the state.
 
 A member of a consumer group (KIP-848) is removed when one of these timeouts expires:
 
@@ -71,6 +71,9 @@ from rayqueue.protocol.transactions import (
     WriteGroupMarkerRequest,
     has_ended,
 )
+from rayqueue.server.coordinator_runtime.records import encoded_size
+from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, CoordinatorShard, Request
+from rayqueue.server.coordinator_runtime.timers import TimerKey
 from rayqueue.server.groups import consumer_protocol, offsets
 from rayqueue.server.groups.assignors import Topics
 from rayqueue.server.groups.classic_group import STABLE, ClassicGroup, ShardContext
@@ -88,9 +91,6 @@ from rayqueue.server.groups.records import (
     encode_record,
 )
 from rayqueue.server.groups.share_group import ShareGroup
-from rayqueue.server.runtime.records import encoded_size
-from rayqueue.server.runtime.shard import NO_EPOCH, CoordinatorShard, Request
-from rayqueue.server.runtime.timers import TimerKey
 
 MAX_EXPIRED_RECORDS_PER_STEP = 1_000
 

@@ -1,6 +1,6 @@
 """The records of the offsets topic. Only these records change the state of a shard.
 
-`rayqueue.server.runtime.records` describes the encoding, and the two records that the runtime adds.
+`rayqueue.server.coordinator_runtime.records` describes the encoding, and the two records that the runtime adds.
 
     key                                          value
     ["group", group id]                          GroupMetadata
@@ -27,7 +27,7 @@ from collections.abc import Iterable, Mapping
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.protocol.groups import GroupPartition, RayProcess
 from rayqueue.protocol.kafka_groups import GroupProtocol
-from rayqueue.server.runtime.records import RecordCodec, StoredStruct
+from rayqueue.server.coordinator_runtime.records import RecordCodec, StoredStruct
 
 VERSION = 0
 

@@ -39,12 +39,13 @@ from rayqueue.errors import (
     UnsupportedVersion,
     from_code,
 )
-from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schema_changes import SchemaDefinition
-from rayqueue.format.schemas import opaque_columns, rejecting_invalid_schemas, serialize_schema
-from rayqueue.format.type_text import format_schema, parse_schema
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.format.schema.schemas import opaque_columns, rejecting_invalid_schemas, serialize_schema
+from rayqueue.format.schema.type_text import format_schema, parse_schema
+from rayqueue.metadata.records import PartitionRecord
+from rayqueue.metadata.state import ClusterState, Topic, effective_configs
 from rayqueue.net.addresses import format_address
-from rayqueue.net.listener import Listener
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Request, decode, encode
 from rayqueue.protocol.kafka import apis
@@ -52,8 +53,7 @@ from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ConfigResource, ErrorCode,
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.security.acls import ResourceType
 from rayqueue.server.address_book import AddressBook
-from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, Topic, effective_configs
-from rayqueue.server.coordination.topics import topic_size
+from rayqueue.server.controller.topics import topic_size
 from rayqueue.server.kafka.metadata_apis import (
     deny_description,
     describable_topics,
@@ -63,6 +63,7 @@ from rayqueue.server.kafka.metadata_apis import (
 )
 from rayqueue.server.kafka.permissions import authorized_operations
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.network.listener import Listener
 
 Change = TypeVar("Change", bound=rpc.ChangeResponse | rpc.MetadataResponse)
 Key = TypeVar("Key", bound=Hashable)

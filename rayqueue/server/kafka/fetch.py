@@ -16,8 +16,6 @@ from rayqueue.errors import (
     RequestTimeout,
     StorageError,
 )
-from rayqueue.net.memory import ALLOWANCE_BYTES
-from rayqueue.net.scheduler import ITEMS_PER_STEP
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import Message
@@ -27,6 +25,8 @@ from rayqueue.server.kafka.fetch_sessions import CachedPartition, FetchSessionCa
 from rayqueue.server.kafka.partitions import LocalPartitions, isolation_of
 from rayqueue.server.kafka.record_reader import RecordReader
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.network.memory import ALLOWANCE_BYTES
+from rayqueue.server.network.scheduler import ITEMS_PER_STEP
 from rayqueue.server.replication.partition import FetchIsolation, Partition
 
 # A connection is not read while its fetch waits, so a client that has disconnected is noticed after this time.

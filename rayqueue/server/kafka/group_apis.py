@@ -28,7 +28,6 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_code,
 )
-from rayqueue.net.scheduler import map_in_steps
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol import kafka_groups, transactions
 from rayqueue.protocol.api import Api, Response
@@ -45,6 +44,7 @@ from rayqueue.server.kafka.local_coordinator import REQUEST_TIMEOUT_S, LocalCoor
 from rayqueue.server.kafka.permissions import authorized_operations
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.kafka.topic_matcher import TopicMatcher
+from rayqueue.server.network.scheduler import map_in_steps
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 

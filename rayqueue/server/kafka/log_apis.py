@@ -8,12 +8,12 @@ from functools import partial
 
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import RayQueueError, UnsupportedVersion
-from rayqueue.net.scheduler import in_steps, map_in_steps
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.kafka.partitions import LocalPartitions, isolation_of, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.network.scheduler import in_steps, map_in_steps
 from rayqueue.server.replication.apis import DELETE_RECORDS_TIMEOUT_S
 from rayqueue.server.replication.log_queries import offset_for_timestamp, offset_of_largest_timestamp
 from rayqueue.server.replication.partition import FetchIsolation, Partition

@@ -14,7 +14,8 @@ from rayqueue.errors import (
     RayQueueError,
     UnknownTopicOrPartition,
 )
-from rayqueue.net.scheduler import in_steps
+from rayqueue.metadata.records import PartitionRecord, ReplicaActorRecord
+from rayqueue.metadata.state import ClusterState, Topic
 from rayqueue.protocol.groups import FindGroupCoordinatorRequest
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import NO_NODE, NO_TOPIC_ID, ErrorCode, UnknownTopicId, node_id
@@ -23,9 +24,9 @@ from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action, Caller
 from rayqueue.server.address_book import NO_ADDRESS, AddressBook
 from rayqueue.server.cluster_service import ClusterService, find_group_coordinator
-from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord, ReplicaActorRecord, Topic
 from rayqueue.server.kafka.permissions import authorized_operations, denial_code
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.network.scheduler import in_steps
 
 log = logging.getLogger(__name__)
 

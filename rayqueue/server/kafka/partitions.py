@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from rayqueue.errors import FencedLeaderEpoch, NotLeaderOrFollower, UnknownLeaderEpoch, UnknownTopicOrPartition
+from rayqueue.metadata.state import Topic
 from rayqueue.protocol.kafka.apis import UnknownTopicId
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Caller, UnresolvedTopicId
-from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.coordinator_client import MetadataLoader
 from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH

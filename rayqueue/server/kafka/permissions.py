@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from rayqueue.errors import RayQueueError
-from rayqueue.net.scheduler import ITEMS_PER_STEP
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ConfigResource, KafkaApi, UnknownTopicId, error_code
 from rayqueue.protocol.kafka.codec import Message, Steps
 from rayqueue.security.acls import CLUSTER_NAME, OPERATIONS, Operation, ResourceType
 from rayqueue.security.caller import Action, Caller, UnresolvedTopicId
+from rayqueue.server.network.scheduler import ITEMS_PER_STEP
 from rayqueue.server.permissions import (
     ALTER,
     ALTER_CONFIGS,

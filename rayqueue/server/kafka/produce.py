@@ -22,9 +22,9 @@ from rayqueue.errors import (
 from rayqueue.format import codec
 from rayqueue.format.batch_header import NO_PRODUCER
 from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH
-from rayqueue.format.log_schema import LogSchema
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.metadata.state import Topic
 from rayqueue.net.framing import Buffer
-from rayqueue.net.scheduler import ITEMS_PER_STEP, in_steps
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.kafka import apis, conversion, records
 from rayqueue.protocol.kafka.apis import (
@@ -39,9 +39,9 @@ from rayqueue.protocol.kafka.records import KafkaBatch
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
 from rayqueue.security.acls import Operation
 from rayqueue.security.quotas import QuotaType
-from rayqueue.server.coordination.metadata import Topic
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.network.scheduler import ITEMS_PER_STEP, in_steps
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH
 from rayqueue.server.replication.pending_appends import AppendOrigin

@@ -19,7 +19,6 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format.batch_header import SEQUENCE_MODULUS
-from rayqueue.net.scheduler import in_steps, map_in_steps
 from rayqueue.protocol import transactions as rpc
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.kafka import apis
@@ -29,6 +28,7 @@ from rayqueue.protocol.transactions import NO_TRANSACTION, Marker, PartitionMark
 from rayqueue.server.kafka.group_apis import error_fields
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.network.scheduler import in_steps, map_in_steps
 from rayqueue.server.replication.producer_state import ProducerStateEntry
 from rayqueue.server.replication.transaction_index import UnstableTransaction
 from rayqueue.server.shard_client import ShardClient

@@ -27,7 +27,7 @@ from functools import partial
 
 from rayqueue.errors import CorruptRecord, RecordTooLarge
 from rayqueue.format import codec
-from rayqueue.format.segment import LogSlice
+from rayqueue.format.log.segment import LogSlice
 from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.conversion import StoredRecords, ends_with_gap, to_kafka_inline
 from rayqueue.server.replication.context import ReplicaContext

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import TypeVar
 
 from rayqueue.errors import ConfigError, ProtocolError, RayQueueError, UserAlreadyExists, UserNotFound
-from rayqueue.net.scheduler import in_steps
 from rayqueue.protocol import security as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.kafka import apis
@@ -18,6 +17,7 @@ from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.security.scram import MAX_ITERATIONS, MAX_SALT_BYTES, MIN_ITERATIONS, ScramCredential, ScramMechanism
 from rayqueue.server.kafka.admin_apis import ControllerCalls
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.network.scheduler import in_steps
 
 T = TypeVar("T")
 

@@ -25,16 +25,16 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
-from rayqueue.net.access import Login
 from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE
-from rayqueue.net.quotas import to_throttle_ms
-from rayqueue.net.scheduler import Principal
-from rayqueue.net.server import HANDLER_BYTES, ServerConnection
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas, read_acks
 from rayqueue.security.sasl import MECHANISMS, SaslServer
 from rayqueue.server.kafka.permissions import BY_HANDLER, PERMISSIONS, Authorization
+from rayqueue.server.network.access import Login
+from rayqueue.server.network.quotas import to_throttle_ms
+from rayqueue.server.network.scheduler import Principal
+from rayqueue.server.network.server import HANDLER_BYTES, ServerConnection
 from rayqueue.server.process import ServerProcess
 
 log = logging.getLogger(__name__)

@@ -12,8 +12,7 @@ from collections.abc import Iterable, Mapping
 from weakref import WeakSet
 
 from rayqueue.errors import NotLeaderOrFollower, ProtocolError, RayQueueError, UnknownTopicOrPartition
-from rayqueue.format.segment import LogSlice
-from rayqueue.net.scheduler import in_steps, map_in_steps
+from rayqueue.format.log.segment import LogSlice
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import (
@@ -31,6 +30,7 @@ from rayqueue.security.caller import Action
 from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka.record_reader import convert_batches
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.network.scheduler import in_steps, map_in_steps
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH
 from rayqueue.server.share.manager import Encoded, FetchParams, FetchResult, SharePartitionManager, ShareSession

@@ -9,7 +9,7 @@ import logging
 from functools import partial
 
 from rayqueue.errors import GroupNotFound, ProtocolError, RayQueueError, StaleMemberEpoch, UnknownTopicOrPartition
-from rayqueue.net.scheduler import in_steps, map_in_steps
+from rayqueue.metadata.records import ReplicaActorRecord
 from rayqueue.protocol import groups, replica
 from rayqueue.protocol import share as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST
@@ -17,7 +17,6 @@ from rayqueue.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, NO_OFFSET, SHARE_G
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ErrorCode
 from rayqueue.protocol.kafka.codec import Message
-from rayqueue.server.coordination.metadata import ReplicaActorRecord
 from rayqueue.server.kafka.group_apis import (
     LocalGroupCoordinator,
     describe_assignment,
@@ -28,6 +27,7 @@ from rayqueue.server.kafka.group_apis import (
     or_error,
 )
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.network.scheduler import in_steps, map_in_steps
 from rayqueue.server.peers import PeerConnections
 
 log = logging.getLogger(__name__)

@@ -20,7 +20,6 @@ from rayqueue.errors import (
     TopicAuthorizationFailed,
     UnknownTopicOrPartition,
 )
-from rayqueue.net.scheduler import in_steps, map_in_steps
 from rayqueue.protocol import transactions as rpc
 from rayqueue.protocol.api import Api, Response
 from rayqueue.protocol.groups import GroupPartition, shard_of
@@ -34,6 +33,7 @@ from rayqueue.server.groups.records import by_topic
 from rayqueue.server.kafka.local_coordinator import LocalCoordinator
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.kafka.topic_matcher import TopicMatcher
+from rayqueue.server.network.scheduler import in_steps, map_in_steps
 
 NO_PRODUCER = ProducerIdAndEpoch(-1, -1)
 

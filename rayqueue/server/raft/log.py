@@ -11,15 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rayqueue.server.raft.messages import (
-    MEMBERSHIP,
-    Entry,
-    Membership,
-    PersistentState,
-    Snapshot,
-    Voter,
-    decode_membership,
-)
+from rayqueue.metadata.voter import Voter
+from rayqueue.server.raft.messages import MEMBERSHIP, Entry, Membership, PersistentState, Snapshot, decode_membership
 
 
 class RaftLog:

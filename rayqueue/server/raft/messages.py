@@ -7,27 +7,13 @@ can deliver the same object twice.
 from __future__ import annotations
 
 import enum
-from typing import NamedTuple
 
 import msgspec
 
 from rayqueue.errors import ProtocolError
+from rayqueue.metadata.voter import Voter
 
 # --- Log contents ---
-
-
-class Voter(NamedTuple):
-    """Identifies one replica of the metadata log, which may be a voter or a learner (KIP-853).
-
-    A coordinator that loses its files gets a new directory id. It is then a different replica, which is not bound by
-    the votes and acknowledgements of the old one.
-    """
-
-    coordinator_id: int
-    directory_id: str
-
-    def __str__(self) -> str:
-        return f"{self.coordinator_id}/{self.directory_id}"
 
 
 class Membership(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):

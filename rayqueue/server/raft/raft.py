@@ -33,6 +33,7 @@ from typing import Any, get_args
 import msgspec
 
 from rayqueue.errors import ConfigError
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.messages import (
     LEADER_CHANGE,
@@ -74,7 +75,6 @@ from rayqueue.server.raft.messages import (
     Tick,
     TimeoutNowRequest,
     Truncate,
-    Voter,
     VoteRequest,
     VoteResponse,
     encode,

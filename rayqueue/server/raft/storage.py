@@ -40,6 +40,7 @@ import msgspec
 
 from rayqueue._internal.files import AppendFile, FileSystem, replace_file
 from rayqueue.errors import CorruptLog, StorageError, UnsupportedVersion
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.messages import (
     MEMBERSHIP,
@@ -54,7 +55,6 @@ from rayqueue.server.raft.messages import (
     SaveSnapshot,
     Snapshot,
     Truncate,
-    Voter,
     encode,
 )
 

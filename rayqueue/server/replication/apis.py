@@ -24,20 +24,20 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format.batch_header import CONTROL_BATCH, OPTIONAL_COLUMNS
-from rayqueue.format.batches import Entries, decode, first_layout, unpack_entries
-from rayqueue.format.projection import projection
-from rayqueue.format.transactions import AbortedTransactions
+from rayqueue.format.log.batches import Entries, decode, first_layout, unpack_entries
+from rayqueue.format.log.projection import projection
+from rayqueue.format.log.transactions import AbortedTransactions
+from rayqueue.format.tiered.reader import MAX_BATCH_BYTES, Interval, RemoteLogReader
 from rayqueue.net.framing import Buffer
-from rayqueue.net.quotas import to_throttle_ms
-from rayqueue.net.scheduler import CONCURRENT_CALLS, Principal, in_steps, map_in_steps
-from rayqueue.net.server import Server, ServerConnection
 from rayqueue.net.shared_memory import ServerMemory
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.protocol.transactions import WRITE_MARKERS, WriteMarkersRequest
-from rayqueue.remote.reader import MAX_BATCH_BYTES, Interval, RemoteLogReader
 from rayqueue.security.quotas import QuotaType
+from rayqueue.server.network.quotas import to_throttle_ms
+from rayqueue.server.network.scheduler import CONCURRENT_CALLS, Principal, in_steps, map_in_steps
+from rayqueue.server.network.server import Server, ServerConnection
 from rayqueue.server.replication.fetch_session import ConsumerSession, ReplicationSession
 from rayqueue.server.replication.log_queries import offset_for_timestamp, search_both
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from rayqueue.net.scheduler import Share, current_share
+from rayqueue.server.network.scheduler import Share, current_share
 
 T = TypeVar("T")
 

@@ -18,10 +18,8 @@ from typing import Any, Generic, TypeVar
 
 from rayqueue.errors import FencedLeaderEpoch, OffsetOutOfRange, ProtocolError, RayQueueError
 from rayqueue.format.batch_header import ENTRY_SIZE
-from rayqueue.format.segment import LogSlice
+from rayqueue.format.log.segment import LogSlice
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
-from rayqueue.net.scheduler import ITEMS_PER_STEP, Principal, in_steps
-from rayqueue.net.server import QUOTA_CHECK_INTERVAL_S, ServerConnection
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.replica import (
     FETCH,
@@ -38,6 +36,8 @@ from rayqueue.protocol.replica import (
 )
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.quotas import QuotaType
+from rayqueue.server.network.scheduler import ITEMS_PER_STEP, Principal, in_steps
+from rayqueue.server.network.server import QUOTA_CHECK_INTERVAL_S, ServerConnection
 from rayqueue.server.replication.context import TICK_INTERVAL_S
 from rayqueue.server.replication.isr import FollowerState
 from rayqueue.server.replication.leader import MAX_INLINE_BYTES, Leader

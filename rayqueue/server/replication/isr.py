@@ -16,7 +16,7 @@ from typing import Protocol
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RayQueueError
-from rayqueue.server.coordination.metadata import PartitionRecord
+from rayqueue.metadata.records import PartitionRecord
 
 UNKNOWN_OFFSET = -1
 

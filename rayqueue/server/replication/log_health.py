@@ -16,9 +16,9 @@ from collections.abc import Callable
 from rayqueue._internal.backoff import doubled
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError
-from rayqueue.format.checkpoint import ANY_OFFSET
+from rayqueue.format.log.checkpoint import ANY_OFFSET
+from rayqueue.metadata.records import NO_LEADER, UncleanReplica
 from rayqueue.protocol.controller import LogEnd, Resignation, ResignReason
-from rayqueue.server.coordination.metadata import NO_LEADER, UncleanReplica
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.disk_operations import DiskOperations

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TypeVar
 
 from rayqueue.errors import OffsetOutOfRange, StorageError
-from rayqueue.remote.reader import RemoteLogReader
+from rayqueue.format.tiered.reader import RemoteLogReader
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.storage.log import Log
 

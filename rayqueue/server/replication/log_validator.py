@@ -48,13 +48,13 @@ from rayqueue.format.batch_header import (
     BatchLayout,
     parse_valid_entries,
 )
-from rayqueue.format.batches import empty_message, encode_batch, int64_values
-from rayqueue.format.column_types import offset_width
 from rayqueue.format.ipc import LogBatch
-from rayqueue.format.log_schema import LogSchema, SchemaHistory
-from rayqueue.format.projection import layout_converter
-from rayqueue.format.row_sizes import find_oversized_row
-from rayqueue.format.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
+from rayqueue.format.log.batches import empty_message, encode_batch, int64_values
+from rayqueue.format.log.projection import layout_converter
+from rayqueue.format.schema.column_types import offset_width
+from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory
+from rayqueue.format.schema.row_sizes import find_oversized_row
+from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.protocol.replica import ProduceBatch
 
 # Values of the null type occupy no bytes. A batch may have this many more values than its body has bits.

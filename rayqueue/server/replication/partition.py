@@ -41,13 +41,13 @@ from rayqueue.errors import (
     UnknownLeaderEpoch,
 )
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.format.segment import LogSlice
-from rayqueue.format.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.format.log.segment import LogSlice
+from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.metadata.records import NO_LEADER, PartitionRecord
 from rayqueue.protocol.controller import RemotePointer
 from rayqueue.protocol.replica import LogDescription, ProduceBatch
 from rayqueue.protocol.tiering import CommitRemoteLogRequest
-from rayqueue.server.coordination.metadata import NO_LEADER, PartitionRecord
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.disk_operations import DiskOperations

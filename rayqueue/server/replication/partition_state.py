@@ -8,10 +8,10 @@ import msgspec
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RayQueueError
-from rayqueue.format.log_schema import SchemaHistory
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.metadata.records import PartitionRecord
 from rayqueue.protocol.controller import Endpoint, RemotePointer
 from rayqueue.protocol.metrics import Traffic
-from rayqueue.server.coordination.metadata import PartitionRecord
 from rayqueue.server.replication.log_validator import LogValidator
 
 NO_EPOCH = -1

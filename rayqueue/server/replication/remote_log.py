@@ -16,8 +16,8 @@ from functools import partial
 from typing import TypeVar
 
 from rayqueue.errors import CorruptRemoteObject, OffsetOutOfRange, RayQueueError, RemoteStorageError
-from rayqueue.remote.manifests import RemoteTopic
-from rayqueue.remote.reader import MetadataCache, RemoteBatches, RemoteLogReader
+from rayqueue.format.tiered.manifests import RemoteTopic
+from rayqueue.format.tiered.reader import MetadataCache, RemoteBatches, RemoteLogReader
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.expiring_cache import ExpiringCache
 from rayqueue.server.replication.partition_state import PartitionState

@@ -31,11 +31,22 @@ from rayqueue.errors import (
 )
 from rayqueue.format.batch_header import ABORT_MARKER, COMPRESSION_MASK, CONTROL_BATCH, TRANSACTIONAL, BatchLayout
 from rayqueue.format.ipc import declared_decompressed_size
-from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.format.segment import LogSlice
+from rayqueue.format.log.segment import LogSlice
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.metadata.records import (
+    ConfigRecord,
+    PartitionRecord,
+    Record,
+    RemoteLogRecord,
+    RemotePointerRecord,
+    RemoveTopicRecord,
+    ReplicaActorRecord,
+    SchemaRecord,
+    SettingsRecord,
+)
+from rayqueue.metadata.state import ClusterState, Topic
 from rayqueue.net.connection import Connector
 from rayqueue.net.framing import Buffer
-from rayqueue.net.server import ServerConnection
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.metrics import ReplicaMetrics
 from rayqueue.protocol.replica import (
@@ -47,19 +58,7 @@ from rayqueue.protocol.replica import (
 from rayqueue.protocol.transactions import PartitionMarker
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Caller
-from rayqueue.server.coordination.metadata import (
-    ClusterState,
-    ConfigRecord,
-    PartitionRecord,
-    Record,
-    RemoteLogRecord,
-    RemotePointerRecord,
-    RemoveTopicRecord,
-    ReplicaActorRecord,
-    SchemaRecord,
-    SettingsRecord,
-    Topic,
-)
+from rayqueue.server.network.server import ServerConnection
 from rayqueue.server.replication.context import ReplicaContext, TokenBucket
 from rayqueue.server.replication.controller_channel import CallController, ControllerChannel, PartitionKey
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch

@@ -12,7 +12,7 @@ from operator import attrgetter
 import msgspec
 
 from rayqueue.format.batch_header import ABORT_MARKER, CONTROL_BATCH, BatchHeader
-from rayqueue.format.transactions import AbortedTransaction, AbortedTransactions
+from rayqueue.format.log.transactions import AbortedTransaction, AbortedTransactions
 
 NO_MARKER = 2**63 - 1
 

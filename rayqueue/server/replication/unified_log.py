@@ -13,7 +13,7 @@ from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import CorruptRecord, RayQueueError, StorageError
 from rayqueue.format.batch_header import CONTROL_BATCH, parse_entries
 from rayqueue.format.ipc import LogBatch
-from rayqueue.format.segment import NEVER_MS, LogSlice
+from rayqueue.format.log.segment import NEVER_MS, LogSlice
 from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
 from rayqueue.server.replication.disk_operations import DiskOperations
 from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState

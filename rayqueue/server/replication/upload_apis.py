@@ -5,10 +5,10 @@ from __future__ import annotations
 from rayqueue.errors import CorruptRecord
 from rayqueue.format import codec
 from rayqueue.format.batch_header import ENTRY_SIZE, entry_at
-from rayqueue.net.scheduler import in_steps
-from rayqueue.net.server import Server
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.api import Empty
+from rayqueue.server.network.scheduler import in_steps
+from rayqueue.server.network.server import Server
 from rayqueue.server.replication.partition import FetchIsolation
 from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.storage.log import Log

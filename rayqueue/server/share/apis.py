@@ -5,12 +5,12 @@ from __future__ import annotations
 from time import perf_counter
 
 from rayqueue.errors import ProtocolError
-from rayqueue.format.segment import LogSlice
+from rayqueue.format.log.segment import LogSlice
 from rayqueue.net.framing import Buffer
-from rayqueue.net.quotas import to_throttle_ms
-from rayqueue.net.server import Server, ServerConnection
 from rayqueue.protocol import share as rpc
 from rayqueue.security.quotas import QuotaType
+from rayqueue.server.network.quotas import to_throttle_ms
+from rayqueue.server.network.server import Server, ServerConnection
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.share.manager import MAX_WAIT_S, Encoded, FetchParams, SharePartitionManager, ShareSession
 

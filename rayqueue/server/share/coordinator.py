@@ -39,8 +39,8 @@ from rayqueue.protocol.share import (
     StateBatch,
     WriteShareStateRequest,
 )
-from rayqueue.server.runtime.records import RecordCodec, StoredStruct
-from rayqueue.server.runtime.shard import CoordinatorShard
+from rayqueue.server.coordinator_runtime.records import RecordCodec, StoredStruct
+from rayqueue.server.coordinator_runtime.shard import CoordinatorShard
 from rayqueue.server.share.share_partition import add_receipt
 
 VERSION = 0

@@ -13,15 +13,15 @@ import pyarrow as pa
 
 from rayqueue.errors import NotLeaderOrFollower, RecordTooLarge, from_code
 from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH
-from rayqueue.format.batches import decode, first_layout, unpack_entries
 from rayqueue.format.codec import write_message
-from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.format.segment import LogSlice
+from rayqueue.format.log.batches import decode, first_layout, unpack_entries
+from rayqueue.format.log.segment import LogSlice
+from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol import share
 from rayqueue.protocol.kafka.json_records import JsonCodec
 from rayqueue.protocol.share import StateBatch
-from rayqueue.server.coordination.queues import check_dead_letter_topic, check_dead_letter_user
+from rayqueue.server.controller.queues import check_dead_letter_topic, check_dead_letter_user
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import ReplicaContext

@@ -25,9 +25,9 @@ from rayqueue.errors import (
     RecordTooLarge,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.segment import LogSlice
-from rayqueue.net.scheduler import ITEMS_PER_STEP
-from rayqueue.net.server import ServerConnection
+from rayqueue.format.log.segment import LogSlice
+from rayqueue.metadata.records import GroupConfigRecord, Record
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import DeleteTopicsRequest
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import (
@@ -38,8 +38,9 @@ from rayqueue.protocol.share import (
     AcknowledgeType,
 )
 from rayqueue.security.quotas import QuotaType
-from rayqueue.server.coordination.metadata import ClusterState, GroupConfigRecord, Record
 from rayqueue.server.groups.group import check_id
+from rayqueue.server.network.scheduler import ITEMS_PER_STEP
+from rayqueue.server.network.server import ServerConnection
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSharePartition, ShareServices

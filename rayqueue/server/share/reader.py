@@ -26,9 +26,9 @@ from rayqueue.format.batch_header import (
     pack_entry,
     parse_entries,
 )
-from rayqueue.format.batches import decode, encode_batch, message_size, offsets_of, unpack_entries
-from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.format.segment import LogSlice
+from rayqueue.format.log.batches import decode, encode_batch, message_size, offsets_of, unpack_entries
+from rayqueue.format.log.segment import LogSlice
+from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.expiring_cache import ExpiringCache
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition, ReadBounds

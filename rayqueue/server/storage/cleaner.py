@@ -58,7 +58,7 @@ from rayqueue.format.batch_header import (
     BatchLayout,
     parse_entries,
 )
-from rayqueue.format.batches import (
+from rayqueue.format.log.batches import (
     Entries,
     Offsets,
     check_crc,
@@ -69,10 +69,10 @@ from rayqueue.format.batches import (
     unpack_entries,
     with_offsets,
 )
-from rayqueue.format.column_types import boolean_array, validity, value_offsets
-from rayqueue.format.projection import layout_converter
-from rayqueue.format.segment import NEVER_MS, LogSlice, Segment, SegmentWriter
-from rayqueue.format.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.format.log.projection import layout_converter
+from rayqueue.format.log.segment import NEVER_MS, LogSlice, Segment, SegmentWriter
+from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.format.schema.column_types import boolean_array, validity, value_offsets
 from rayqueue.server.storage.log import Log
 
 NO_LIMIT = 2**63 - 1

@@ -31,8 +31,8 @@ from rayqueue.format.batch_header import (
     entry_is_valid,
     parse_entries,
 )
-from rayqueue.format.batches import gap_batch, offsets_of
-from rayqueue.format.checkpoint import (
+from rayqueue.format.log.batches import gap_batch, offsets_of
+from rayqueue.format.log.checkpoint import (
     CHECKPOINT_FILE,
     SNAPSHOT_SUFFIX,
     Checkpoint,
@@ -43,20 +43,20 @@ from rayqueue.format.checkpoint import (
     read_checkpoint,
     write_checkpoint,
 )
-from rayqueue.format.schemas import (
-    DEFAULT_SCHEMA,
-    deserialize_schema,
-    is_sparse_schema,
-    serialize_schema,
-    sparse_schema,
-)
-from rayqueue.format.segment import (
+from rayqueue.format.log.segment import (
     DATA_SUFFIX,
     INDEX_SUFFIX,
     InvalidMessage,
     ScannedBatch,
     SegmentScanner,
     SegmentWriter,
+)
+from rayqueue.format.schema.schemas import (
+    DEFAULT_SCHEMA,
+    deserialize_schema,
+    is_sparse_schema,
+    serialize_schema,
+    sparse_schema,
 )
 
 STAGING_SUFFIX = ".salvage"

@@ -63,7 +63,6 @@ import pyarrow as pa
 from rayqueue._internal.files import RESOURCE_ERRORS, FileSystem, Piece, storage_errors
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
-from rayqueue.format import checkpoint as checkpoints
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     ENTRY_SIZE,
@@ -74,7 +73,9 @@ from rayqueue.format.batch_header import (
     pack_entry,
     parse_valid_entries,
 )
-from rayqueue.format.batches import (
+from rayqueue.format.ipc import LogBatch
+from rayqueue.format.log import checkpoint as checkpoints
+from rayqueue.format.log.batches import (
     Entries,
     Offsets,
     check_crc,
@@ -83,12 +84,9 @@ from rayqueue.format.batches import (
     is_gap,
     unpack_entries,
 )
-from rayqueue.format.checkpoint import ANY_OFFSET, Checkpoint, marker_path
-from rayqueue.format.ipc import LogBatch
-from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.format.projection import read_batches
-from rayqueue.format.schemas import serialize_schema
-from rayqueue.format.segment import (
+from rayqueue.format.log.checkpoint import ANY_OFFSET, Checkpoint, marker_path
+from rayqueue.format.log.projection import read_batches
+from rayqueue.format.log.segment import (
     CorruptIndex,
     InvalidMessage,
     LogSlice,
@@ -96,7 +94,9 @@ from rayqueue.format.segment import (
     SegmentWriter,
     SplitPoints,
 )
-from rayqueue.format.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.schema.schemas import serialize_schema
 from rayqueue.server.storage.disk_space import FULL_DISK_ADVICE
 from rayqueue.server.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recover
 

@@ -36,8 +36,8 @@ from rayqueue.format.batch_header import (
     count_valid_entries,
     parse_entries,
 )
-from rayqueue.format.batches import Entries, unpack_entries
-from rayqueue.format.checkpoint import (
+from rayqueue.format.log.batches import Entries, unpack_entries
+from rayqueue.format.log.checkpoint import (
     ANY_OFFSET,
     Checkpoint,
     create_marker,
@@ -48,9 +48,9 @@ from rayqueue.format.checkpoint import (
     remove_snapshots_above,
     write_checkpoint,
 )
-from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.format.schema_changes import UNTYPED_VERSION
-from rayqueue.format.segment import DATA_SUFFIX, INDEX_SUFFIX, InvalidMessage, Segment, SegmentScanner
+from rayqueue.format.log.segment import DATA_SUFFIX, INDEX_SUFFIX, InvalidMessage, Segment, SegmentScanner
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.schema.schema_changes import UNTYPED_VERSION
 
 DROPPED_SUFFIX = ".dropped-"
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from rayqueue.config.topic import RetentionLimits
 from rayqueue.errors import CorruptRecord
-from rayqueue.format.segment import Segment
+from rayqueue.format.log.segment import Segment
 from rayqueue.server.storage.log import Log
 
 _BATCH_FIELDS = ["last_offset", "position", "length", "max_timestamp"]

@@ -19,11 +19,12 @@ from msgspec.structs import replace
 from rayqueue.config.iceberg import CatalogLocation, catalog_location, missing_catalog_message
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RemoteStorageError, UnknownTopicOrPartition
-from rayqueue.format.log_schema import SchemaHistory
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, TableState
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing
+from rayqueue.metadata.records import RemoteLogRecord
+from rayqueue.metadata.state import ClusterState, Topic
 from rayqueue.protocol.tiering import CheckCatalogRequest
-from rayqueue.remote.manifests import Manifest, RemoteTopic, TableState
-from rayqueue.remote.store import ObjectExists, ObjectMissing
-from rayqueue.server.coordination.metadata import ClusterState, RemoteLogRecord, Topic
 
 if TYPE_CHECKING:  # pyiceberg is optional.
     from rayqueue.server.tiering.iceberg_table import IcebergTable, TableOutcome

@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import RayQueueError, from_code
+from rayqueue.format.tiered.manifests import GroupOffsets
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import groups, share
-from rayqueue.remote.manifests import GroupOffsets
-from rayqueue.server.coordination.metadata import ClusterState
 from rayqueue.server.shard_client import ShardClient
 
 # All topics that are published within this time share one reading of the groups.

@@ -22,8 +22,8 @@ from sqlalchemy.exc import DatabaseError
 
 from rayqueue.config.iceberg import CatalogLocation
 from rayqueue.errors import RayQueueError, RemoteStorageError
-from rayqueue.remote.manifests import check_marker
-from rayqueue.remote.store import DirectoryStore, ObjectExists, ObjectMissing, ObjectStore, open_store
+from rayqueue.format.tiered.manifests import check_marker
+from rayqueue.format.tiered.store import DirectoryStore, ObjectExists, ObjectMissing, ObjectStore, open_store
 
 log = logging.getLogger(__name__)
 

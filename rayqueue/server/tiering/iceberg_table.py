@@ -32,8 +32,8 @@ from pyiceberg.types import IntegerType, LongType
 from rayqueue._internal.clock import wall_ms
 from rayqueue.config.iceberg import CatalogLocation
 from rayqueue.config.names import split_topic_uri
-from rayqueue.format.log_schema import LogSchema
-from rayqueue.remote.manifests import (
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.tiered.manifests import (
     TABLE_MANIFEST_NAME,
     TABLE_VERSION_NAME,
     DataFile,
@@ -41,8 +41,8 @@ from rayqueue.remote.manifests import (
     RemoteTopic,
     own_objects,
 )
-from rayqueue.remote.parquet_columns import file_layout, system_field_id
-from rayqueue.remote.store import ObjectExists
+from rayqueue.format.tiered.parquet_columns import file_layout, system_field_id
+from rayqueue.format.tiered.store import ObjectExists
 from rayqueue.server.tiering.iceberg_catalog import (
     LOCATION_PROPERTY,
     StoreFileIO,

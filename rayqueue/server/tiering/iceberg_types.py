@@ -8,11 +8,11 @@ from __future__ import annotations
 import pyarrow as pa
 
 from rayqueue.errors import IncompatibleSchema
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.fields import FieldTree, SchemaField
-from rayqueue.format.schema_changes import SchemaDefinition, WidenField
-from rayqueue.format.schemas import deserialize_schema
-from rayqueue.remote.parquet_columns import MAX_DECIMAL128_DIGITS, nested_fields
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.fields import FieldTree, SchemaField
+from rayqueue.format.schema.schema_changes import SchemaDefinition, WidenField
+from rayqueue.format.schema.schemas import deserialize_schema
+from rayqueue.format.tiered.parquet_columns import MAX_DECIMAL128_DIGITS, nested_fields
 
 
 def check_table_types(definition: SchemaDefinition) -> None:

@@ -38,16 +38,17 @@ from rayqueue.errors import (
     UnsupportedVersion,
     from_code,
 )
-from rayqueue.net.scheduler import in_steps
+from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, TopicDescriptor
+from rayqueue.format.tiered.store import ObjectExists
+from rayqueue.metadata.records import RemoteLogRecord
+from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, Topic
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import RemotePointer
 from rayqueue.protocol.registry import RESTORE_SCHEMAS, RestoreSchemasRequest
-from rayqueue.remote.manifests import Manifest, RemoteTopic, TopicDescriptor
-from rayqueue.remote.store import ObjectExists
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService
-from rayqueue.server.coordination.metadata import MIN_INSYNC_REPLICAS, ClusterState, RemoteLogRecord, Topic
-from rayqueue.server.coordination.registry import records_for
+from rayqueue.server.controller.registry import records_for
+from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import lower_thread_priority

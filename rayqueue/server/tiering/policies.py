@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rayqueue.config.topic import TopicConfig
-from rayqueue.remote.manifests import DataFile
+from rayqueue.format.tiered.manifests import DataFile
 
 # The limit for the size of a merged file in memory.
 MAX_MERGED_BYTES = 256 << 20

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from rayqueue.errors import ConfigError, CorruptRemoteObject, UnknownTopicOrPartition
-from rayqueue.remote.manifests import Manifest, RemoteTopic, TopicDescriptor, find_topics, is_topic_directory
-from rayqueue.remote.store import ObjectExists, open_store
-from rayqueue.server.coordination.metadata import ClusterState, effective_configs
+from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, TopicDescriptor, find_topics, is_topic_directory
+from rayqueue.format.tiered.store import ObjectExists, open_store
+from rayqueue.metadata.state import ClusterState, effective_configs
 
 RETENTION_SETTINGS = ("cleanup.policy", "retention.ms", "retention.bytes", "retention.records")
 

@@ -11,6 +11,9 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.iceberg import catalog_location
 from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import ConfigError, RemoteStorageError, StorageError
+from rayqueue.format.tiered.manifests import mark_store
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
+from rayqueue.metadata.state import ICEBERG_ENABLE, ClusterState
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.controller import AlterConfigRequest, CreateTopicsRequest, TopicSpec
 from rayqueue.protocol.tiering import (
@@ -20,9 +23,6 @@ from rayqueue.protocol.tiering import (
     CheckCatalogRequest,
     CheckStoreRequest,
 )
-from rayqueue.remote.manifests import mark_store
-from rayqueue.remote.store import ObjectExists, ObjectMissing, open_store
-from rayqueue.server.coordination.metadata import ICEBERG_ENABLE, ClusterState
 
 CHECK_TIMEOUT_S = 15.0
 # The admin client waits slightly longer than this for a change.

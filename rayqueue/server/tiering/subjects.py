@@ -20,10 +20,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.registry.subjects import MAX_ID, Registry, RegistryExtract, SubjectVersion, topic_of
-from rayqueue.remote.manifests import RemoteTopic, StoredSubjects, TopicDescriptor
-from rayqueue.remote.store import ObjectExists
-from rayqueue.server.coordination.metadata import RemoteLogRecord, Topic
+from rayqueue.format.tiered.manifests import RemoteTopic, StoredSubjects, TopicDescriptor
+from rayqueue.format.tiered.store import ObjectExists
+from rayqueue.metadata.records import RemoteLogRecord
+from rayqueue.metadata.state import Topic
+from rayqueue.schema_registry.subjects import MAX_ID, Registry, RegistryExtract, SubjectVersion, topic_of
 from rayqueue.server.coordinator_client import MetadataLoader
 
 # The records of one request of a restore must fit into one entry of the metadata log.

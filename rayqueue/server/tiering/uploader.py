@@ -25,11 +25,9 @@ from msgspec.structs import replace
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRemoteObject, FencedLeaderEpoch
-from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.format.segment import LogSlice
-from rayqueue.protocol import tiering as rpc
-from rayqueue.protocol.controller import RemotePointer
-from rayqueue.remote.manifests import (
+from rayqueue.format.log.segment import LogSlice
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.tiered.manifests import (
     DataFile,
     Manifest,
     RemoteTopic,
@@ -38,7 +36,9 @@ from rayqueue.remote.manifests import (
     TopicDescriptor,
     data_file_name,
 )
-from rayqueue.remote.parquet_files import FileReader, FileWriter, rows_between, to_file_rows
+from rayqueue.format.tiered.parquet_files import FileReader, FileWriter, rows_between, to_file_rows
+from rayqueue.protocol import tiering as rpc
+from rayqueue.protocol.controller import RemotePointer
 from rayqueue.server.tiering.policies import choose_merge, count_expired
 
 logger = logging.getLogger(__name__)

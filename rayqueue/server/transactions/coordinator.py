@@ -54,8 +54,8 @@ from rayqueue.protocol.transactions import (
     TransactionRequest,
     TransactionState,
 )
-from rayqueue.server.runtime.shard import CoordinatorShard, Request
-from rayqueue.server.runtime.timers import TimerKey
+from rayqueue.server.coordinator_runtime.shard import CoordinatorShard, Request
+from rayqueue.server.coordinator_runtime.timers import TimerKey
 from rayqueue.server.transactions.records import (
     CODEC,
     Outcome,

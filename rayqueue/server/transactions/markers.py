@@ -9,6 +9,8 @@ from typing import Any, Protocol
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, from_code
+from rayqueue.metadata.records import ReplicaActorRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Request, Response
 from rayqueue.protocol.transactions import (
     WRITE_GROUP_MARKER,
@@ -17,7 +19,6 @@ from rayqueue.protocol.transactions import (
     WriteGroupMarkerRequest,
     WriteMarkersRequest,
 )
-from rayqueue.server.coordination.metadata import ClusterState, ReplicaActorRecord
 from rayqueue.server.peers import Peer
 from rayqueue.server.shard_client import CoordinatorCaller
 from rayqueue.server.transactions.coordinator import MarkersWritten, PendingMarker, WriteMarkers

@@ -1,6 +1,6 @@
 """The records of `__transaction_state`.
 
-`rayqueue.server.runtime.records` describes the encoding, and the two records that the runtime adds.
+`rayqueue.server.coordinator_runtime.records` describes the encoding, and the two records that the runtime adds.
 
     key                                            value
     ["transaction", transactional id]              TransactionMetadata
@@ -16,7 +16,7 @@ from msgspec import field
 from rayqueue.config.names import TRANSACTION_STATE_TOPIC
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.transactions import ProducerIdAndEpoch, TransactionState
-from rayqueue.server.runtime.records import RecordCodec, StoredStruct
+from rayqueue.server.coordinator_runtime.records import RecordCodec, StoredStruct
 
 VERSION = 0
 

@@ -8,9 +8,9 @@ from typing import Any
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import TRANSACTION_STATE_TOPIC
 from rayqueue.errors import NotGroupCoordinator
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.transactions import ListTransactionsRequest, TransactionRequest
-from rayqueue.server.coordination.metadata import ClusterState
-from rayqueue.server.runtime.runtime import SYSTEM_SOURCES, CoordinatorRuntime, Host, Sources
+from rayqueue.server.coordinator_runtime.runtime import SYSTEM_SOURCES, CoordinatorRuntime, Host, Sources
 from rayqueue.server.transactions.coordinator import (
     AbortTransaction,
     TransactionCoordinatorConfig,

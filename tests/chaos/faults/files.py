@@ -9,7 +9,7 @@ from random import Random
 import numpy as np
 
 from rayqueue._internal.files import OsFiles
-from rayqueue.format.batches import ENTRY
+from rayqueue.format.log.batches import ENTRY
 from tests.chaos.context import FaultContext
 from tests.chaos.faults.outcome import FaultSkipped, Outcome, TargetUnavailable
 

@@ -20,11 +20,11 @@ from typing import Any, Protocol
 
 from rayqueue.errors import NotGroupCoordinator, RayQueueError, StaleMemberEpoch
 from rayqueue.protocol.groups import CommittedOffset, GroupHeartbeatResponse, GroupPartition
+from rayqueue.server.coordinator_runtime.records import RUNTIME_CODEC, RUNTIME_KEYS, EncodedRecord, OwnerKey, ShardOwner
 from rayqueue.server.groups import consumer_protocol
 from rayqueue.server.groups.coordinator import GroupCoordinatorShard
 from rayqueue.server.groups.group import ConsumerGroup, ShardState
 from rayqueue.server.groups.records import OffsetKey, decode_record
-from rayqueue.server.runtime.records import RUNTIME_CODEC, RUNTIME_KEYS, EncodedRecord, OwnerKey, ShardOwner
 from tests.simulation.framework import Process, Scheduler
 
 

@@ -11,19 +11,20 @@ from typing import Any
 
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import GroupCoordinatorNotAvailable
+from rayqueue.metadata.records import PartitionRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.groups import GroupCoordinatorAddress
-from rayqueue.server.coordination.metadata import ClusterState, PartitionRecord
-from rayqueue.server.groups import coordinator as groups
-from rayqueue.server.groups.assignors import TopicMetadata
-from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
-from rayqueue.server.runtime.log import GENERATIONS_PER_PRODUCER_ID
-from rayqueue.server.runtime.records import ShardOwner, owner_record
-from rayqueue.server.runtime.shard import (
+from rayqueue.server.coordinator_runtime.log import GENERATIONS_PER_PRODUCER_ID
+from rayqueue.server.coordinator_runtime.records import ShardOwner, owner_record
+from rayqueue.server.coordinator_runtime.shard import (
     Committed,
     Loaded,
     Request,
     Unload,
 )
+from rayqueue.server.groups import coordinator as groups
+from rayqueue.server.groups.assignors import TopicMetadata
+from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
 from tests.simulation.framework import Clock, Network, Scheduler, Trace
 from tests.simulation.groups.checker import Checker, generation_of
 from tests.simulation.runtime.leaders import InternalPartition, Leaders

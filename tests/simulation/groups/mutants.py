@@ -10,14 +10,14 @@ from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.groups import GroupHeartbeatRequest
 from rayqueue.protocol.replica import GROUP_PRODUCER_BASE
+from rayqueue.server.coordinator_runtime.log import TIMEOUT_S, ShardLog
+from rayqueue.server.coordinator_runtime.records import ShardOwner, owner_record
+from rayqueue.server.coordinator_runtime.shard import CoordinatorShard
 from rayqueue.server.groups import offsets
 from rayqueue.server.groups.classic_group import ClassicGroup
 from rayqueue.server.groups.coordinator import GroupCoordinatorShard, MemberStreams
 from rayqueue.server.groups.group import ConsumerGroup, MemberAssignment
 from rayqueue.server.groups.records import Record
-from rayqueue.server.runtime.log import TIMEOUT_S, ShardLog
-from rayqueue.server.runtime.records import ShardOwner, owner_record
-from rayqueue.server.runtime.shard import CoordinatorShard
 from tests.simulation.framework import Mutants
 
 _next_assignment = ConsumerGroup._next_assignment

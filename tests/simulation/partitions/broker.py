@@ -15,14 +15,14 @@ import msgspec
 from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import BrokerNotAvailable, ProcessReplaced, RayQueueError
-from rayqueue.format.checkpoint import CHECKPOINT_FILE, marker_path
-from rayqueue.format.segment import DATA_SUFFIX
-from rayqueue.net import scheduler as net_scheduler
-from rayqueue.net.server import Server
+from rayqueue.format.log.checkpoint import CHECKPOINT_FILE, marker_path
+from rayqueue.format.log.segment import DATA_SUFFIX
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import Identity
 from rayqueue.protocol.controller import RegisterBroker, RegisterReplicaActor
 from rayqueue.protocol.replica import DataDirectory
-from rayqueue.server.coordination.metadata import ClusterState
+from rayqueue.server.network import scheduler as net_scheduler
+from rayqueue.server.network.server import Server
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.replica_manager import ReplicaManager, partition_directory, stored_logs

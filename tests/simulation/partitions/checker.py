@@ -39,10 +39,10 @@ from rayqueue.format.batch_header import (
     IndexEntry,
     parse_valid_entries,
 )
-from rayqueue.format.batches import decode, unpack_entries
 from rayqueue.format.ipc import LogBatch
-from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.server.coordination.metadata import PartitionRecord, Record, ReplicaActorRecord
+from rayqueue.format.log.batches import decode, unpack_entries
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.metadata.records import PartitionRecord, Record, ReplicaActorRecord
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.unified_log import UnifiedLog
 from rayqueue.server.storage.log import Log

@@ -20,8 +20,8 @@ from rayqueue.errors import (
 )
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER, parse_valid_entries
-from rayqueue.format.batches import encode_batch
-from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
+from rayqueue.format.log.batches import encode_batch
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.net.connection import ClientConnection
 from rayqueue.protocol import replica as rpc
 from rayqueue.server.replication.partition_state import NO_EPOCH

@@ -15,12 +15,13 @@ from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.settings import Scope, to_text
 from rayqueue.errors import RayQueueError
+from rayqueue.metadata.records import PartitionRecord, Record, SettingsRecord
+from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.protocol.controller import RemotePointer
-from rayqueue.server.coordination import controller
-from rayqueue.server.coordination.brokers import SessionTimeouts
-from rayqueue.server.coordination.controller import Controller
-from rayqueue.server.coordination.metadata import ClusterState, MetadataImage, PartitionRecord, Record, SettingsRecord
-from rayqueue.server.coordination.topics import ControllerContext
+from rayqueue.server.controller import controller
+from rayqueue.server.controller.brokers import SessionTimeouts
+from rayqueue.server.controller.controller import Controller
+from rayqueue.server.controller.topics import ControllerContext
 from tests.simulation.framework import Clock, Process, Trace
 from tests.simulation.partitions.transport import TcpNetwork
 

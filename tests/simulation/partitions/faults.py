@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from rayqueue.errors import RayQueueError
-from rayqueue.format.checkpoint import read_checkpoint
+from rayqueue.format.log.checkpoint import read_checkpoint
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
     ElectLeadersRequest,

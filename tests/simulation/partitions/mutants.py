@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.format.batch_header import BatchLayout
 from rayqueue.format.ipc import LogBatch
+from rayqueue.metadata.records import NO_LEADER, PartitionRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.replica import Divergence, ReplicatePart
-from rayqueue.server.coordination import partitions
-from rayqueue.server.coordination.metadata import NO_LEADER, ClusterState, PartitionRecord
+from rayqueue.server.controller import partitions
 from rayqueue.server.replication.follower import Follower
 from rayqueue.server.replication.isr import FollowerState, IsrTracker
 from rayqueue.server.replication.leader import Leader

@@ -15,11 +15,11 @@ from collections.abc import Callable
 from typing import Any
 
 from rayqueue.errors import RayQueueError, RemoteStorageError, RequestTimeout
+from rayqueue.format.tiered.manifests import RemoteTopic, TopicDescriptor, mark_store
+from rayqueue.format.tiered.reader import MetadataCache, RemoteLogReader
 from rayqueue.net.connection import ClientConnection
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.api import Empty
-from rayqueue.remote.manifests import RemoteTopic, TopicDescriptor, mark_store
-from rayqueue.remote.reader import MetadataCache, RemoteLogReader
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState
 from tests.simulation.memory_store import MemoryStore
 from tests.simulation.partitions.broker import MEMBER_TOKEN, TOPIC, Broker

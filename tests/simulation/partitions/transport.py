@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 from rayqueue.net.connection import ClientConnection, Connector, FramedConnection
-from rayqueue.net.server import Server
+from rayqueue.server.network.server import Server
 from tests.simulation.framework import Address, Network, Scheduler
 from tests.simulation.partitions.event_loop import EventLoop
 

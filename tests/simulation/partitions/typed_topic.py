@@ -10,8 +10,8 @@ from random import Random
 
 import pyarrow as pa
 
-from rayqueue.format.log_schema import LogSchema
-from rayqueue.format.schema_changes import (
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schema_changes import (
     ROOT_ID,
     AddField,
     DropField,
@@ -20,7 +20,7 @@ from rayqueue.format.schema_changes import (
     ReorderFields,
     WidenField,
 )
-from rayqueue.format.schemas import HEADERS_TYPE, serialize_schema
+from rayqueue.format.schema.schemas import HEADERS_TYPE, serialize_schema
 
 FIRST_COLUMNS = pa.schema({"value": pa.binary(), "a": pa.int32(), "b": pa.int32()})
 _VALUE_ID = 1

@@ -13,9 +13,9 @@ from unittest.mock import patch
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
-from rayqueue.format.schemas import serialize_schema
+from rayqueue.format.schema.schemas import serialize_schema
 from rayqueue.protocol.controller import CreateTopicsRequest, TopicSpec
-from rayqueue.server.coordination.controller import FormatCluster
+from rayqueue.server.controller.controller import FormatCluster
 from rayqueue.server.replication import replica_manager
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from tests.simulation.framework import Scheduler, Trace
@@ -114,7 +114,9 @@ class World:
         ):
             self._cleanups.enter_context(patcher)
         if (tiering := self.tiering) is not None:
-            self._cleanups.enter_context(patch("rayqueue.remote.manifests.open_store", lambda uri: tiering.store))
+            self._cleanups.enter_context(
+                patch("rayqueue.format.tiered.manifests.open_store", lambda uri: tiering.store)
+            )
             self.uploads = {number: Uploads(broker, self.loop, tiering) for number, broker in self.brokers.items()}
         self.start_brokers()
         return self

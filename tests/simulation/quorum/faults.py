@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft import messages
 from rayqueue.server.raft.log import RaftLog
-from rayqueue.server.raft.messages import MEMBERSHIP, Membership, Voter
+from rayqueue.server.raft.messages import MEMBERSHIP, Membership
 from tests.simulation.framework import Injected, Network, Scheduler, between
 from tests.simulation.quorum.node import Checker, DiskState, Node
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft import messages as raft
 
 
-def voter(who: raft.Voter | None) -> str:
+def voter(who: Voter | None) -> str:
     return "none" if who is None else f"{who.coordinator_id}{who.directory_id}"
 
 

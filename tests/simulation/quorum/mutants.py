@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft.log import RaftLog
-from rayqueue.server.raft.messages import AnyMessage, AppendResponse, Entry, Read, ReadReady, Voter, VoteRequest
+from rayqueue.server.raft.messages import AnyMessage, AppendResponse, Entry, Read, ReadReady, VoteRequest
 from rayqueue.server.raft.raft import Candidate, Follower, Leader, RaftNode, WriteTracker
 from tests.simulation.framework import Mutants
 

@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 from zlib import crc32
 
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft import messages
 from rayqueue.server.raft.messages import (
     MEMBERSHIP,
@@ -24,7 +25,6 @@ from rayqueue.server.raft.messages import (
     SaveSnapshot,
     Snapshot,
     Truncate,
-    Voter,
     VoteResponse,
     decode_membership,
 )

@@ -12,10 +12,11 @@ from functools import partial
 from itertools import count
 from random import Random
 
-from rayqueue.server.coordination.node import VoterCandidate, next_membership_change
-from rayqueue.server.coordination.planner import voters_wanted
+from rayqueue.metadata.voter import Voter
+from rayqueue.server.controller.node import VoterCandidate, next_membership_change
+from rayqueue.server.controller.planner import voters_wanted
 from rayqueue.server.raft import messages
-from rayqueue.server.raft.messages import Membership, Voter, first_entries
+from rayqueue.server.raft.messages import Membership, first_entries
 from rayqueue.server.raft.raft import RaftConfig
 from tests.simulation.framework import Nemesis, Network, Result, Scheduler, Trace, problem_of
 from tests.simulation.quorum.faults import Faults, restart

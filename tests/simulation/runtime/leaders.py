@@ -27,19 +27,14 @@ from rayqueue.errors import (
 )
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH, BatchHeader, pack_entry
-from rayqueue.format.batches import with_offsets
 from rayqueue.format.codec import read_message, write_message
-from rayqueue.format.schema_changes import SchemaDefinition
+from rayqueue.format.log.batches import with_offsets
+from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.metadata.records import BrokerRecord, PartitionRecord, ReplicaActorRecord, TopicRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import replica as rpc
-from rayqueue.server.coordination.metadata import (
-    BrokerRecord,
-    ClusterState,
-    PartitionRecord,
-    ReplicaActorRecord,
-    TopicRecord,
-)
+from rayqueue.server.coordinator_runtime.records import EncodedRecord
 from rayqueue.server.replication.producer_state import ProducerStateManager
-from rayqueue.server.runtime.records import EncodedRecord
 from tests.simulation.framework import Scheduler
 from tests.simulation.partitions.event_loop import EventLoop
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from rayqueue.errors import RayQueueError
-from rayqueue.server.coordination.metadata import ClusterState
-from rayqueue.server.runtime.runtime import CoordinatorRuntime, Machine, Sources
+from rayqueue.metadata.state import ClusterState
+from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Machine, Sources
 from tests.simulation.framework import Clock
 from tests.simulation.partitions.event_loop import EventLoop
 from tests.simulation.runtime.leaders import LeaderConnection, Leaders

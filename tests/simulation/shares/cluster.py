@@ -18,13 +18,14 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import SHARE_STATE_TOPIC
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import NotEnoughReplicas, NotLeaderOrFollower, RayQueueError
-from rayqueue.format.schema_changes import SchemaDefinition
-from rayqueue.format.segment import LogSlice
-from rayqueue.net.scheduler import FairScheduler
-from rayqueue.net.server import Server
+from rayqueue.format.log.segment import LogSlice
+from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.metadata.records import GroupConfigRecord, PartitionRecord, TopicRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import Identity
 from rayqueue.protocol.share import WRITE_SHARE_STATE, StateBatch
-from rayqueue.server.coordination.metadata import ClusterState, GroupConfigRecord, PartitionRecord, TopicRecord
+from rayqueue.server.network.scheduler import FairScheduler
+from rayqueue.server.network.server import Server
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.partition import FetchIsolation, ReadBounds
 from rayqueue.server.share.active_partition import ShareServices

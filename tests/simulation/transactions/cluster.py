@@ -14,8 +14,8 @@ from typing import Any
 
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import RayQueueError
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.transactions import ADD_TO_TRANSACTION
-from rayqueue.server.coordination.metadata import ClusterState
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import TopicMetadata
 from rayqueue.server.replication.context import ReplicaContext

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.format.transactions import AbortedTransactions
+from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.protocol.transactions import EndTransactionRequest, Marker
 from rayqueue.server.groups import offsets
 from rayqueue.server.replication.producer_state import ProducerStateManager

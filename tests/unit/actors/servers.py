@@ -17,7 +17,7 @@ from rayqueue.protocol.health import ProcessReport
 from rayqueue.server.options import BrokerOptions, CoordinatorOptions
 from rayqueue.testing import wait_until
 from tests import raw_connection
-from tests.unit.coordination.harness import stored_settings
+from tests.unit.controller.harness import stored_settings
 
 HOST = "127.0.0.1"
 MEMBER_TOKEN = "the-member-token"

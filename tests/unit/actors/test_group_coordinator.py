@@ -25,12 +25,12 @@ from rayqueue.net.connection import Connector
 from rayqueue.protocol import controller, replica, share
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol.api import Empty
+from rayqueue.server.coordinator_runtime import log as shard_log
+from rayqueue.server.coordinator_runtime import runtime
+from rayqueue.server.coordinator_runtime.log import GENERATIONS_PER_PRODUCER_ID, ShardLeader, ShardLog
+from rayqueue.server.coordinator_runtime.records import BARRIER, ShardOwner
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig
 from rayqueue.server.groups.records import OffsetAndMetadata, OffsetKey, encode_record
-from rayqueue.server.runtime import log as shard_log
-from rayqueue.server.runtime import runtime
-from rayqueue.server.runtime.log import GENERATIONS_PER_PRODUCER_ID, ShardLeader, ShardLog
-from rayqueue.server.runtime.records import BARRIER, ShardOwner
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.raw_connection import RawConnection
 from tests.unit.actors.servers import HOST, TIMEOUT_S, blocked_loop, call

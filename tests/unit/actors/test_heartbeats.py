@@ -16,10 +16,10 @@ import rayqueue
 from rayqueue import errors
 from rayqueue.actors import coordinator as coordinator_module
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.metadata.records import ClusterRecord, encode_batch, encode_record
 from rayqueue.protocol import controller as rpc
 from rayqueue.server import metadata_publisher
-from rayqueue.server.coordination.controller import Applied, SessionClosed, SessionOpened, Stalled
-from rayqueue.server.coordination.metadata import ClusterRecord, encode_batch, encode_record
+from rayqueue.server.controller.controller import Applied, SessionClosed, SessionOpened, Stalled
 from rayqueue.server.coordinator_client import MetadataLoader
 from rayqueue.server.metadata_publisher import MetadataPublisher, PublishedLog
 from rayqueue.server.raft import messages as raft

@@ -17,12 +17,13 @@ from rayqueue._internal.files import OsFiles
 from rayqueue.actors import actor as actor_module
 from rayqueue.actors.coordinator_directory import current_replicas, inspect_replica
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.metadata.voter import Voter
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.server.data_files import FEATURE_LEVEL_FILE, StoredFeatureLevel, write_json
 from rayqueue.server.options import BrokerOptions, MetadataReplica
-from rayqueue.server.raft.messages import Membership, Voter
+from rayqueue.server.raft.messages import Membership
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.unit.actors.servers import HOST, TIMEOUT_S, Servers, call, wait_for_state
 

@@ -6,10 +6,10 @@ import pyarrow as pa
 
 from rayqueue.cli.formatting import Formatter
 from rayqueue.cli.produce import LineParser
-from rayqueue.client.values.input_records import RecordConverter
-from rayqueue.client.values.printed_records import table_records
-from rayqueue.client.values.record_layout import record_schema
-from rayqueue.format.log_schema import LogSchema, MetadataColumns
+from rayqueue.client.conversion.record_layout import record_schema
+from rayqueue.format.schema.log_schema import LogSchema, MetadataColumns
+from rayqueue.record_text.input_records import RecordConverter
+from rayqueue.record_text.printed_records import table_records
 
 
 def print_rows(rows: pa.Table, formatter: Formatter) -> bytes:

@@ -7,8 +7,8 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.cli.formatting import compile_format
-from rayqueue.client.values.printed_records import format_json
-from rayqueue.format.json_columns import InvalidJson
+from rayqueue.format.json.json_columns import InvalidJson
+from rayqueue.record_text.printed_records import format_json
 from tests.schemas import typed_schema
 from tests.unit.cli.support import parse_lines, print_rows
 

@@ -8,7 +8,7 @@ import pytest
 
 from rayqueue.cli.schema_file import read_schema_file
 from rayqueue.errors import ConfigError
-from rayqueue.format.type_text import parse_schema, parse_type
+from rayqueue.format.schema.type_text import parse_schema, parse_type
 
 
 def test_columns_with_simple_types():

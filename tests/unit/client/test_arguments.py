@@ -21,7 +21,7 @@ from rayqueue.client.arguments import (
     topic_partition,
     topic_partitions,
 )
-from rayqueue.client.values import serialization
+from rayqueue.client.conversion import serialization
 from rayqueue.errors import ConfigError, InvalidTopic, OffsetOutOfRange
 from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, TopicPartition
 

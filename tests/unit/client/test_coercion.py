@@ -14,10 +14,10 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.values.coercion import RowValidator, TableConverter, exact_array
+from rayqueue.client.conversion.coercion import RowValidator, TableConverter, exact_array
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.log_schema import UNTYPED_SCHEMA, LogSchema
-from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 from tests.schemas import typed_schema
 
 # Python values

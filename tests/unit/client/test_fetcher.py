@@ -13,11 +13,11 @@ import pytest
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, Deserializers
 from rayqueue.client.consumer.core import ConsumerCore
 from rayqueue.client.consumer.fetcher import FOLLOWER_RETRY_S
-from rayqueue.client.values.tables import TopicLayout
+from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OffsetOutOfRange, StorageError
 from rayqueue.format.batch_header import pack_entry
-from rayqueue.format.schema_changes import UNTYPED
+from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.net.addresses import nonce_path
 from rayqueue.protocol import replica
 from rayqueue.protocol.api import Empty

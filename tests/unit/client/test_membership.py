@@ -8,7 +8,7 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.client.consumer.membership import MemberState
-from rayqueue.format.schema_changes import UNTYPED
+from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.groups import (
     JOIN_EPOCH,

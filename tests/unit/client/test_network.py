@@ -21,7 +21,7 @@ from rayqueue.errors import (
     RequestTimeout,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.schema_changes import UNTYPED
+from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import METADATA, Endpoint, MetadataResponse, PartitionInfo, TopicInfo
 from rayqueue.protocol.replica import FETCH, LOCATE_DATA, DataDirectory, ListOffsetsResponse, OffsetResult

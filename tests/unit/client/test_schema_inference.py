@@ -7,13 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.client.values.schema_inference import MAX_STRUCT_FIELDS, infer_schema, propose_fields
-from rayqueue.format.column_types import ColumnType
-from rayqueue.format.json_columns import InvalidJson, JsonRows, encode_json
-from rayqueue.format.log_schema import field_tree
-from rayqueue.format.schema_changes import DropField, RenameField
-from rayqueue.format.schemas import MAX_COLUMNS, check_columns
-from rayqueue.format.type_text import parse_type
+from rayqueue.client.conversion.schema_inference import MAX_STRUCT_FIELDS, infer_schema, propose_fields
+from rayqueue.format.json.json_columns import InvalidJson, JsonRows, encode_json
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.log_schema import field_tree
+from rayqueue.format.schema.schema_changes import DropField, RenameField
+from rayqueue.format.schema.schemas import MAX_COLUMNS, check_columns
+from rayqueue.format.schema.type_text import parse_type
 from tests.schemas import typed_definition
 
 JSON = pa.json_()

@@ -8,8 +8,8 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.values.coercion import TableConverter
-from rayqueue.client.values.serialization import (
+from rayqueue.client.conversion.coercion import TableConverter
+from rayqueue.client.conversion.serialization import (
     check_row_sizes,
     encode_batch,
     make_serializer,
@@ -17,7 +17,7 @@ from rayqueue.client.values.serialization import (
     to_bytes,
 )
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
-from rayqueue.format.log_schema import UNTYPED_SCHEMA
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,8 @@ from rayqueue.data.datasource import (
 )
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.format.batch_header import ENTRY_SIZE, BatchLayout
-from rayqueue.format.batches import ENTRY
-from rayqueue.format.segment import Segment
+from rayqueue.format.log.batches import ENTRY
+from rayqueue.format.log.segment import Segment
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from tests.unit.storage.harness import open_log, scratch
 

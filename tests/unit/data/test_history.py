@@ -10,11 +10,11 @@ import pyarrow as pa
 import pytest
 
 import rayqueue
-from rayqueue.client.values.decoding import column_to_storage
-from rayqueue.client.values.tables import concat_tables
+from rayqueue.client.conversion.decoding import column_to_storage
+from rayqueue.client.conversion.tables import concat_tables
 from rayqueue.data.reader import RangeReader
 from rayqueue.errors import OffsetOutOfRange
-from rayqueue.format.column_types import ColumnType, normalize
+from rayqueue.format.schema.column_types import ColumnType, normalize
 from rayqueue.server.replication.remote_log import RemoteLog
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.column_samples import SUPPORTED, nested

@@ -32,7 +32,7 @@ from rayqueue.data.writer import (
 )
 from rayqueue.errors import ConfigError, RayQueueError, RecordTooLarge, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.codec import partition_of
-from rayqueue.format.schema_changes import UNTYPED
+from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.protocol.controller import PartitionInfo, TopicInfo
 from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, WRITER_PRODUCER_BASE
 from rayqueue.testing import InProcessCluster, wait_until

@@ -17,12 +17,12 @@ from rayqueue.protocol.groups import (
     OffsetCommitRequest,
     OffsetFetchRequest,
 )
+from rayqueue.server.coordinator_runtime.records import BARRIER, RUNTIME_KEYS, EncodedRecord
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import TopicMetadata
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
 from rayqueue.server.groups.group import ShardState
 from rayqueue.server.groups.records import decode_record
-from rayqueue.server.runtime.records import BARRIER, RUNTIME_KEYS, EncodedRecord
 from tests.unit.shard_driver import ShardDriver, compact
 
 OK = 0

@@ -23,10 +23,10 @@ from rayqueue.errors import (
 )
 from rayqueue.protocol import kafka_groups as rpc
 from rayqueue.protocol.groups import CommittedOffset, DeleteGroupRequest, GroupPartition, assigned_partitions
-from rayqueue.server.groups import classic_group, consumer_protocol
-from rayqueue.server.runtime.shard import (
+from rayqueue.server.coordinator_runtime.shard import (
     Tick,
 )
+from rayqueue.server.groups import classic_group, consumer_protocol
 from tests.unit.groups.harness import OK, Member, Shard, topic_id
 
 SESSION_MS, REBALANCE_MS = 10_000, 30_000

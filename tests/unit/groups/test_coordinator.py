@@ -14,13 +14,13 @@ from rayqueue.protocol.groups import (
     ListGroupsRequest,
     OffsetFetchRequest,
 )
-from rayqueue.server.groups import coordinator as groups
-from rayqueue.server.groups.records import GroupKey, GroupMetadata, decode_record
-from rayqueue.server.runtime.shard import (
+from rayqueue.server.coordinator_runtime.shard import (
     NO_EPOCH,
     Committed,
     Unload,
 )
+from rayqueue.server.groups import coordinator as groups
+from rayqueue.server.groups.records import GroupKey, GroupMetadata, decode_record
 from tests.unit.groups.harness import OK, Member, Shard, counts, join_all, stabilize, topic, topic_id, two_members
 
 LIST = ListGroupsRequest(0)

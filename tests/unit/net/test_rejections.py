@@ -6,8 +6,8 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.health.model import RECENT_REJECTIONS_MS, HealthModel
-from rayqueue.net.rejections import IDLE_MS, MAX_MESSAGE_CHARACTERS, MAX_TOPICS_PER_ERROR, RejectionCounter
 from rayqueue.protocol.health import ClusterReport, Process, ProcessReport
+from rayqueue.server.network.rejections import IDLE_MS, MAX_MESSAGE_CHARACTERS, MAX_TOPICS_PER_ERROR, RejectionCounter
 
 
 def counts(counter: RejectionCounter) -> dict[tuple[str, str], int]:

@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from rayqueue.errors import BrokerNotAvailable
-from rayqueue.net.scheduler import (
+from rayqueue.server.network.scheduler import (
     CONCURRENT_CALLS,
     LONG_HANDLER_S,
     ROUND_S,

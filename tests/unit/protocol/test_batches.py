@@ -27,9 +27,9 @@ from rayqueue.format.batch_header import (
     pack_entry,
     parse_valid_entries,
 )
-from rayqueue.format.batches import Entries, decode, encode_batch, gap_batch, is_gap, unpack_entries
-from rayqueue.format.log_schema import UNTYPED_SCHEMA
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.log.batches import Entries, decode, encode_batch, gap_batch, is_gap, unpack_entries
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from tests.schemas import typed_schema
 from tests.unit.storage.harness import batch, expected
 

@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.column_types import MAX_DEPTH
-from rayqueue.format.schemas import (
+from rayqueue.format.schema.column_types import MAX_DEPTH
+from rayqueue.format.schema.schemas import (
     DEFAULT_SCHEMA,
     MAX_COLUMNS,
     TIMESTAMP_TYPE,
@@ -115,7 +115,7 @@ def test_binary_array_equals_the_array_from_pyarrow(column: list[bytes | None]) 
 def test_building_columns_does_not_import_pandas() -> None:
     """The import takes half a second, and it fails while the interpreter is exiting."""
     script = (
-        "import sys\nfrom rayqueue.format.schemas import HEADERS_TYPE, binary_array, nulls\n"
+        "import sys\nfrom rayqueue.format.schema.schemas import HEADERS_TYPE, binary_array, nulls\n"
         "assert len(nulls(3, HEADERS_TYPE)) == len(binary_array([b'', None, b'a'])) and 'pandas' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any, TypeVar
 
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft import messages
 from rayqueue.server.raft.messages import (
     AppendRequest,
@@ -12,7 +13,6 @@ from rayqueue.server.raft.messages import (
     Entry,
     Membership,
     PersistentState,
-    Voter,
     VoteRequest,
     VoteResponse,
     first_entries,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rayqueue.errors import ConfigError, ProtocolError
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft import messages
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.messages import Action, ReadReady
@@ -176,16 +177,16 @@ def test_deferred_messages_are_bounded() -> None:
         (messages.Membership((A, B)), Action.REMOVE, A, messages.Membership((B,))),
         (messages.Membership((A,), (B,)), Action.REMOVE, B, messages.Membership((A,))),
         (messages.Membership((A,), (B,)), Action.ADD_LEARNER, B, None),
-        (messages.Membership((A, B), (C, D)), Action.ADD_LEARNER, messages.Voter(9, "x"), None),
+        (messages.Membership((A, B), (C, D)), Action.ADD_LEARNER, Voter(9, "x"), None),
         (messages.Membership((A, B, C), (D,)), Action.PROMOTE, D, None),
         (messages.Membership((A,)), Action.PROMOTE, B, None),
-        (messages.Membership((A, B), (messages.Voter(2, "new"),)), Action.PROMOTE, messages.Voter(2, "new"), None),
+        (messages.Membership((A, B), (Voter(2, "new"),)), Action.PROMOTE, Voter(2, "new"), None),
         (messages.Membership((A,)), Action.REMOVE, B, None),
         (messages.Membership((A,)), Action.REMOVE, A, None),
     ],
 )
 def test_membership_change_rules(
-    before: messages.Membership, action: Action, voter: messages.Voter, after: messages.Membership | None
+    before: messages.Membership, action: Action, voter: Voter, after: messages.Membership | None
 ) -> None:
     result = apply_membership_change(before, action, voter, RaftConfig(voters_max=3, learners_max=2))
     assert isinstance(result, str) if after is None else result == after

@@ -6,6 +6,7 @@ from unittest.mock import ANY
 
 import pytest
 
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft import messages
 from rayqueue.server.raft.messages import (
     AppendRequest,
@@ -17,7 +18,6 @@ from rayqueue.server.raft.messages import (
     SnapshotRequest,
     SnapshotResponse,
     TimeoutNowRequest,
-    Voter,
     VoteRequest,
     VoteResponse,
     first_entries,

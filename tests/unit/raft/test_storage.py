@@ -14,6 +14,7 @@ import pytest
 
 from rayqueue._internal.files import AppendFile, OsFiles, Piece
 from rayqueue.errors import CorruptLog, StorageError, UnsupportedVersion
+from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft import messages, storage
 from rayqueue.server.raft.messages import (
     MEMBERSHIP,
@@ -21,7 +22,6 @@ from rayqueue.server.raft.messages import (
     Membership,
     PersistentState,
     Snapshot,
-    Voter,
     encode,
     first_entries,
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from rayqueue.net.scheduler import FairScheduler, Principal, Share
+from rayqueue.server.network.scheduler import FairScheduler, Principal, Share
 from rayqueue.server.replication.client_reads import ClientReadQueue
 
 TIMEOUT_S = 30.0

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.server.coordination.metadata import PartitionRecord
+from rayqueue.metadata.records import PartitionRecord
 from rayqueue.server.replication.isr import UNKNOWN_OFFSET, IsrTracker
 
 CONFIG = BrokerConfig.parse(

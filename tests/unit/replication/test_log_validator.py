@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches, Deserializers
-from rayqueue.client.values.tables import TopicLayout
+from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
@@ -31,11 +31,11 @@ from rayqueue.errors import (
 from rayqueue.format import codec as record_codec
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, pack_entry
-from rayqueue.format.batches import decode, encode_batch, unpack_entries
 from rayqueue.format.codec import write_message
-from rayqueue.format.log_schema import SchemaHistory
-from rayqueue.format.schema_changes import UNTYPED, SchemaDefinition
-from rayqueue.format.schemas import DEFAULT_SCHEMA
+from rayqueue.format.log.batches import decode, encode_batch, unpack_entries
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.schema.schema_changes import UNTYPED, SchemaDefinition
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch, parse_log_batches

@@ -6,7 +6,7 @@ import pytest
 
 from rayqueue.errors import InvalidTransactionState, ProducerFenced
 from rayqueue.format.batch_header import ABORT_MARKER, CONTROL_BATCH, TRANSACTIONAL, BatchHeader
-from rayqueue.format.transactions import AbortedTransaction
+from rayqueue.format.log.transactions import AbortedTransaction
 from rayqueue.protocol.transactions import TRANSACTION_NUMBER_MODULUS
 from rayqueue.server.replication.producer_state import RETAINED_BATCHES, ProducerStateManager
 from rayqueue.server.replication.transaction_index import TransactionIndex

@@ -7,20 +7,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue import Acl, errors
-from rayqueue.security.acls import Operation, PatternType, PermissionType, ResourceType
-from rayqueue.security.authorizer import Authorizer
-from rayqueue.security.caller import MAX_REMEMBERED_BYTES, Caller
-from rayqueue.security.scram import ScramCredential, ScramMechanism
-from rayqueue.server.coordination.metadata import (
+from rayqueue.metadata.records import (
     AclRecord,
-    ClusterState,
-    MetadataImage,
     RemoveUserRecord,
     UserRecord,
     decode_record,
     encode_record,
     without_credentials,
 )
+from rayqueue.metadata.state import ClusterState, MetadataImage
+from rayqueue.security.acls import Operation, PatternType, PermissionType, ResourceType
+from rayqueue.security.authorizer import Authorizer
+from rayqueue.security.caller import MAX_REMEMBERED_BYTES, Caller
+from rayqueue.security.scram import ScramCredential, ScramMechanism
 
 READ, DESCRIBE, TOPIC = Operation.READ, Operation.DESCRIBE, ResourceType.TOPIC
 

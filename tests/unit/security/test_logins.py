@@ -13,13 +13,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable
-from rayqueue.net import access, audit
-from rayqueue.net.access import AccessControl
-from rayqueue.net.listener import Listener, ListenerName
+from rayqueue.metadata.records import UserRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.security.delegation import Delegation, find_delegation
 from rayqueue.security.sasl import MECHANISMS, Claim, SaslClient, SaslCredentials, SaslServer
 from rayqueue.security.scram import ScramCredential, ScramMechanism
-from rayqueue.server.coordination.metadata import ClusterState, UserRecord
+from rayqueue.server.network import access, audit
+from rayqueue.server.network.access import AccessControl
+from rayqueue.server.network.listener import Listener, ListenerName
 
 # The example of RFC 7677.
 SALT = base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.net.quotas import BURST_S, ClientQuotaManager
 from rayqueue.security.quotas import QuotaEntity, QuotaType, find_quota
+from rayqueue.server.network.quotas import BURST_S, ClientQuotaManager
 
 PRODUCE = QuotaType.PRODUCE
 # Kafka's order of precedence.

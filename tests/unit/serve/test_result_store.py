@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from rayqueue.client.serve import result_store
-from rayqueue.client.serve.result_store import ResultStore, TaskStatus
+from rayqueue.serve import result_store
+from rayqueue.serve.result_store import ResultStore, TaskStatus
 from tests.acceptance.support import unique_name
 
 

@@ -18,8 +18,8 @@ from rayqueue.protocol.share import (
     ShareState,
     WriteShareStateRequest,
 )
-from rayqueue.server.runtime.records import EncodedRecord
-from rayqueue.server.runtime.shard import Append, Committed, Elected, Loaded, Replay, Request, Respond
+from rayqueue.server.coordinator_runtime.records import EncodedRecord
+from rayqueue.server.coordinator_runtime.shard import Append, Committed, Elected, Loaded, Replay, Request, Respond
 from rayqueue.server.share.coordinator import ShareCoordinatorShard
 from rayqueue.server.share.share_partition import Now, SharePartition
 

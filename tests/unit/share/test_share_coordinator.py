@@ -16,7 +16,7 @@ from rayqueue.protocol.share import (
     StartOffset,
     StateBatch,
 )
-from rayqueue.server.runtime.records import RUNTIME_KEYS, EncodedRecord
+from rayqueue.server.coordinator_runtime.records import RUNTIME_KEYS, EncodedRecord
 from rayqueue.server.share import coordinator as share_coordinator
 from rayqueue.server.share.coordinator import MAX_UPDATES, SMALL_STATE_ITEMS, TopicsDeleted
 from tests.unit.share.harness import KEY, Coordinator, canonical

@@ -16,9 +16,9 @@ from rayqueue._internal.files import AppendFile, OsFiles, Piece
 from rayqueue.config.topic import TopicConfig
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, parse_valid_entries
-from rayqueue.format.batches import decode, encode_batch, unpack_entries
-from rayqueue.format.log_schema import UNTYPED_SCHEMA, SchemaHistory
-from rayqueue.format.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
+from rayqueue.format.log.batches import decode, encode_batch, unpack_entries
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, SchemaHistory
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.server.storage.log import Log, marker_path
 
 NO_LIMIT = 1 << 62

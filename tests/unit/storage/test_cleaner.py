@@ -23,9 +23,9 @@ from rayqueue.format.batch_header import (
     BatchHeader,
     parse_valid_entries,
 )
-from rayqueue.format.batches import decode, empty_message, encode_batch, unpack_entries
-from rayqueue.format.schemas import DEFAULT_SCHEMA
-from rayqueue.format.transactions import AbortedTransaction, AbortedTransactions
+from rayqueue.format.log.batches import decode, empty_message, encode_batch, unpack_entries
+from rayqueue.format.log.transactions import AbortedTransaction, AbortedTransactions
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.server.replication.log_validator import parse_log_batches
 from rayqueue.server.storage.cleaner import (
     KeyHashes,

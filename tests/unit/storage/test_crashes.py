@@ -11,7 +11,7 @@ import pytest
 
 from rayqueue.errors import CorruptLog
 from rayqueue.format.batch_header import parse_valid_entries
-from rayqueue.format.checkpoint import read_checkpoint
+from rayqueue.format.log.checkpoint import read_checkpoint
 from rayqueue.server.storage import inspection
 from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.log import Log

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from rayqueue.cli.log import log_commands
 from rayqueue.errors import StorageError, UnsupportedVersion
-from rayqueue.format.schemas import DEFAULT_SCHEMA, serialize_schema
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.server.storage import inspection
 from rayqueue.server.storage.cleaner import LogCleaner
 from tests.unit.storage.harness import (

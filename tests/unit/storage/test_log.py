@@ -16,9 +16,9 @@ import pytest
 from rayqueue._internal.files import AppendFile
 from rayqueue.errors import CorruptLog, CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.format.batch_header import SPARSE_BATCH, BatchLayout, parse_valid_entries
-from rayqueue.format.batches import gap_batch
 from rayqueue.format.ipc import decompressed_size
-from rayqueue.format.log_schema import UNTYPED_SCHEMA
+from rayqueue.format.log.batches import gap_batch
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.server.replication.log_validator import parse_log_batches
 from rayqueue.server.storage import log as log_module
 from rayqueue.server.storage.log import delete_log, delete_quarantine, marker_path, quarantine

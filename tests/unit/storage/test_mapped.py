@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
-from rayqueue.format import mapped
 from rayqueue.format.batch_header import ENTRY_SIZE
-from rayqueue.format.batches import decode, unpack_entries
-from rayqueue.format.log_schema import UNTYPED_SCHEMA
-from rayqueue.format.mapped import MappedLog
-from rayqueue.format.segment import LogSlice
+from rayqueue.format.log import mapped
+from rayqueue.format.log.batches import decode, unpack_entries
+from rayqueue.format.log.mapped import MappedLog
+from rayqueue.format.log.segment import LogSlice
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.log import marker_path, quarantine
 from tests.unit.storage.harness import NO_LIMIT, FastFiles, batch_of, fill, flip_bit, open_log, record, segment_files

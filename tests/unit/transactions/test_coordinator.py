@@ -21,7 +21,7 @@ from rayqueue.protocol.transactions import (
     TransactionRequest,
     TransactionState,
 )
-from rayqueue.server.runtime.records import RUNTIME_KEYS
+from rayqueue.server.coordinator_runtime.records import RUNTIME_KEYS
 from rayqueue.server.transactions import coordinator as coordinator_module
 from rayqueue.server.transactions.coordinator import (
     MAX_PRODUCER_EPOCH,

@@ -1,0 +1,209 @@
+"""Starts a local Ray instance if none is running, and stops it again."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import ray
+import ray._private.state
+import ray._private.worker
+
+from rayqueue.actors.process import ProcessId, wait_for_exits
+from rayqueue.errors import ClusterNotRunning, RayQueueError
+from rayqueue.ray_api import ray_session
+
+log = logging.getLogger("rayqueue.cluster")
+
+# rayqueue keeps nothing in the object store.
+OBJECT_STORE_BYTES = 256 << 20
+SYSTEM_CONFIG = {
+    # Ray's default of nice 15 would give the brokers a lower CPU priority than their clients.
+    "worker_niceness": 0,
+    # Ray prints a warning at four times this number of workers. Its default, the CPU count, triggers that warning for a
+    # normal cluster on a small machine.
+    "worker_maximum_startup_concurrency": max(8, os.cpu_count() or 1),
+}
+HEAD_START_TIMEOUT_S = 60.0
+HEAD_STOP_TIMEOUT_S = 20.0
+# The file in Ray's session directory that identifies a head process that rayqueue started.
+HEAD_FILE = "rayqueue-head.json"
+
+# Whether this process started a Ray instance that ends with it.
+_owns_instance = False
+
+
+def attach_or_start(stay: bool) -> bool:
+    """Connects to a running Ray cluster, or starts a local instance. Returns whether it started one.
+
+    Args:
+        stay: Whether a new instance keeps running after this process exits.
+
+    Raises:
+        ClusterNotRunning: `RAY_ADDRESS` is set, and Ray is not running there.
+        RayQueueError: Ray failed to start.
+    """
+    global _owns_instance
+    with ray_session.connect_lock:
+        try:
+            ray_session.attach()
+            return False
+        except ClusterNotRunning as error:
+            if os.environ.get("RAY_ADDRESS", "local") != "local":
+                raise
+            if isinstance(error, ray_session.RayAuthenticationFailed):
+                log.warning("%s A separate Ray instance is started instead.", error)
+        log.info("Starting a local Ray instance...")
+        if stay:
+            _start_head()
+            return True
+        ray.init(
+            address="local",
+            include_dashboard=False,
+            log_to_driver=False,
+            logging_level=logging.ERROR,
+            object_store_memory=OBJECT_STORE_BYTES,
+            _system_config=SYSTEM_CONFIG,
+        )
+        _owns_instance = True
+        return True
+
+
+def stop_if_started() -> None:
+    """Stops the connected Ray instance if `attach_or_start` started it, in this process or in another one."""
+    global _owns_instance
+    if _owns_instance:
+        _owns_instance = False
+        ray.shutdown()
+        return
+    path = _head_file()
+    if path is None or not path.exists():
+        return
+    head = json.loads(path.read_text())
+    ray.shutdown()
+    path.unlink()
+    _stop_head(ProcessId(head["pid"], head.get("start_time", "")))
+    # Like `ray stop`, remove the file that makes this instance the default one.
+    address_file = path.parent.parent / "ray_current_cluster"
+    try:
+        if address_file.read_text().strip() == head["address"]:
+            address_file.unlink()
+    except OSError as error:
+        log.debug("Failed to remove Ray's address file: %s", error)
+
+
+def is_private() -> bool:
+    """Returns whether rayqueue or a plain `ray.init()` started the connected Ray instance on this machine.
+
+    Other machines are not expected to join such an instance.
+    """
+    path = _head_file()
+    if path is None or len({node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}) > 1:
+        return False
+    # The name of Ray's session ends with the pid of the process that started it. That of `ray start` is not a driver.
+    starter = path.parent.resolve().name.rpartition("_")[2]
+    return path.exists() or any(str(job["DriverPid"]) == starter for job in ray._private.state.jobs())
+
+
+# A Ray instance that outlives this process
+
+
+def _head_file() -> Path | None:
+    node = ray._private.worker._global_node
+    return Path(node.get_session_dir_path(), HEAD_FILE) if node is not None else None
+
+
+def _ensure_auth_token() -> None:
+    """Creates ~/.ray/auth_token if Ray requires a token and the user has none.
+
+    Ray 2.61 enables token authentication by default. `ray.init()` creates the token for a new local instance, but
+    `ray start` does not. An existing token and the user's RAY_AUTH_* variables are left unchanged.
+    """
+    try:
+        from ray._private.authentication.authentication_token_setup import ensure_token_if_auth_enabled
+    except ImportError:
+        return  # This version of Ray has no token authentication.
+    ensure_token_if_auth_enabled(create_token_if_missing=True)
+
+
+def _start_head() -> None:
+    """Runs `ray start --head --block` in a new session and connects to it. SIGTERM stops it with all its processes."""
+    _ensure_auth_token()
+    port, client_port = _free_ports(2)
+    command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}"]
+    command += [f"--ray-client-server-port={client_port}", "--include-dashboard=false", "--disable-usage-stats"]
+    command += [f"--object-store-memory={OBJECT_STORE_BYTES}", f"--system-config={json.dumps(SYSTEM_CONFIG)}"]
+    child = subprocess.Popen(
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+        # After SIGTERM, Ray would wait 30 s for the remaining actors to exit. Those of Ray Data never do.
+        env={"RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0", **os.environ},
+    )
+    head = ProcessId.of(child.pid)
+    output: list[str] = []
+    started_or_exited = threading.Event()
+
+    def read_output() -> None:
+        assert child.stdout is not None
+        for line in child.stdout:
+            output.append(line.rstrip())
+            if "Ray runtime started" in line:
+                started_or_exited.set()
+        started_or_exited.set()
+        child.wait()
+
+    threading.Thread(target=read_output, name="ray-head-output", daemon=True).start()
+    try:
+        if not started_or_exited.wait(HEAD_START_TIMEOUT_S) or head is None or not head.is_running():
+            raise RayQueueError("Failed to start Ray: " + " / ".join(filter(None, output[-5:])))
+        # "auto" selects the newest instance, and Ray authenticates automatically only for this address.
+        with _without_ray_address():
+            ray_session.connect("auto")
+        address = ray.get_runtime_context().gcs_address
+        if not address.endswith(f":{port}"):
+            ray.shutdown()
+            raise RayQueueError(
+                f"Another Ray instance was started at {address} at the same time. Set RAY_ADDRESS={address} to use it."
+            )
+        if (path := _head_file()) is not None:
+            path.write_text(json.dumps({**head._asdict(), "address": address}))
+    except BaseException:
+        if head is not None:
+            _stop_head(head)
+        raise
+
+
+def _stop_head(head: ProcessId) -> None:
+    head.send_signal(signal.SIGTERM)
+    if wait_for_exits([head], HEAD_STOP_TIMEOUT_S):
+        log.warning("Failed to stop the local Ray instance (process %d)", head.pid)
+
+
+@contextlib.contextmanager
+def _without_ray_address() -> Iterator[None]:
+    """Hides `RAY_ADDRESS`, because the value "local" would start yet another instance."""
+    address = os.environ.pop("RAY_ADDRESS", None)
+    try:
+        yield
+    finally:
+        if address is not None:
+            os.environ["RAY_ADDRESS"] = address
+
+
+def _free_ports(count: int) -> list[int]:
+    """Returns unused ports, so that several Ray instances can run on one machine."""
+    with contextlib.ExitStack() as stack:
+        return [stack.enter_context(socket.create_server(("", 0))).getsockname()[1] for _ in range(count)]

@@ -1,0 +1,103 @@
+"""Keeps the name under which a class was released after the class has moved to another module.
+
+A pickle names a class by its module. Pickles cross Ray between neighbouring releases, and a queue stores them. The
+*stable name* of a class is therefore its path in the first release that pickled or documented it. Two rules apply:
+
+* This release can import every stable name, although the module may no longer exist.
+* `Portable` and the queue's handles write only stable names, so the previous release can read their pickles.
+
+When you move or rename such a class, add it to `_MOVED`. `tests/formats` fails if a published name is missing.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import pkgutil
+import sys
+from collections.abc import Sequence
+from functools import partial
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+# Each entry contains the module of the stable names, the present module, and the names of the classes.
+_MOVED = [
+    ("rayqueue.client.serve.result_store", "rayqueue.serve.result_store", ["TaskStatus"]),
+    ("rayqueue.client.share.async_queue", "rayqueue.async_queue", ["Queue"]),
+    ("rayqueue.client.share.queue_handle", "rayqueue.client.queue.handle", ["QueueHandle", "Task"]),
+    (
+        "rayqueue.format.schema_changes",
+        "rayqueue.format.schema.schema_changes",
+        [
+            "AddField",
+            "DropField",
+            "MakeOptional",
+            "RenameField",
+            "ReorderFields",
+            "SchemaDefinition",
+            "SchemaUpdate",
+            "WidenField",
+        ],
+    ),
+    ("rayqueue.registry.schemas", "rayqueue.schema_registry.schemas", ["ResolvedSchema"]),
+    ("rayqueue.server.coordination.drains", "rayqueue.server.controller.drains", ["RemoveBroker"]),
+    (
+        "rayqueue.server.coordination.metadata",
+        "rayqueue.metadata.records",
+        ["BrokerRecord", "CoordinatorRecord", "ReplicaActorRecord", "SettingsRecord"],
+    ),
+    ("rayqueue.server.coordination.recovery", "rayqueue.server.controller.recovery", ["QuorumRecovery"]),
+    ("rayqueue.server.coordination.settings", "rayqueue.server.controller.settings", ["StartSettings"]),
+    ("rayqueue.server.raft.messages", "rayqueue.metadata.voter", ["Voter"]),
+]
+
+
+def stable_name(kind: type) -> tuple[str, str]:
+    """Returns the module and the name by which every release knows a class."""
+    for former_module, present_module, names in _MOVED:
+        if kind.__module__ == present_module and kind.__qualname__ in names:
+            return former_module, kind.__qualname__
+    return kind.__module__, kind.__qualname__
+
+
+class StableReference:
+    """Stands for a class in a pickle. The receiver gets the class itself, which it finds by the stable name."""
+
+    def __init__(self, kind: type) -> None:
+        self._name = ":".join(stable_name(kind))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pkgutil.resolve_name, (self._name,)
+
+
+def reduce_by_stable_name(instance: object, state: dict[str, Any]) -> tuple[Any, ...]:
+    """Implements `__reduce__` for an instance of a class that has moved."""
+    return object.__new__, (StableReference(type(instance)),), state
+
+
+class _FormerModules:
+    """Imports the modules that exist only in stable names. Python uses it after it has failed to find a file."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        for former_module, _, _ in _MOVED:
+            if f"{former_module}.".startswith(f"{name}."):
+                return importlib.util.spec_from_loader(name, self, is_package=name != former_module)  # type: ignore[arg-type]
+        return None
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Makes Python create an empty module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        vars(module)["__getattr__"] = partial(_moved_class, module.__name__)
+
+
+def _moved_class(module: str, name: str) -> Any:
+    for former_module, present_module, names in _MOVED:
+        if module == former_module and name in names:
+            return getattr(importlib.import_module(present_module), name)
+    raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+
+def make_importable() -> None:
+    """Lets this process import the stable names whose modules no longer exist."""
+    sys.meta_path.append(_FormerModules())

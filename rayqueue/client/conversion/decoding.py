@@ -1,0 +1,247 @@
+"""Conversion of stored columns to their declared Arrow types and to Python values.
+
+The schema and the records of a topic come from other clients. This module is the only place that passes them to the
+code of an extension type or to `pickle`.
+"""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import pickle
+import pickletools
+import re
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from rayqueue.format.schema.column_types import (
+    ColumnType,
+    Tensor,
+    children_of,
+    fixed_width_values,
+    flatten,
+    list_lengths,
+    validity,
+    with_children,
+)
+from rayqueue.format.schema.schemas import leaf_types
+
+log = logging.getLogger("rayqueue.consumer")
+
+_NANOSECOND_TIME = pa.time64("ns")
+_PICKLE_OPCODES = frozenset(opcode.code.encode("latin-1") for opcode in pickletools.opcodes)
+# A pickle can refer to a function only with STACK_GLOBAL, with EXT1 to EXT4, or with a name that ends in a newline.
+_PICKLE_IMPORT = re.compile(rb"[\n\x82-\x84\x93]")
+
+# Types
+
+
+def resolve(column: ColumnType, *, pickled_values: bool, pickled_metadata: bool) -> ColumnType:
+    """Returns a declared type with the extension types that this process has registered.
+
+    An extension type that is not registered remains in the field's metadata, as Arrow defines it. If a registered type
+    rejects its metadata or its storage, the column stays opaque.
+
+    Args:
+        column: The declared type.
+        pickled_values: Whether to resolve the type of Python objects, whose values are unpickled on access.
+        pickled_metadata: Whether to resolve a type whose metadata could be a pickle that runs code.
+    """
+    if not column.has_extension:
+        return column
+
+    def is_trusted(node: ColumnType) -> bool:
+        may_run_code = node.metadata[:1] in _PICKLE_OPCODES and _PICKLE_IMPORT.search(node.metadata)
+        return (pickled_values or not node.is_pickled) and (pickled_metadata or not may_run_code)
+
+    if any(node.extension.startswith("pandas.") for node in column.walk()):
+        importlib.import_module("pandas.core.arrays.arrow.extension_types")  # pandas registers its types on first use.
+    try:
+        resolved = ColumnType(pa.ipc.read_schema(pa.schema([column.to_field(is_trusted)]).serialize()).field(0))
+        if resolved.to_field().type != column.to_field().type:
+            raise TypeError(f"the registered type has the storage type {resolved.storage}")
+        if any(node.is_pickled and not node.is_opaque for node in resolved.walk()) and not pickled_values:
+            raise TypeError("the registered type contains Python objects")
+    except Exception as error:  # The deserializer of an extension type can raise anything.
+        name = column.field.name
+        log.warning("Failed to load the type %s of column %r. Using its storage type: %r", column, name, error)
+        return column
+    return resolved
+
+
+# Arrow arrays
+
+
+def to_declared(stored: pa.ChunkedArray, column: ColumnType) -> pa.ChunkedArray:
+    """Converts a stored column to `column.field.type`. It copies only the values of dictionaries and views."""
+    if column.is_plain:
+        return stored
+    if pa.types.is_dictionary(column.base):
+        chunks = [_wrap(chunk, column) for chunk in _dictionary_chunks(stored.combine_chunks(), column)]
+    else:
+        chunks = [_to_declared(chunk, column) for chunk in stored.chunks]
+    return pa.chunked_array(chunks, column.field.type)
+
+
+def with_declared_types(table: pa.Table, columns: Mapping[str, ColumnType]) -> pa.Table:
+    """Applies `to_declared` to the named columns of a table. They become nullable, because a tombstone lacks them."""
+    for name, column in columns.items():
+        position = table.schema.get_field_index(name)
+        table = table.set_column(position, column.field.with_nullable(True), to_declared(table[position], column))
+    return table
+
+
+def _to_declared(array: pa.Array, column: ColumnType) -> pa.Array:
+    if column.is_plain:
+        return array
+    if not all(child.is_plain for child in column.children):
+        array = with_children(array, column.base, list(map(_to_declared, children_of(array), column.children)))
+    elif pa.types.is_dictionary(column.base):
+        array = pa.concat_arrays(list(_dictionary_chunks(array, column)))
+    elif array.type != column.base:
+        array = array.cast(column.base)
+    return _wrap(array, column)
+
+
+def _wrap(array: pa.Array, column: ColumnType) -> pa.Array:
+    kind = column.field.type
+    return kind.wrap_array(array) if isinstance(kind, pa.BaseExtensionType) else array
+
+
+def _dictionary_chunks(values: pa.Array, column: ColumnType) -> Iterator[pa.Array]:
+    """Encodes values with the declared categories first. A chunk has no more values than its indices can address."""
+    kind = column.base
+    capacity = 1 << kind.index_type.bit_width - pa.types.is_signed_integer(kind.index_type)
+    for categories in (column.categories, []) if column.categories else ([],):
+        combined = pa.concat_arrays([pa.array(categories, values.type), values]) if categories else values
+        encoded = combined.dictionary_encode()
+        if len(encoded.dictionary) <= capacity:
+            indices = encoded.indices.slice(len(categories)).cast(kind.index_type)
+            yield pa.DictionaryArray.from_arrays(
+                indices, encoded.dictionary.cast(kind.value_type), ordered=kind.ordered
+            )
+            return
+    yield from _dictionary_chunks(values.slice(0, len(values) // 2), column)
+    yield from _dictionary_chunks(values.slice(len(values) // 2), column)
+
+
+def column_to_storage(values: pa.ChunkedArray, column: ColumnType) -> pa.ChunkedArray:
+    """Applies `to_storage` to each chunk of a column. A column that has the storage type is returned unchanged."""
+    if values.type == column.storage:
+        return values
+    return pa.chunked_array([to_storage(chunk, column) for chunk in values.chunks], column.storage)
+
+
+def to_storage(array: pa.Array, column: ColumnType) -> pa.Array:
+    """Converts an array of `column.field.type` to the storage type, without accessing it through an extension type."""
+    if column.is_plain:
+        return array
+    if isinstance(array, pa.ExtensionArray):
+        array = array.storage
+    if not all(child.is_plain for child in column.children):
+        return with_children(array, column.storage, list(map(to_storage, children_of(array), column.children)))
+    if pa.types.is_dictionary(array.type):
+        return array.dictionary.cast(column.storage).take(array.indices)  # Arrow cannot `take` from views.
+    return array if array.type == column.storage else array.cast(column.storage)
+
+
+# Python values
+
+
+def to_objects(values: pa.ChunkedArray, column: ColumnType) -> npt.NDArray[np.object_]:
+    """Returns the results of `to_python` for a column of the declared type, as an array of shape (rows,)."""
+    rows = (row for chunk in column_to_storage(values, column).chunks for row in to_python(chunk, column))
+    return np.fromiter(rows, object, len(values))
+
+
+def to_python(stored: pa.Array, column: ColumnType) -> list[Any]:
+    """Converts an array of the storage type to Python values.
+
+    A tensor becomes a NumPy array with its own memory. A Python object is unpickled unless its type is opaque.
+
+    Raises:
+        ValueError: An object cannot be unpickled, an extension type rejects a value, or Python cannot represent one.
+    """
+    _check_nanoseconds(stored)
+    if not column.has_extension:
+        return stored.to_pylist()
+    if column.is_pickled and not column.is_opaque:
+        return [None if data is None else _unpickle(data) for data in stored.to_pylist()]
+    values: list[Any]
+    if column.tensor is not None:
+        values = [tensor.copy() for tensor in _tensors(stored, column.tensor)]
+    elif isinstance(column.field.type, pa.BaseExtensionType):
+        try:
+            return _to_declared(stored, column).to_pylist()
+        except Exception as error:  # The scalar class of an extension type can raise anything.
+            raise ValueError(f"{column.extension} raised {error!r}") from error
+    elif not column.children:
+        return stored.to_pylist()
+    elif pa.types.is_struct(stored.type):
+        names = [child.field.name for child in column.children]
+        rows = zip(*map(to_python, flatten(stored), column.children), strict=True)
+        return [
+            dict(zip(names, row, strict=True)) if ok else None for ok, row in zip(validity(stored), rows, strict=True)
+        ]
+    else:
+        (items,), (child,) = flatten(stored), column.children
+        if pa.types.is_map(stored.type):
+            remaining: Iterator[Any] = zip(*map(to_python, flatten(items), child.children), strict=True)
+        else:
+            remaining = iter(to_python(items, child))
+        values = [list(islice(remaining, length)) for length in list_lengths(stored).tolist()]
+    if not stored.null_count:
+        return values
+    present = iter(values)
+    return [next(present) if is_valid else None for is_valid in validity(stored)]
+
+
+def _check_nanoseconds(stored: pa.Array) -> None:
+    """Rejects a time of day with nanoseconds at any level of nesting, because Arrow would drop them silently."""
+    if _NANOSECOND_TIME not in leaf_types(stored.type):
+        return
+    if stored.type.num_fields:
+        for child in flatten(stored):
+            _check_nanoseconds(child)
+    elif (fixed_width_values(stored.drop_null(), np.dtype(np.int64)) % 1000).any():
+        raise ValueError("datetime.time cannot represent nanoseconds")
+
+
+def _unpickle(data: bytes) -> Any:
+    try:
+        return pickle.loads(data)
+    except Exception as error:  # A pickle can raise anything.
+        raise ValueError(f"unpickling raised {error!r}") from error
+
+
+def stack_tensors(stored: pa.Array, tensor: Tensor) -> npt.NDArray[Any]:
+    """Returns the non-null tensors of a fixed-shape type as one array of shape (tensors, *shape).
+
+    The result is read-only if it shares memory with `stored`.
+    """
+    assert tensor.shape is not None
+    items, shapes = tensor.split(stored)
+    stacked = _item_values(items, tensor).reshape(len(shapes), *tensor.shape)
+    return stacked.transpose(0, *(axis + 1 for axis in tensor.axes))
+
+
+def _tensors(stored: pa.Array, tensor: Tensor) -> Iterator[npt.NDArray[Any]]:
+    if tensor.shape is not None:
+        yield from stack_tensors(stored, tensor)
+        return
+    items, shapes = tensor.split(stored)
+    values, start = _item_values(items, tensor), 0
+    for shape, size in zip(shapes.tolist(), shapes.prod(axis=1).tolist(), strict=True):
+        yield values[start : start + size].reshape(shape)
+        start += size
+
+
+def _item_values(items: pa.Array, tensor: Tensor) -> npt.NDArray[Any]:
+    if tensor.dtype.kind == "O":
+        return np.fromiter(items.to_pylist(), object, len(items))
+    return fixed_width_values(items.cast(pa.uint8()) if tensor.dtype.kind == "b" else items, tensor.dtype)

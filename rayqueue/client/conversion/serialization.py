@@ -1,0 +1,258 @@
+"""Conversion of records to bytes: serializers, timestamps, headers, record sizes and Arrow IPC messages."""
+
+from __future__ import annotations
+
+import io
+import math
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from rayqueue.client.arguments import epoch_ms
+from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
+from rayqueue.format.ipc import wire_crc_of
+from rayqueue.format.log.batches import serialize_batch
+from rayqueue.format.schema.row_sizes import find_oversized_row
+from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
+from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
+
+Serializer = Callable[[Any], bytes | None]
+Headers = Mapping[str, bytes | str | None] | Iterable[tuple[str, bytes | str | None]]
+HeaderPairs = list[tuple[str, bytes | None]]
+
+# The bytes that each record adds to its data, for `buffer.memory`, `batch.size` and `max.message.bytes`.
+RECORD_OVERHEAD = 32
+
+# As seconds, these timestamps lie between 2001 and 2286. As milliseconds, they lie in the first months of 1970.
+_LIKELY_SECONDS = range(10**9, 10**10)
+
+# Keys and values
+
+
+def to_bytes(value: Any, role: str) -> bytes | None:
+    """Converts a value without a serializer. A `str` is encoded as UTF-8, a buffer is copied, and None stays None.
+
+    Args:
+        value: The object to convert.
+        role: The part of the record, such as "key", "value" or "header", for error messages.
+
+    Raises:
+        SerializationError: The value has another type, or is a `str` that is not valid Unicode.
+    """
+    if value is None or type(value) is bytes:
+        return value
+    if isinstance(value, str):
+        try:
+            return value.encode()
+        except UnicodeEncodeError as error:
+            raise SerializationError(f"The {role} is a str that is not valid Unicode: {error}") from error
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value)
+    serializer = "numpy" if isinstance(value, np.ndarray) else "json"
+    hint = f" Convert it, or pass {role}_serializer={serializer!r} to the Producer." if role in ("key", "value") else ""
+    raise SerializationError(f"A {role} must be bytes, str or None, not {type(value).__name__}.{hint}")
+
+
+def make_serializer(setting: Any, role: str) -> Serializer | None:
+    """Returns the function for `key.serializer` or `value.serializer`, or None if the setting is None.
+
+    The function passes None through, so that a tombstone stays null. It raises only `SerializationError`.
+
+    Args:
+        setting: None, "json", "utf-8", "numpy", or a function that returns bytes, a str or None.
+        role: "key" or "value".
+
+    Raises:
+        ConfigError: The setting has another value.
+    """
+    if setting is None:
+        return None
+    named = {"json": _to_json, "utf-8": _to_utf8, "numpy": _encode_numpy}
+    function = named.get(setting) if isinstance(setting, str) else setting
+    if not callable(function):
+        raise ConfigError(f"{role}.serializer must be 'json', 'utf-8', 'numpy' or a function, not {setting!r}.")
+    return partial(_serialize, function, role)
+
+
+def _serialize(function: Callable[[Any], Any], role: str, value: Any) -> bytes | None:
+    if value is None:
+        return None
+    try:
+        result = function(value)
+    except Exception as error:
+        raise SerializationError(f"The {role} serializer failed on a {type(value).__name__}: {error}") from error
+    if type(result) is bytes:
+        return result
+    if result is not None and not isinstance(result, (bytes, bytearray, memoryview, str)):
+        raise SerializationError(f"The {role} serializer must return bytes or str, not {type(result).__name__}.")
+    return to_bytes(result, role)
+
+
+def _to_json(value: Any) -> bytes:
+    encoded = msgspec.json.encode(value)
+    # msgspec encodes NaN and infinity as null, so a consumer could not distinguish them from a missing value.
+    if b"null" in encoded and _contains_non_finite(msgspec.to_builtins(value)):
+        raise ValueError("JSON cannot represent NaN or infinity. Use None instead.")
+    return encoded
+
+
+def _contains_non_finite(value: Any) -> bool:
+    if isinstance(value, float):
+        return not math.isfinite(value)
+    if isinstance(value, dict):
+        return any(map(_contains_non_finite, value.values()))
+    return isinstance(value, (list, tuple, set, frozenset)) and any(map(_contains_non_finite, value))
+
+
+def _to_utf8(value: Any) -> bytes:
+    if not isinstance(value, str):
+        raise TypeError(f"'utf-8' requires a str, not {type(value).__name__}.")
+    return value.encode()
+
+
+def _encode_numpy(value: Any) -> bytes:
+    """Returns an array in NumPy's `.npy` format, which contains its dtype and its shape."""
+    if not isinstance(value, np.ndarray) or isinstance(value, np.ma.MaskedArray):
+        raise TypeError(f"'numpy' requires a NumPy array without a mask, not {type(value).__name__}.")
+    file = io.BytesIO()
+    np.lib.format.write_array(file, value, allow_pickle=False)
+    return file.getvalue()
+
+
+def decode_numpy(data: bytes) -> npt.NDArray[Any]:
+    """Returns a writable copy of an array in NumPy's `.npy` format. It never unpickles.
+
+    Raises:
+        ValueError: The bytes are not such an array, or the array contains Python objects.
+        MemoryError: The header declares an array that does not fit into memory.
+    """
+    return np.lib.format.read_array(io.BytesIO(data), allow_pickle=False)
+
+
+# Timestamps and headers
+
+
+def timestamp_ms(timestamp: Any) -> int:
+    """Converts a record's timestamp to milliseconds since the epoch.
+
+    Args:
+        timestamp: Milliseconds since the epoch, or a `datetime`. A naive `datetime` is in local time, and a naive
+            `pandas.Timestamp` is in UTC, as their `timestamp` methods assume.
+
+    Raises:
+        SerializationError: The timestamp has another type or is out of range.
+    """
+    if isinstance(timestamp, datetime):
+        try:
+            milliseconds = epoch_ms(timestamp)
+        except (OverflowError, ValueError, OSError) as error:  # The platform may not support the year.
+            raise SerializationError(f"The timestamp {timestamp} is not between 1684 and 2255: {error}") from error
+    elif isinstance(timestamp, (int, np.integer)) and not isinstance(timestamp, bool):
+        milliseconds = int(timestamp)
+        if milliseconds in _LIKELY_SECONDS:
+            warnings.warn(
+                "A timestamp appears to be in seconds instead of milliseconds. It is interpreted as a time in 1970, "
+                "so retention will delete the record.",
+                RuntimeWarning,
+                stacklevel=4,
+            )
+    else:
+        raise SerializationError(
+            "A timestamp must be a datetime or an integer in milliseconds since the epoch, not "
+            f"{type(timestamp).__name__}."
+        )
+    check_timestamp(milliseconds)
+    return milliseconds
+
+
+def check_timestamp(milliseconds: int) -> None:
+    """Raises `SerializationError` if a timestamp is outside the years 1684 to 2255."""
+    if not MIN_TIMESTAMP_MS <= milliseconds <= MAX_TIMESTAMP_MS:
+        raise SerializationError(
+            f"The timestamp {milliseconds} is not between the years 1684 and 2255. Use milliseconds since the epoch."
+        )
+
+
+def header_pairs(headers: Headers) -> HeaderPairs:
+    """Returns a copy of a record's headers as pairs of a name and bytes.
+
+    Raises:
+        SerializationError: A header is not a pair of a `str` and bytes, a `str` or None.
+    """
+    items = headers.items() if isinstance(headers, Mapping) else headers
+    pairs = []
+    for pair in items if isinstance(items, Iterable) else [items]:
+        if not isinstance(pair, (tuple, list)) or len(pair) != 2 or not isinstance(pair[0], str):
+            raise SerializationError(f"A header must be a pair of a str and bytes or str, not {pair!r}.")
+        to_bytes(pair[0], "header name")  # This rejects a name that is not valid Unicode.
+        pairs.append((pair[0], to_bytes(pair[1], "header")))
+    return pairs
+
+
+# Sizes
+
+
+def record_too_large(record: str, size: int, limit: int, topic: str) -> RecordTooLarge:
+    """Returns the error for a record that exceeds `max.message.bytes`. `record` describes it for the message."""
+    return RecordTooLarge(
+        f"The size of {record} is {size} bytes, which exceeds max.message.bytes={limit} of topic {topic!r}. Send "
+        f"smaller records, or run `rayqueue topic alter-config {topic} max.message.bytes=SIZE`."
+    )
+
+
+def check_row_sizes(batch: pa.RecordBatch, limit: int, topic: str) -> None:
+    """Raises `RecordTooLarge` if a row of the batch has more than `limit` bytes, as the leader counts them."""
+    if batch.num_rows == 0 or _fits(batch, limit):
+        return
+    if oversized := find_oversized_row(batch.columns, limit):
+        row, size = oversized
+        raise record_too_large(f"row {row} of the table", size, limit, topic)
+
+
+def split_by_size(batch: pa.RecordBatch, limit: int) -> Iterator[pa.RecordBatch]:
+    """Yields consecutive, non-empty slices of about `limit` bytes, without copying the data.
+
+    A slice with more than one row has at most twice the limit.
+    """
+    rows = batch.num_rows
+    if rows <= 1 or _fits(batch, limit):
+        if rows:
+            yield batch
+        return
+    step = math.ceil(rows / math.ceil(batch.nbytes / limit))
+    for start in range(0, rows, step):
+        piece = batch.slice(start, step)
+        if piece.nbytes > 2 * limit:  # The rows differ in size.
+            yield from split_by_size(piece, limit)
+        else:
+            yield piece
+
+
+def _fits(batch: pa.RecordBatch, limit: int) -> bool:
+    # The size of the whole buffers is an upper bound that is much faster to compute than `nbytes`.
+    return bool(batch.get_total_buffer_size() <= limit or batch.nbytes <= limit)
+
+
+# IPC messages
+
+
+def encode_batch(batch: pa.RecordBatch, codec: str, memory: ClientMemory | None = None) -> tuple[pa.Buffer, int]:
+    """Returns the IPC message of a batch and its `ipc.wire_crc`.
+
+    Args:
+        batch: The records.
+        codec: "none", "lz4" or "zstd".
+        memory: The memory shared with the leader. A large uncompressed message is written there if it fits.
+    """
+    is_shared = memory is not None and codec == "none" and batch.get_total_buffer_size() >= BATCH_BYTES_MIN
+    message = memory.write(batch) if memory is not None and is_shared else None
+    if message is None:
+        message = serialize_batch(batch, codec)
+    return message, wire_crc_of(message)

@@ -1,0 +1,424 @@
+"""The columns of the tables that a consumer returns, and their conversion to pandas."""
+
+from __future__ import annotations
+
+import difflib
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.client.conversion.decoding import resolve, to_declared, to_objects
+from rayqueue.errors import SchemaMismatch, SerializationError
+from rayqueue.format.batch_header import HAS_RESCUED, OPTIONAL_COLUMNS
+from rayqueue.format.log.batches import Offsets
+from rayqueue.format.schema.column_types import CATEGORIES_KEY, ColumnType, category_class
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, SchemaHistory
+from rayqueue.format.schema.schemas import (
+    DEFAULT_SCHEMA,
+    serialize_schema,
+)
+from rayqueue.protocol.controller import TopicInfo
+
+# The number of metadata columns at the start of a table with all columns.
+LEADING_COLUMNS = 4
+_UNTYPED_COLUMNS = ("key", "headers", "value")
+DEFAULT_TABLE_SCHEMA = pa.schema(
+    [*UNTYPED_SCHEMA.names.position_fields()[:LEADING_COLUMNS], *map(DEFAULT_SCHEMA.field, _UNTYPED_COLUMNS)]
+)
+
+# The errors that Arrow raises for a value that Python cannot represent, such as a date after the year 9999.
+CONVERSION_ERRORS = (pa.ArrowException, OverflowError, ValueError, KeyError, TypeError)
+
+_MIN_CACHED_ROWS = 1024
+_MAX_UNORDERED_CATEGORIES_BYTES = 16 * 1024
+
+
+class Selection(NamedTuple):
+    """The columns that a reader has selected.
+
+    Attributes:
+        schema: The schema of the resulting table.
+        sources: The name of each of its columns in the topic. It differs if the reader has used a former name.
+        stored: The columns to read from the log, in their stored order.
+    """
+
+    schema: pa.Schema
+    sources: tuple[str, ...]
+    stored: tuple[str, ...]
+
+
+class TopicLayout:
+    """The columns of a topic, as a reader gets them.
+
+    Args:
+        info: The topic's metadata.
+        allow_pickle: Whether to unpickle Python objects. Otherwise they are returned as bytes.
+        schema_version: The version in which the reader gets all records, or None for the current one.
+        shows_rescued: Whether the default columns end with `rescued_value` and `rescued_error`.
+
+    Attributes:
+        typed: Whether the topic has a user-defined schema.
+        schemas: All versions of the topic's schema.
+        schema: The version in which the reader gets the records.
+        key_column: The key column of a typed topic, or "".
+        value_columns: The columns that follow `topic`, `partition`, `offset` and `timestamp`.
+        metadata_columns: The names of the metadata columns, which differ from the columns of a typed topic.
+        stored_columns: All columns that the log can store for the topic.
+
+    Raises:
+        UnknownSchemaVersion: The metadata does not have `schema_version`.
+    """
+
+    def __init__(
+        self,
+        info: TopicInfo,
+        allow_pickle: bool = False,
+        schema_version: int | None = None,
+        shows_rescued: bool = False,
+    ) -> None:
+        self.topic = info.name
+        self.topic_id = info.topic_id
+        self.typed = info.typed
+        self.schemas = SchemaHistory(info.schema)
+        self.schema = self.schemas.current if schema_version is None else self.schemas.version(schema_version)
+        self.key_column = self.schema.key_column
+        self.value_columns = list(self.schema.declared if self.typed else _UNTYPED_COLUMNS)
+        self.metadata_columns = self.schema.names
+        self.stored_columns = tuple(self.schema.stored(OPTIONAL_COLUMNS).names)
+        self._selections: dict[tuple[str, ...] | None, Selection] = {}
+        self._allow_pickle = allow_pickle
+        self._shows_rescued = shows_rescued
+        self._is_lenient = info.configs.get("schema.validation") == "lenient"
+        self._is_compacted = "compact" in info.configs.get("cleanup.policy", "")
+
+    @functools.cached_property
+    def types(self) -> dict[str, ColumnType]:
+        """The declared types of `value_columns`. The first access runs the deserializers of their extension types."""
+        trusted, declared = self._allow_pickle, self.schema.declared
+        return {
+            name: resolve(declared[name], pickled_values=trusted, pickled_metadata=trusted)
+            for name in self.value_columns
+        }
+
+    @functools.cached_property
+    def table_schema(self) -> pa.Schema:
+        """The schema of a table with the default columns.
+
+        Rescued records and tombstones lack required columns. In a topic where they are expected, those columns are
+        therefore nullable, so that all tables have the same schema.
+        """
+        fields = [kind.field for kind in self.types.values()]
+        if self._is_lenient or self._is_compacted:
+            keeps_key = not self._is_lenient
+            fields = [one if keeps_key and one.name == self.key_column else one.with_nullable(True) for one in fields]
+        if self._shows_rescued:
+            fields += [field for bit, field in self.metadata_columns.optional_fields() if bit == HAS_RESCUED]
+        return pa.schema([*self.metadata_columns.position_fields()[:LEADING_COLUMNS], *fields])
+
+    @functools.cached_property
+    def schema_key(self) -> bytes:
+        """A value that is equal for topics whose tables can be concatenated."""
+        if not self.typed:
+            return b""
+        columns = pa.schema([column.to_field() for column in self.schema.declared.values()])
+        return serialize_schema(columns) + repr(self.metadata_columns).encode()
+
+    def project(self, columns: Sequence[str] | None) -> Selection:
+        """Selects columns in the given order. None selects the default columns.
+
+        A column can be selected by a former name, under which the table then has it.
+
+        Raises:
+            SchemaMismatch: The topic does not have one of the columns.
+        """
+        key = None if columns is None else tuple(columns)
+        if key not in self._selections:
+            self._selections[key] = self._select(self.table_schema.names if key is None else key)
+        return self._selections[key]
+
+    def extra_fields(self) -> list[pa.Field]:
+        """Returns the metadata columns that a reader can select in addition to the first four."""
+        optional = self.metadata_columns.optional_fields() if self.typed else []
+        return [*self.metadata_columns.position_fields()[LEADING_COLUMNS:], *(field for _, field in optional)]
+
+    def _select(self, columns: Sequence[str]) -> Selection:
+        available = [*self.table_schema, *self.extra_fields()]
+        former_names = self.schema.former_names.current if self.schema.former_names else {}
+        for name in columns:
+            if former_names.get(name, name) is None:
+                raise SchemaMismatch(f"The column {name!r} was dropped from topic {self.topic!r}. Omit it.")
+        sources = tuple(former_names.get(name) or name for name in columns)
+        fields = select_fields(available, sources, f"Topic {self.topic!r}")
+        schema = pa.schema([field.with_name(name) for field, name in zip(fields, columns, strict=True)])
+        return Selection(schema, sources, tuple(name for name in self.stored_columns if name in sources))
+
+
+def untyped_table_schema(columns: Sequence[str] | None) -> pa.Schema:
+    """Returns the schema of the given columns of an untyped topic, or raises `SchemaMismatch`."""
+    if columns is None:
+        return DEFAULT_TABLE_SCHEMA
+    available = [*DEFAULT_TABLE_SCHEMA, *UNTYPED_SCHEMA.names.position_fields()[LEADING_COLUMNS:]]
+    return pa.schema(select_fields(available, columns, "An untyped topic"))
+
+
+def select_fields(available: list[pa.Field], columns: Sequence[str], owner: str) -> list[pa.Field]:
+    """Returns the fields of the given columns, or raises a `SchemaMismatch` that names `owner`."""
+    fields = {field.name: field for field in available}
+    if missing := [name for name in columns if name not in fields]:
+        similar = difflib.get_close_matches(missing[0], fields, n=1)
+        hint = f" Did you mean {similar[0]!r}?" if similar else ""
+        raise SchemaMismatch(
+            f"{owner} has no column {', '.join(map(repr, missing))}.{hint} Its columns are {', '.join(fields)}."
+        )
+    return [fields[name] for name in columns]
+
+
+class PartitionRows:
+    """Rows of one partition that become one piece of a table.
+
+    Attributes:
+        batches: The stored columns.
+        offsets: The offsets of the rows. They are a range unless the log was compacted.
+    """
+
+    __slots__ = ("batches", "layout", "offsets", "partition", "timestamp_type")
+
+    def __init__(
+        self,
+        layout: TopicLayout,
+        partition: int,
+        timestamp_type: int,
+        batches: list[pa.RecordBatch],
+        offsets: range | Offsets,
+    ) -> None:
+        self.layout = layout
+        self.partition = partition
+        self.timestamp_type = timestamp_type
+        self.batches = batches
+        self.offsets = offsets
+
+    def decode_in_steps(self, decode: Callable[[PartitionRows], PartitionRows]) -> Iterator[PartitionRows]:
+        """Yields the results of `TopicDecoder.decode`, which decodes only the leading rows, until no rows remain."""
+        rows = self
+        while len(rows.offsets):
+            values = decode(rows)
+            yield values
+            rows = rows.after(len(values.offsets))
+
+    def after(self, count: int) -> PartitionRows:
+        """Returns the rows that follow the first `count`."""
+        batches = pa.Table.from_batches(self.batches).slice(count).to_batches()
+        return PartitionRows(self.layout, self.partition, self.timestamp_type, batches, self.offsets[count:])
+
+    def try_extend(self, other: PartitionRows) -> bool:
+        """Appends rows that directly follow these, so that the computed columns are built only once."""
+        first, second = self.offsets, other.offsets
+        if not (isinstance(first, range) and isinstance(second, range) and first.stop == second.start):
+            return False
+        if (self.layout, self.partition, self.timestamp_type) != (other.layout, other.partition, other.timestamp_type):
+            return False
+        if self.layout.typed and self.batches[0].schema != other.batches[0].schema:
+            return False  # The batches were stored in layouts that differ in which columns are nullable.
+        self.batches += other.batches
+        self.offsets = range(first.start, second.stop)
+        return True
+
+
+class TableBuilder:
+    """Builds tables without copying the stored columns.
+
+    The columns `topic` and `partition` are slices of arrays that are reused between calls.
+    """
+
+    def __init__(self) -> None:
+        self._constants: dict[str, tuple[object, pa.Array]] = {}
+        self._row_numbers = np.arange(0, dtype=np.int64)
+
+    def build(self, pieces: list[PartitionRows], columns: tuple[str, ...] | None) -> pa.Table:
+        """Returns one table with the rows of all pieces, whose topics must have the same schema."""
+        schema = pieces[0].layout.project(columns).schema
+        arrays = [self._build_columns(rows, rows.layout.project(columns)) for rows in pieces]
+        if pieces[0].layout.typed:
+            for piece in arrays:
+                schema = allowing_nulls(schema, piece)
+        tables = [pa.Table.from_arrays(piece, schema=schema) for piece in arrays]
+        return tables[0] if len(tables) == 1 else pa.concat_tables(tables)
+
+    def _build_columns(self, rows: PartitionRows, selection: Selection) -> list[Any]:
+        stored = pa.Table.from_batches(rows.batches) if selection.stored else None
+        names = rows.layout.metadata_columns
+        constants = {
+            names.topic: rows.layout.topic,
+            names.partition: rows.partition,
+            names.timestamp_type: rows.timestamp_type,
+        }
+        arrays = []
+        for field, name in zip(selection.schema, selection.sources, strict=True):
+            if name == names.offset:
+                arrays.append(self._offsets(rows.offsets))
+            elif name in constants:
+                arrays.append(self._constant(field, constants[name], len(rows.offsets)))
+            else:
+                column = stored.column(name)  # type: ignore[union-attr]
+                kind = rows.layout.types.get(name)
+                arrays.append(column if kind is None else to_declared(column, kind))
+        return arrays
+
+    def _offsets(self, offsets: range | Offsets) -> pa.Array:
+        count = len(offsets)
+        if not isinstance(offsets, range):
+            return pa.Array.from_buffers(pa.int64(), count, [None, pa.py_buffer(offsets)])
+        if count > len(self._row_numbers):
+            self._row_numbers = np.arange(max(count, _MIN_CACHED_ROWS), dtype=np.int64)
+        # Arrow's memory pool reuses pages, whereas the kernel would have to clear new ones for NumPy.
+        memory = pa.allocate_buffer(8 * count)
+        np.add(self._row_numbers[:count], offsets.start, out=np.frombuffer(memory, np.int64))
+        return pa.Array.from_buffers(pa.int64(), count, [None, memory])
+
+    def _constant(self, field: pa.Field, value: object, count: int) -> pa.Array:
+        cached_value, array = self._constants.get(field.name, (None, None))
+        if array is None or cached_value != value or len(array) < count:
+            array = _repeat(value, field.type, max(count, _MIN_CACHED_ROWS))
+            self._constants[field.name] = value, array
+        return array.slice(0, count)
+
+
+def allowing_nulls(schema: pa.Schema, columns: Sequence[Any]) -> pa.Schema:
+    """Returns the schema for columns in which tombstones and rescued records may lack required values.
+
+    A required column that has a null becomes nullable, because Parquet and other consumers of Arrow rely on that flag.
+    """
+    for index, field in enumerate(schema):
+        if not field.nullable and columns[index].null_count:
+            schema = schema.set(index, field.with_nullable(True))
+    return schema
+
+
+def concat_tables(tables: Sequence[pa.Table]) -> pa.Table:
+    """Concatenates tables of one reader without copying them. They can differ as `allowing_nulls` describes."""
+    schema = tables[0].schema
+    if all(table.schema == schema for table in tables):
+        return pa.concat_tables(tables)
+    for table in tables:
+        schema = allowing_nulls(schema, table.columns)
+    return pa.concat_tables([pa.Table.from_arrays(table.columns, schema=schema) for table in tables])
+
+
+def _repeat(value: Any, arrow_type: pa.DataType, count: int) -> pa.Array:
+    """Returns a constant int32 or string array. `pa.scalar` would import pandas, which takes a second."""
+    if not isinstance(value, str):
+        return pa.Array.from_buffers(arrow_type, count, [None, pa.py_buffer(np.full(count, value, np.int32))])
+    text = value.encode()
+    ends = pa.py_buffer(np.array([0, len(text)], np.int32))
+    return pa.repeat(pa.Array.from_buffers(arrow_type, 1, [None, ends, pa.py_buffer(text)])[0], count)
+
+
+def pandas_field(name: str, dtype: Any) -> pa.Field:
+    """Returns the Arrow field for a column of a Ray dataset whose blocks are pandas DataFrames.
+
+    Raises:
+        SchemaMismatch: The dtype does not determine an Arrow type.
+    """
+    import pandas as pd
+
+    advice = "Pass an Arrow schema, such as `ds.map_batches(lambda table: table, batch_format='pyarrow').schema()`."
+    if dtype == np.object_:
+        if pd.get_option("future.infer_string"):
+            raise SchemaMismatch(f"Column {name!r} has the pandas dtype object, which can contain any type. {advice}")
+        return pa.field(name, pa.string())  # Before pandas 3, this is the dtype of text.
+    try:
+        if hasattr(dtype, "element_shape"):  # Ray's tensor dtype needs a sample, because its arrays cannot be empty.
+            shapes = [[size or 1 + row for size in dtype.element_shape] for row in range(2)]
+            kind = pa.array(dtype.construct_array_type()([np.zeros(s, dtype.element_dtype) for s in shapes])).type
+        else:
+            kind = pa.array(pd.array([], dtype)).type
+    except CONVERSION_ERRORS as error:
+        raise SchemaMismatch(
+            f"Column {name!r} has the pandas dtype {dtype}, which has no Arrow type. {advice}"
+        ) from error
+    if isinstance(dtype, pd.CategoricalDtype) and category_class(kind.value_type) is not None:
+        categories = msgspec.json.encode(dtype.categories.tolist())
+        if dtype.ordered or len(categories) <= _MAX_UNORDERED_CATEGORIES_BYTES:
+            return pa.field(name, kind, metadata={CATEGORIES_KEY: categories})
+    return pa.field(name, kind)
+
+
+def to_dataframe(table: pa.Table) -> Any:
+    """Converts a table to a `pandas.DataFrame` without changing a value.
+
+    Arrow's own conversion turns integers with nulls into floats, which rounds those above 2**53. Inside nested values,
+    it also drops time zones and turns nulls into NaN. Integer and boolean columns with nulls therefore get pandas'
+    nullable dtypes, and the affected nested columns hold Python objects. So do extension types without a pandas dtype.
+    A column of tensors holds one NumPy array for each row.
+
+    Raises:
+        SerializationError: pandas cannot represent a value.
+    """
+    import pandas as pd  # The import takes a second, and many consumers do not need it.
+
+    objects = {}
+    try:
+        for index, field in enumerate(table.schema):
+            kind, column = ColumnType(field), table.column(index)
+            if kind.has_extension and not _has_pandas_dtype(kind):
+                objects[index] = to_objects(column, kind)
+            elif pa.types.is_dictionary(field.type) and field.type.index_type != pa.int32():
+                # The chunks together can have more categories than the declared indices can address.
+                wide = pa.dictionary(pa.int32(), field.type.value_type, field.type.ordered)
+                table = table.set_column(index, field.name, column.cast(wide))
+            elif pa.types.is_nested(field.type) and not all(map(_is_exact_in_numpy, column.chunks)):
+                objects[index] = to_objects(column, kind)
+            if index in objects:
+                table = table.set_column(index, field.name, pa.nulls(len(column)))
+        frame = table.to_pandas()
+    except CONVERSION_ERRORS as error:
+        raise SerializationError(
+            f"Cannot convert the records to a DataFrame ({error}). Use consume_arrow() to read them."
+        ) from error
+    for index, column in enumerate(table.columns):
+        if index in objects:
+            frame.isetitem(index, pd.Series(objects[index], dtype=object))
+        elif column.null_count and pa.types.is_primitive(column.type) and column.type in _nullable_dtypes():
+            frame.isetitem(index, column.to_pandas(types_mapper=_nullable_dtypes().get))
+    return frame
+
+
+def _has_pandas_dtype(kind: ColumnType) -> bool:
+    """Returns whether a column has an extension type that converts itself to pandas, as periods and intervals do."""
+    if kind.tensor is not None or kind.is_pickled or not isinstance(kind.field.type, pa.ExtensionType):
+        return False
+    try:
+        return hasattr(kind.field.type.to_pandas_dtype(), "__from_arrow__")
+    except NotImplementedError:
+        return False
+
+
+def _is_exact_in_numpy(array: pa.Array) -> bool:
+    """Returns whether an array consists of lists, at any depth, of strings or of numbers without nulls."""
+    kind, types = array.type, pa.types
+    if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
+        return _is_exact_in_numpy(array.values)
+    if types.is_integer(kind) or types.is_floating(kind) or types.is_boolean(kind):
+        return not array.null_count
+    return kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+
+
+@functools.cache
+def _nullable_dtypes() -> dict[pa.DataType, Any]:
+    import pandas as pd
+
+    return {
+        pa.bool_(): pd.BooleanDtype(),
+        pa.int8(): pd.Int8Dtype(),
+        pa.int16(): pd.Int16Dtype(),
+        pa.int32(): pd.Int32Dtype(),
+        pa.int64(): pd.Int64Dtype(),
+        pa.uint8(): pd.UInt8Dtype(),
+        pa.uint16(): pd.UInt16Dtype(),
+        pa.uint32(): pd.UInt32Dtype(),
+        pa.uint64(): pd.UInt64Dtype(),
+    }

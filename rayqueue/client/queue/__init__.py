@@ -1,0 +1,1 @@
+"""The internals of `Queue`, which the blocking and the asyncio class share."""

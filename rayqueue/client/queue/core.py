@@ -1,0 +1,491 @@
+"""A process's use of one queue, without I/O. The coroutines run on the scheduler, and items are bytes here.
+
+`get` takes an item in two steps. It acquires a provisional lock, and then acknowledges the item. A consumer that dies
+before the second step therefore loses nothing.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from rayqueue.client.admin.queues import delete_queue_request, is_queue
+from rayqueue.client.consumer.completed_fetch import Deserializers
+from rayqueue.client.consumer.message import Message
+from rayqueue.client.conversion.tables import TopicLayout
+from rayqueue.client.network.client import Channel
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.client.network.scheduler import Future, Operation, Semaphore
+from rayqueue.client.share.acknowledgements import runs
+from rayqueue.client.share.core import decode_acquired
+from rayqueue.client.share.fetcher import MAX_WAIT_S, Demand, ShareFetcher
+from rayqueue.client.share.leaders import LeaderClient
+from rayqueue.config.names import dead_letter_queue_name
+from rayqueue.errors import (
+    DeliveryTimeout,
+    InvalidRecordState,
+    OutOfOrderSequence,
+    QueueFull,
+    RayQueueError,
+    RecordTooLarge,
+    UnknownTopicOrPartition,
+    from_code,
+)
+from rayqueue.format.batch_header import SEQUENCE_MODULUS
+from rayqueue.format.codec import write_message
+from rayqueue.net.framing import Buffer
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import (
+    DELETE_TOPICS,
+    INIT_PRODUCER_ID,
+    MAX_QUEUE_ITEM_BYTES,
+    OPEN_QUEUE,
+    OpenQueueRequest,
+    TopicInfo,
+)
+from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest
+from rayqueue.protocol.share import (
+    DEAD_LETTER_MESSAGE,
+    QUEUE_SIZE,
+    Acknowledgement,
+    AcknowledgeType,
+    QueueSizeRequest,
+    QueueSizeResponse,
+)
+
+T = TypeVar("T")
+
+# The time for which a call without a timeout retries while the cluster is unavailable. Waiting for an item or for room
+# does not count.
+OUTAGE_TIMEOUT_S = 120.0
+# A call waits this much longer than its timeout for a response that is on its way.
+RESPONSE_MARGIN_S = 1.0
+MAX_CONCURRENT_PUTS = 8
+MAX_CONCURRENT_SIZE_REQUESTS = 8
+# The default of `socket.request.max.bytes` leaves room for this batch.
+MAX_BATCH_BYTES = 96 << 20
+# An item that was acknowledged for a cancelled `get` waits this long for the next one, and is then put back.
+RESTORE_DELAY_S = 0.5
+NO_ROOM_ERROR = b"A cancelled call had removed the item, and the queue had no room for it when the client closed."
+
+
+class EncodedItems(NamedTuple):
+    """Items as one record batch, which the leader appends as a whole or not at all."""
+
+    size: int
+    message: Buffer
+    crc: int
+    timestamp_ms: int
+
+
+def encode_items(
+    values: Sequence[bytes | None],
+    keys: Sequence[bytes | None] | None = None,
+    headers: Sequence[list[tuple[str, bytes | None]]] | None = None,
+) -> EncodedItems:
+    """Builds the batch for serialized items. Any thread may call this function.
+
+    Raises:
+        RecordTooLarge: An item or the whole batch is too large.
+    """
+    sizes = [len(value or b"") for value in values]
+    if max(sizes) > MAX_QUEUE_ITEM_BYTES + (64 << 10):  # The margin is for the serialized form of a 64 MiB object.
+        raise RecordTooLarge(
+            f"An item has {max(sizes)} bytes, but the limit is 64 MiB. Store it elsewhere, and put its address instead."
+        )
+    now_ms = time.time_ns() // 1_000_000
+    message, crc = write_message(keys, values, headers, [now_ms] * len(values))
+    if len(message) > MAX_BATCH_BYTES:
+        raise RecordTooLarge(f"The items have {len(message)} bytes, but the limit is 96 MiB. Put fewer at a time.")
+    return EncodedItems(len(values), message, crc, now_ms)
+
+
+@dataclass
+class _Producer:
+    """An idempotent producer with one batch in flight at most."""
+
+    producer_id: int
+    sequence: int = 0
+
+
+@dataclass
+class _Put:
+    """The progress of one `put`.
+
+    Attributes:
+        producer: The producer under which an attempt has an unknown outcome, or None. Every retry must then use it.
+    """
+
+    items: EncodedItems
+    producer: _Producer | None = None
+
+
+@dataclass(eq=False)
+class ItemRequest(Demand):
+    """The progress of one `get` or `receive`.
+
+    Attributes:
+        restored: Items that an earlier, cancelled call has removed from the queue. They replace `acquired`.
+        acceptance: The outcome of the acknowledgement, once that has been sent.
+    """
+
+    restored: list[bytes | None] | None = None
+    acceptance: Future[None] | None = None
+
+
+class QueueCore:
+    """The operations on one queue.
+
+    Attributes:
+        topic_id: The id of the queue's topic, or b"" until the queue has been opened.
+    """
+
+    def __init__(self, metadata: ClusterMetadata, name: str, topic_id: bytes) -> None:
+        self.name = name
+        self.topic_id = topic_id
+        self._metadata = metadata
+        self._network = metadata.network
+        self._scheduler = metadata.scheduler
+        self._leaders = LeaderClient(metadata)
+        self._fetcher = ShareFetcher(self._leaders, name, MAX_BATCH_BYTES, auto_renew=True)
+        self._layout: TopicLayout | None = None
+        self._idle_producers: list[_Producer] = []
+        self._put_order = Semaphore(1)
+        self._put_slots = Semaphore(MAX_CONCURRENT_PUTS)
+        self._size_slots = Semaphore(MAX_CONCURRENT_SIZE_REQUESTS)
+        self._room_order = Semaphore(1)
+        self._restored: deque[bytes | None] = deque()
+        self._restorations: dict[Future[None], None] = {}
+        self._is_closing = False
+
+    @property
+    def _partition(self) -> GroupPartition:
+        return GroupPartition(self.topic_id, 0)
+
+    # Opening and deleting
+
+    async def open(self, request: OpenQueueRequest | None, timeout: float | None) -> TopicInfo:
+        """Sends the request if there is one, and looks up the queue. A request is not retried.
+
+        The timeout does not include discovery, because connecting to Ray can take many seconds.
+
+        Raises:
+            UnknownTopicOrPartition: The queue does not exist, or is not the one with `topic_id`.
+        """
+        await self._metadata.bootstrap()
+        attempt = partial(self._open, request)
+        return await self._bounded(self._network.retry(attempt) if request is None else attempt(), timeout or None)
+
+    async def _open(self, request: OpenQueueRequest | None) -> TopicInfo:
+        metadata, index = self._metadata, -1
+        await metadata.with_default_timeout(metadata.refresh([]))
+        if request is not None:
+            timeout = request.timeout_ms / 1000 + self._network.request_timeout
+            response = await self._scheduler.with_timeout(
+                metadata.call_coordinator(OPEN_QUEUE, request, timeout), timeout
+            )
+            if (result := response.results[0]).error:
+                raise from_code(result.error, result.message)
+            index = response.index
+        await metadata.with_default_timeout(self._refresh(index))
+        topic = metadata.topics.get(self.name)
+        if topic is None or self.topic_id not in (b"", topic.topic_id):
+            raise self._deleted_error()
+        self._leaders.track([self.name])
+        self.topic_id, self._layout = topic.topic_id, TopicLayout(topic)
+        return topic
+
+    async def _refresh(self, index: int) -> None:
+        while (await self._metadata.refresh([self.name], index)).index < index:
+            await self._scheduler.sleep(self._network.backoff(0))
+
+    async def _ensure_open(self) -> None:
+        """Looks up the queue unless that has been done. It retries for as long as the cluster is unavailable."""
+        if self._layout is None:
+            await self._network.retry(partial(self._open, None))
+        if self.topic_id not in self._leaders.topics:
+            raise self._deleted_error()
+
+    def _deleted_error(self) -> UnknownTopicOrPartition:
+        return UnknownTopicOrPartition(f"The queue {self.name!r} has been deleted or has expired. Create a new one.")
+
+    async def delete(self) -> None:
+        """Deletes the queue and its dead letters. A queue that no longer exists is not an error."""
+        metadata, names = self._metadata, [self.name, dead_letter_queue_name(self.name)]
+        await metadata.with_default_timeout(metadata.refresh(names))
+        queue = metadata.topics.get(self.name)
+        if queue is None or queue.topic_id != self.topic_id or not is_queue(queue):
+            return
+        request = delete_queue_request(queue, metadata.topics)
+        timeout = request.timeout_ms / 1000 + self._network.request_timeout
+        response = await self._scheduler.with_timeout(
+            metadata.call_coordinator(DELETE_TOPICS, request, timeout), timeout
+        )
+        for result in response.results:
+            if result.error not in (0, UnknownTopicOrPartition.code):
+                raise from_code(result.error, result.message)
+        await metadata.with_default_timeout(self._refresh(response.index))
+
+    async def flush(self) -> None:
+        """Waits at most `request.timeout.ms` until the items of cancelled calls are back in the queue.
+
+        The process is about to lose these items, so those for which the queue has no room become dead letters.
+        """
+        self._is_closing = True
+
+        async def wait() -> None:
+            await self._fetcher.flush()
+            for restoration in list(self._restorations):
+                await self._scheduler.wait(restoration, None)
+
+        await self._scheduler.wait(self._scheduler.spawn(wait()), self._network.request_timeout)
+
+    # The size
+
+    async def size(self) -> QueueSizeResponse:
+        await self._size_slots.acquire(self._scheduler)
+        try:
+            return await self._bounded(self._network.retry(partial(self._request_size, 0, 0.0)), None)
+        finally:
+            self._size_slots.release()
+
+    async def _request_size(self, room: int, wait: float) -> QueueSizeResponse:
+        await self._ensure_open()
+        connection = await self._leaders.connect(self._partition)
+        request = QueueSizeRequest(self.topic_id, room, math.ceil(wait * 1000))
+        return await self._leaders.call(connection, self._partition, QUEUE_SIZE, request, wait)
+
+    async def _bounded(self, operation: Operation[T], timeout: float | None) -> T:
+        """Runs an operation within the user's timeout and its margin, and at most for `OUTAGE_TIMEOUT_S`."""
+        limit = OUTAGE_TIMEOUT_S if timeout is None else min(OUTAGE_TIMEOUT_S, max(0.0, timeout) + RESPONSE_MARGIN_S)
+        return await self._scheduler.with_timeout(operation, limit)
+
+    # Putting
+
+    async def put(self, items: EncodedItems, block: bool, timeout: float | None) -> None:
+        """Appends items, and returns when they have been replicated.
+
+        Raises:
+            QueueFull: The queue had no room in time. Nothing was written.
+            DeliveryTimeout: The items may or may not have been written.
+            RayQueueError: Nothing was written.
+        """
+        await self._metadata.bootstrap()
+        put, now = _Put(items), self._scheduler.now
+        deadline = now() + timeout if block and timeout else None
+        try:
+            while True:
+                try:
+                    return await self._bounded(self._append(put), None if deadline is None else deadline - now())
+                except QueueFull:
+                    if not block or timeout == 0 or not await self._wait_for_room(items.size, deadline):
+                        raise
+        except RayQueueError as error:
+            if put.producer is None:
+                raise
+            raise DeliveryTimeout(
+                f"The items may or may not have been written. {type(error).__name__}: {error}"
+            ) from error
+
+    async def _append(self, put: _Put) -> None:
+        """Retries until the leader has appended the items or has rejected them."""
+        await self._ensure_open()
+        failures = 0
+        while True:
+            try:
+                return await self._attempt(put)
+            except RayQueueError as error:
+                is_retriable = error.retriable or (isinstance(error, OutOfOrderSequence) and put.producer is None)
+                if isinstance(error, QueueFull) or not is_retriable:
+                    raise
+                self._scheduler.record_error(error)
+            await self._scheduler.sleep(self._network.backoff(failures))
+            failures += 1
+
+    async def _attempt(self, put: _Put) -> None:
+        await self._put_slots.acquire(self._scheduler)
+        try:
+            await self._put_order.acquire(self._scheduler)  # Concurrent calls are sent in the order of their arrival.
+            try:
+                connection = await self._leaders.connect(self._partition, Channel.PRODUCE)
+                producer = put.producer or await self._take_producer()
+            finally:
+                self._put_order.release()
+            was_unknown, put.producer = put.producer is not None, producer
+            request = self._produce_request(put.items, producer)
+            response = await self._leaders.call(connection, self._partition, PRODUCE, request, 0.0, [put.items.message])
+        finally:
+            self._put_slots.release()
+        (result,) = response.results
+        if not result.error:
+            producer.sequence = (producer.sequence + put.items.size) % SEQUENCE_MODULUS
+        if not result.error or not (was_unknown or result.appended):
+            put.producer = None
+            if result.error != OutOfOrderSequence.code:
+                self._idle_producers.append(producer)
+        if result.error:
+            error = from_code(result.error, result.message)
+            raise error if isinstance(error, QueueFull) else self._leaders.as_retriable(error)
+
+    async def _take_producer(self) -> _Producer:
+        if self._idle_producers:
+            return self._idle_producers.pop()
+        return _Producer((await self._metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id)
+
+    def _produce_request(self, items: EncodedItems, producer: _Producer) -> ProduceRequest:
+        batch = ProduceBatch(
+            topic_id=self.topic_id,
+            partition=0,
+            leader_epoch=-1,
+            producer_id=producer.producer_id,
+            producer_epoch=0,
+            base_sequence=producer.sequence,
+            record_count=items.size,
+            min_timestamp=items.timestamp_ms,
+            max_timestamp=items.timestamp_ms,
+            attributes=0,
+            crc=items.crc,
+        )
+        return ProduceRequest(-1, self._network.config.request_timeout_ms, [batch])
+
+    async def _wait_for_room(self, count: int, deadline: float | None) -> bool:
+        """Returns whether the queue has had room before the deadline. One call at a time asks the leader."""
+        now = self._scheduler.now
+        if not await self._room_order.acquire(self._scheduler, None if deadline is None else deadline - now()):
+            return False
+        try:
+            while (remaining := math.inf if deadline is None else deadline - now()) > 0:
+                request = self._network.retry(partial(self._request_size, count, min(MAX_WAIT_S, remaining)))
+                response = await self._bounded(request, None if deadline is None else remaining)
+                if not response.max_size or response.size + count <= response.max_size:
+                    return True
+            return False
+        finally:
+            self._room_order.release()
+
+    # Taking
+
+    async def acquire(self, wanted: ItemRequest, timeout: float | None) -> bool:
+        """Waits at most `timeout` seconds for the items, and returns whether `wanted` has them."""
+        await self._metadata.bootstrap()
+        wanted.acquired, wanted.restored, wanted.acceptance = [], None, None
+        await self._fetcher.wait_for_returns()
+        if wanted.provisional and len(self._restored) >= wanted.max_records:
+            wanted.restored = [self._restored.popleft() for _ in range(wanted.max_records)]
+            return True
+        fetch = self._fetch(wanted, timeout)
+        if timeout is None or wanted.needs_response:
+            await self._scheduler.with_timeout(fetch, None if timeout is None else OUTAGE_TIMEOUT_S)
+            return bool(wanted.acquired)
+        task = self._scheduler.start(fetch)
+        try:
+            if await self._scheduler.wait(task, timeout + RESPONSE_MARGIN_S):
+                task.result()
+        finally:
+            task.cancel()
+        return bool(wanted.acquired)
+
+    async def _fetch(self, wanted: ItemRequest, timeout: float | None) -> None:
+        started = self._scheduler.now()
+        await self._ensure_open()
+        await self._fetcher.fetch(wanted, timeout and max(0.0, started + timeout - self._scheduler.now()))
+
+    def messages(self, wanted: ItemRequest) -> list[Message]:
+        """Decodes the acquired records. Any thread may call this method."""
+        assert self._layout is not None
+        return [
+            message
+            for acquired in wanted.acquired
+            for decoded in decode_acquired(acquired, self._layout, Deserializers(None, None))
+            for message in decoded.messages(0, len(decoded.offsets))
+        ]
+
+    def values(self, wanted: ItemRequest) -> list[bytes | None]:
+        """Returns the serialized items. Any thread may call this method."""
+        return [message.value for message in self.messages(wanted)] if wanted.restored is None else wanted.restored
+
+    async def accept(self, wanted: ItemRequest, timeout: float | None) -> bool:
+        """Removes the items from the queue. Returns False if their locks had ended, which leaves them queued."""
+        if wanted.restored is not None:
+            return True
+        call = [
+            Acknowledgement(one.offsets.start, one.offsets.stop, AcknowledgeType.ACCEPT, one.delivery_count)
+            for one in wanted.acquired
+        ]
+        acceptance = wanted.acceptance = self._fetcher.acknowledgements.send(self._partition, call)
+        try:
+            await self._bounded(_result_of(acceptance), timeout)
+        except InvalidRecordState:
+            return False
+        return True
+
+    async def fail(self, wanted: ItemRequest, position: int, failure: AcknowledgeType, error: str) -> None:
+        """Rejects or releases one of the acquired items, and gives the others back."""
+        if wanted.restored is not None:
+            return  # The caller abandons the call, which puts these items back.
+        counts = [(offset, one.delivery_count) for one in wanted.acquired for offset in one.offsets]
+        kinds = (failure if index == position else AcknowledgeType.RETURN for index in range(len(counts)))
+        outcomes = ((offset, (kind, count)) for (offset, count), kind in zip(counts, kinds, strict=True))
+        call = [
+            Acknowledgement(first, end, kind, count, error if kind is failure else "")
+            for first, end, (kind, count) in runs(outcomes)
+        ]
+        wanted.acquired = []
+        await self._scheduler.wait(self._fetcher.acknowledgements.send(self._partition, call), RESPONSE_MARGIN_S)
+
+    async def finish(self, acknowledgement: Acknowledgement) -> None:
+        """Sends the outcome of an item that `receive` has returned, and waits until it has been stored."""
+        await self._bounded(_result_of(self._fetcher.acknowledgements.send(self._partition, [acknowledgement])), None)
+
+    async def abandon(self, wanted: ItemRequest) -> None:
+        """Undoes a call that has failed or was cancelled, so that its items are not lost."""
+        if wanted.restored is None and wanted.acceptance is None:
+            self._fetcher.give_back(wanted.acquired)
+            return
+        acceptance, values = wanted.acceptance, partial(self.values, wanted)
+        restoration = self._scheduler.spawn(self._put_back(acceptance))
+        self._restorations[restoration] = None
+        restoration.add_done_callback(partial(self._restorations.pop, restoration))
+        if acceptance is None:
+            self._restored.extendleft(reversed(values()))
+        else:
+            acceptance.add_done_callback(partial(self._restore_if_accepted, acceptance, values))
+            self._fetcher.hold_fetches_until(acceptance)
+
+    def _restore_if_accepted(self, acceptance: Future[None], values: Callable[[], list[bytes | None]]) -> None:
+        if acceptance.error is None:
+            self._restored.extend(values())
+
+    async def _put_back(self, acceptance: Future[None] | None) -> None:
+        if acceptance is not None:
+            await self._scheduler.wait(acceptance, None)
+        await self._scheduler.sleep(RESTORE_DELAY_S)
+        while self._restored:
+            value = self._restored.popleft()
+            try:
+                await self.put(encode_items([value]), block=False, timeout=None)
+            except QueueFull:
+                if self._is_closing:
+                    await self._put_dead_letter(value)
+                    continue
+                self._restored.appendleft(value)  # The next `get` of this process can take it in the meantime.
+                with suppress(RayQueueError):  # The next attempt retries during an outage, and raises other errors.
+                    await self._wait_for_room(1, self._scheduler.now() + RESTORE_DELAY_S)
+
+    async def _put_dead_letter(self, value: bytes | None) -> None:
+        dead_letters = QueueCore(self._metadata, dead_letter_queue_name(self.name), b"")
+        await dead_letters.open(None, None)
+        self._metadata.track([self.name, dead_letters.name])
+        items = encode_items([value], headers=[[(DEAD_LETTER_MESSAGE, NO_ROOM_ERROR)]])
+        await dead_letters.put(items, block=True, timeout=None)
+
+
+async def _result_of(future: Future[None]) -> None:
+    await future

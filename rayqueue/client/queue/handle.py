@@ -1,0 +1,409 @@
+"""The connection and the calls that `rayqueue.Queue` and `rayqueue.aio.Queue` have in common.
+
+All handles of one queue in a process share a `QueueSession`. Its I/O thread renews the locks, also while the caller's
+thread or event loop is busy. A call is a generator that yields the operations for that thread. Between them, it
+converts the items on the caller's side. `run` and `run_async` drive such a generator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+import uuid
+import weakref
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from types import TracebackType
+from typing import Any, TypeVar
+
+from ray.util.queue import Empty, Full
+
+from rayqueue._internal.stable_names import reduce_by_stable_name
+from rayqueue.client.admin.queues import open_queue_request
+from rayqueue.client.consumer.message import Message
+from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.scheduler import Operation
+from rayqueue.client.queue.core import ItemRequest, QueueCore, encode_items
+from rayqueue.client.queue.item_formats import item_format
+from rayqueue.client.share.core import error_text
+from rayqueue.config.clients import AdminConfig
+from rayqueue.config.names import dead_letter_queue_name
+from rayqueue.config.settings import INT32_MAX
+from rayqueue.errors import InvalidRecordState, QueueFull, RayQueueError, SerializationError
+from rayqueue.protocol.controller import OpenQueueRequest
+from rayqueue.protocol.share import (
+    DEAD_LETTER_MESSAGE,
+    Acknowledgement,
+    AcknowledgeType,
+    QueueSizeResponse,
+)
+
+log = logging.getLogger("rayqueue.queue")
+
+T = TypeVar("T")
+Steps = Generator[tuple[BlockingDriver, Operation[Any]], Any, T]
+
+UNNAMED_PREFIX = "queue-"
+UNNAMED_EXPIRATION_MS = 24 * 3600 * 1000
+# Each Ray task unpickles a new handle, so a session outlives its handles for this time.
+SESSION_LINGER_S = 30.0
+
+
+def run(steps: Steps[T]) -> T:
+    """Drives a call on the calling thread."""
+    try:
+        driver, operation = next(steps)
+        while True:
+            try:
+                result = driver.run(operation)
+            except BaseException as error:
+                driver, operation = steps.throw(error)
+            else:
+                driver, operation = steps.send(result)
+    except StopIteration as stop:
+        value: T = stop.value
+        return value
+
+
+async def run_async(steps: Steps[T]) -> T:
+    """Drives a call on the running event loop."""
+    try:
+        driver, operation = next(steps)
+        while True:
+            try:
+                result = await driver.run_async(operation)
+            except BaseException as error:
+                driver, operation = steps.throw(error)
+            else:
+                driver, operation = steps.send(result)
+    except StopIteration as stop:
+        value: T = stop.value
+        return value
+
+
+class QueueSession:
+    """The I/O thread and the core for one queue. It closes when it is garbage collected."""
+
+    def __init__(self, settings: Mapping[str, Any], name: str, topic_id: bytes) -> None:
+        self.driver = BlockingDriver(AdminConfig.parse(settings), "rayqueue-queue")
+        with self.driver.lock:
+            self.core = QueueCore(self.driver.metadata, name, topic_id)
+        self.driver.manage(self, self.core.flush, self.core.flush)
+
+    def linger(self) -> None:
+        """Keeps the session open for `SESSION_LINGER_S`. The timer holds the reference."""
+        scheduler = self.driver.scheduler
+        scheduler.call_soon(partial(scheduler.call_later, SESSION_LINGER_S, partial(id, self)))
+
+
+_sessions: weakref.WeakValueDictionary[tuple[bytes, str], QueueSession] = weakref.WeakValueDictionary()
+
+
+class QueueHandle:
+    """Identifies a queue and a format, and provides the steps of each call. Pickling it copies no connection.
+
+    Args:
+        name: The name of the queue.
+        format_name: The format of the items.
+        settings: The client settings.
+        request: The request that opens the queue before the first call, or None to look it up.
+
+    Attributes:
+        is_unnamed: Whether the name was generated.
+        max_size: The queue's limit when it was opened, or 0 if it has none.
+    """
+
+    def __init__(
+        self, name: str, format_name: str, settings: Mapping[str, Any], request: OpenQueueRequest | None = None
+    ) -> None:
+        AdminConfig.parse(settings)
+        self.name = name
+        self.format_name = format_name
+        self.is_unnamed = False
+        self.max_size = 0
+        self._format = item_format(format_name)
+        self._settings = dict(settings)
+        self._request = request
+        self._topic_id = b""
+        self._session: QueueSession | None = None
+
+    @classmethod
+    def create(
+        cls,
+        maxsize: int | None,
+        name: str | None,
+        max_deliveries: int | None,
+        retry_delay: float | None,
+        lock_timeout: float | None,
+        format_name: str,
+        settings: Mapping[str, Any],
+    ) -> QueueHandle:
+        """Validates the arguments of `rayqueue.Queue`, and returns a handle that has not been opened."""
+        queue_name = f"{UNNAMED_PREFIX}{uuid.uuid4().hex}" if name is None else name
+        expiration_ms = UNNAMED_EXPIRATION_MS if name is None else None
+        request = open_queue_request(queue_name, maxsize, max_deliveries, retry_delay, lock_timeout, expiration_ms)
+        handle = cls(queue_name, format_name, settings, request)
+        handle.is_unnamed = name is None
+        return handle
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduce_by_stable_name(self, {**vars(self), "_format": None, "_session": None})
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, _format=item_format(state["format_name"]))
+
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        """The client settings."""
+        return self._settings
+
+    def dead_letters(self) -> QueueHandle:
+        """Returns a handle for the queue's dead letters."""
+        return QueueHandle(dead_letter_queue_name(self.name), self.format_name, self._settings)
+
+    def open(self, timeout: float | None = None) -> Steps[QueueSession]:
+        """Returns the session, after creating or looking up the queue if this handle has not done so."""
+        session = self._session
+        if session is not None and not session.driver.forked:
+            return session
+        if not self._topic_id:
+            session = QueueSession(self._settings, self.name, b"")
+            topic = yield session.driver, session.core.open(self._request, timeout)
+            self._topic_id, self.max_size, self._request = topic.topic_id, int(topic.configs["queue.max.size"]), None
+        key = self._topic_id, repr(sorted(self._settings.items()))
+        shared = _sessions.get(key)
+        if shared is None or shared.driver.forked or shared.driver.scheduler.stopped:
+            if session is not None and not session.driver.forked:  # This call has just created the session.
+                shared = _sessions[key] = session
+            else:
+                shared = _sessions[key] = QueueSession(self._settings, self.name, self._topic_id)
+        if shared is not session:
+            shared.linger()
+        self._session = shared
+        return shared
+
+    def disconnect(self) -> None:
+        """Stops using the session. It closes when no other handle and no task uses it."""
+        self._session = None
+
+    def delete(self) -> Steps[None]:
+        session = yield from self.open()
+        yield session.driver, session.core.delete()
+        self.disconnect()
+
+    def size(self) -> Steps[QueueSizeResponse]:
+        session = yield from self.open()
+        response: QueueSizeResponse = yield session.driver, session.core.size()
+        self.max_size = response.max_size
+        return response
+
+    def put(self, items: Iterable[Any], block: bool, timeout: float | None) -> Steps[None]:
+        """Appends all items or none of them."""
+        timeout = _checked_timeout(block, timeout)
+        values = [self._format.encode(item) for item in items]
+        started = time.monotonic()
+        session = yield from self.open(timeout)
+        if values:
+            try:
+                yield session.driver, session.core.put(encode_items(values), block, _remaining(timeout, started))
+            except QueueFull as error:
+                raise Full(str(error)) from None
+
+    def get(self, count: int, block: bool, timeout: float | None) -> Steps[list[Any]]:
+        """Removes exactly `count` items, or none."""
+        timeout, started = _checked_timeout(block, timeout), time.monotonic()
+        session = yield from self.open(timeout)
+        if not count:
+            return []
+        wanted = ItemRequest(
+            min(count, INT32_MAX), min(count, INT32_MAX), provisional=True, needs_response=timeout == 0
+        )
+        try:
+            while True:
+                items = yield from self._acquire(session, wanted, _remaining(timeout, started))
+                if (yield session.driver, session.core.accept(wanted, _remaining(timeout, started) or None)):
+                    return items
+        except BaseException:
+            session.driver.submit(session.core.abandon(wanted))
+            raise
+
+    def receive(self, block: bool, timeout: float | None) -> Steps[Task]:
+        """Locks the next item."""
+        timeout, started = _checked_timeout(block, timeout), time.monotonic()
+        session = yield from self.open(timeout)
+        wanted = ItemRequest(1, needs_response=timeout == 0)
+        try:
+            (item,) = yield from self._acquire(session, wanted, _remaining(timeout, started))
+            return Task(session, session.core.messages(wanted)[0], item)
+        except BaseException:
+            session.driver.submit(session.core.abandon(wanted))
+            raise
+
+    def _acquire(self, session: QueueSession, wanted: ItemRequest, timeout: float | None) -> Steps[list[Any]]:
+        """Locks items and deserializes them. An item that cannot be deserialized goes to the dead letters.
+
+        A `SystemExit` can come from a module that the item imports, or from a signal handler. It therefore only fails
+        this delivery, as it does in a task.
+        """
+        if not (yield session.driver, session.core.acquire(wanted, timeout)):
+            count = wanted.max_records
+            raise Empty(f"The queue {self.name!r} has {'no item' if count == 1 else f'fewer than {count} items'}.")
+        items = []
+        for value in session.core.values(wanted):
+            try:
+                items.append(self._format.decode(value))
+            except Exception as error:
+                failure = SerializationError(f"Failed to read an item as {self.format_name}: {error_text(error)}")
+                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.REJECT, error_text(failure))
+                raise SerializationError(f"{failure}. The item was moved to the queue's dead letters.") from error
+            except SystemExit as error:
+                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.RELEASE, error_text(error))
+                raise
+        return items
+
+
+class Task:
+    """An item that `Queue.receive` has locked. The lock is renewed until the task has an outcome.
+
+    Use the task in a `with` or an `async with` block. The end of the block acknowledges the item. An exception releases
+    it for another delivery, and becomes the error of its dead letter if that was the last delivery. Ctrl-C or a
+    cancellation returns the item without counting the delivery. So does the garbage collection of an unfinished task.
+
+    Attributes:
+        value: The item.
+        delivery_count: The number of this delivery, starting at 1.
+        offset: The position of the item in its queue. It is the same for every delivery.
+        timestamp: The time at which the item was put, in milliseconds since the epoch.
+        headers: The headers of the record. Those of a dead letter name its source and its last error.
+    """
+
+    def __init__(self, session: QueueSession, message: Message, value: Any) -> None:
+        self.value = value
+        self.delivery_count: int = message.delivery_count or 0
+        self.offset = message.offset
+        self.timestamp = message.timestamp
+        self.headers = message.headers
+        self._session = session
+        returned = self._acknowledgement(AcknowledgeType.RETURN, None)
+        self._finalizer = weakref.finalize(self, _finish_in_background, session, returned)
+        self._finalizer.atexit = False
+
+    @property
+    def error(self) -> str | None:
+        """The last error of a dead letter, or `None` for any other item."""
+        text = dict(self.headers).get(DEAD_LETTER_MESSAGE)
+        return None if text is None else text.decode(errors="replace")
+
+    def acknowledge(self) -> None:
+        """Removes the item from the queue, and returns when that has been replicated.
+
+        Raises:
+            InvalidRecordState: The task already has an outcome, or its lock has ended and the item is delivered again.
+        """
+        run(self._finish(AcknowledgeType.ACCEPT))
+
+    def release(self, error: str | BaseException | None = None) -> None:
+        """Fails this delivery. The item is delivered again after the retry delay, or becomes a dead letter.
+
+        It raises the same errors as `acknowledge`.
+        """
+        run(self._finish(AcknowledgeType.RELEASE, error))
+
+    def reject(self, error: str | BaseException | None = None) -> None:
+        """Moves the item to the dead letters without another delivery. It raises the same errors as `acknowledge`."""
+        run(self._finish(AcknowledgeType.REJECT, error))
+
+    def give_back(self) -> None:
+        """Returns the item to the queue without counting this delivery. It raises the same errors as `acknowledge`."""
+        run(self._finish(AcknowledgeType.RETURN))
+
+    async def acknowledge_async(self) -> None:
+        """Works like `acknowledge`, without blocking the event loop."""
+        await run_async(self._finish(AcknowledgeType.ACCEPT))
+
+    async def release_async(self, error: str | BaseException | None = None) -> None:
+        """Works like `release`, without blocking the event loop."""
+        await run_async(self._finish(AcknowledgeType.RELEASE, error))
+
+    async def reject_async(self, error: str | BaseException | None = None) -> None:
+        """Works like `reject`, without blocking the event loop."""
+        await run_async(self._finish(AcknowledgeType.REJECT, error))
+
+    async def give_back_async(self) -> None:
+        """Works like `give_back`, without blocking the event loop."""
+        await run_async(self._finish(AcknowledgeType.RETURN))
+
+    def __enter__(self) -> Task:
+        return self
+
+    def __exit__(self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None) -> None:
+        run(self._exit(error))
+
+    async def __aenter__(self) -> Task:
+        return self
+
+    async def __aexit__(
+        self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
+    ) -> None:
+        await run_async(self._exit(error))
+
+    def __repr__(self) -> str:
+        return f"Task({self._session.core.name!r}, offset {self.offset}, delivery {self.delivery_count})"
+
+    def __reduce__(self) -> Any:
+        raise TypeError("A Task cannot be pickled, because this process holds its lock. Pass task.value instead.")
+
+    def _exit(self, error: BaseException | None) -> Steps[None]:
+        if not self._finalizer.alive:
+            return
+        if isinstance(error, (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)):
+            self._finalizer()
+            return
+        try:
+            yield from self._finish(AcknowledgeType.ACCEPT if error is None else AcknowledgeType.RELEASE, error)
+        except RayQueueError as failure:
+            if error is None and not isinstance(failure, InvalidRecordState):
+                raise
+            log.warning("Failed to finish %r, so the queue delivers the item again: %s", self, failure)
+
+    def _finish(self, kind: AcknowledgeType, error: str | BaseException | None = None) -> Steps[None]:
+        session = self._session
+        self._finalizer.detach()
+        yield session.driver, session.core.finish(self._acknowledgement(kind, error))
+
+    def _acknowledgement(self, kind: AcknowledgeType, error: str | BaseException | None) -> Acknowledgement:
+        return Acknowledgement(self.offset, self.offset + 1, kind, self.delivery_count, error_text(error))
+
+
+def _finish_in_background(session: QueueSession, acknowledgement: Acknowledgement) -> None:
+    async def finish() -> None:
+        with suppress(InvalidRecordState):  # The lock has ended, which has the same effect.
+            await session.core.finish(acknowledgement)
+
+    session.driver.submit(finish())
+
+
+def item_count(count: int) -> int:
+    """Validates a number of items with the errors that `ray.util.queue` raises."""
+    if not isinstance(count, int):
+        raise TypeError(f"The number of items must be an int, not {type(count).__name__}.")
+    if count < 0:
+        raise ValueError(f"The number of items must not be negative, but is {count}.")
+    return count
+
+
+def _checked_timeout(block: bool, timeout: float | None) -> float | None:
+    """Returns the seconds to wait, which are 0 for a call that does not block."""
+    if not block:
+        return 0.0
+    if timeout is not None and not timeout >= 0:
+        raise ValueError(f"timeout must be a non-negative number of seconds, or None, not {timeout!r}.")
+    return None if timeout is None or timeout == float("inf") else float(timeout)
+
+
+def _remaining(timeout: float | None, started: float) -> float | None:
+    """Returns what is left of a timeout. Only a call that does not block has 0, which makes it wait for an answer."""
+    return timeout and max(math.ulp(0), started + timeout - time.monotonic())

@@ -1,1 +1,0 @@
-"""The internals of `rayqueue.serve`. They do not import Ray Serve."""

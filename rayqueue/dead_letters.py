@@ -1,0 +1,356 @@
+"""Reads the dead letters of a share group or a queue, and writes them to their source again. It never deserializes.
+
+Resending takes the dead letters with a share consumer, and accepts them after their copies have been replicated. It is
+therefore at least once, and concurrent calls divide the work. A dead-letter queue deletes the accepted letters. An
+ordinary topic keeps them, and the share group `resend_group_name` remembers that they were resent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import islice
+from typing import Any, TypeVar
+
+import pyarrow as pa
+
+from rayqueue._internal.clock import wall_ms
+from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.admin.queues import DeadLetter, DeadLetterBacklog, ResendResult, is_queue
+from rayqueue.client.arguments import as_int64
+from rayqueue.client.consumer.message import Message
+from rayqueue.client.conversion.decoding import with_declared_types
+from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.queue.core import QueueCore, encode_items
+from rayqueue.config.clients import AdminConfig
+from rayqueue.config.group import MAX_DELIVERY_COUNT
+from rayqueue.config.names import is_topic_name
+from rayqueue.config.topic import MAX_RECORD_BYTES, TopicConfig
+from rayqueue.consumer import Consumer
+from rayqueue.errors import (
+    ConfigError,
+    GroupAuthorizationFailed,
+    GroupNotEmpty,
+    GroupNotFound,
+    InvalidRecordState,
+    OffsetOutOfRange,
+    RecordTooLarge,
+    RequestTimeout,
+)
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.producer import Producer
+from rayqueue.protocol import share
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
+from rayqueue.share_consumer import ShareConsumer
+from rayqueue.types import TopicPartition
+
+T = TypeVar("T")
+
+BATCH_RECORDS = 500
+# A fetch exceeds this size by at most one batch of the log, so its letters fit into one write to a queue.
+BATCH_BYTES = 8 << 20
+POLL_TIMEOUT_S = 1.0
+# A call fails if dead letters exist but none arrives for this time.
+STALL_TIMEOUT_S = 30.0
+
+_READER_SETTINGS = {"share.auto.offset.reset": "earliest", "share.delivery.count.limit": MAX_DELIVERY_COUNT}
+
+
+class DeadLetterClient:
+    """The connections for one call. One thread runs the call, and any thread can end it with `close`."""
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        self._settings = dict(settings)
+        self._driver = BlockingDriver(AdminConfig.parse(settings), "rayqueue-dead-letters")
+        self._driver.manage(self)
+        self._admin = AdminCore(self._driver.metadata)
+
+    def close(self) -> None:
+        """Makes a call that is in progress raise `ClientClosed`."""
+        self._driver.close()
+
+    def read(self, group: str, limit: int | None) -> list[DeadLetter]:
+        """Implements `AdminClient.list_dead_letters`."""
+        limit, backlog = _checked_limit(limit), self._driver.run(self._admin.locate_dead_letters(group))
+        with Consumer(self._settings, auto_offset_reset="earliest") as consumer:
+            return list(islice(read_dead_letters(consumer, backlog, self._driver.check_usable), limit))
+
+    def resend(self, group: str, limit: int | None, on_progress: Callable[[int], object] | None) -> ResendResult:
+        """Implements `AdminClient.resend_dead_letters`."""
+        run, admin = self._driver.run, self._admin
+        limit, backlog = _checked_limit(limit), run(admin.locate_dead_letters(group))
+        if not backlog.waiting or limit == 0:
+            return ResendResult(0, {})
+        if not is_queue(backlog.topic):
+            run(admin.alter_group_config(backlog.reader_group, _READER_SETTINGS))
+        with ExitStack() as stack:
+            target: _QueueTarget | _TopicTarget
+            if backlog.queue is not None:
+                target = _QueueTarget(self._driver, backlog.queue)
+            else:
+                producer = Producer(self._settings, buffer_memory=2 * MAX_RECORD_BYTES)
+                stack.callback(producer.close, 0)
+                target = _TopicTarget(producer, lambda name: run(admin.find_topic(name)))
+            options = {"group_id": backlog.reader_group, "enable_auto_renew": True, "fetch_max_bytes": BATCH_BYTES}
+            consumer = stack.enter_context(ShareConsumer(self._settings, backlog.topic.name, **options))
+            result = self._move(backlog, consumer, target, limit, on_progress)
+        if is_queue(backlog.topic):
+            # This removes only the empty membership. A queue keeps its progress and its settings, so the
+            # membership can also remain.
+            with suppress(GroupAuthorizationFailed, GroupNotEmpty, GroupNotFound):
+                run(admin.delete_group(backlog.reader_group))
+        return result
+
+    def _move(
+        self,
+        backlog: DeadLetterBacklog,
+        consumer: ShareConsumer,
+        target: _QueueTarget | _TopicTarget,
+        limit: int | None,
+        on_progress: Callable[[int], object] | None,
+    ) -> ResendResult:
+        """Resends the letters that were waiting at the start, so that a record which fails again is not repeated."""
+        ends = {offset.partition: offset.last_stable_offset or 0 for offset in backlog.offsets}
+        unfinished = {offset.partition for offset in backlog.offsets if offset.waiting}
+        remaining, resent, skipped = backlog.waiting, 0, Counter[str]()
+        kept: list[Message] = []  # These stay locked until the end, so that they are not delivered again.
+        while remaining > 0 and unfinished and resent != limit:
+            count = min(remaining, target.batch_size(), remaining if limit is None else limit - resent)
+            if not (messages := self._take(backlog, consumer, count)):
+                break
+            letters: dict[int, DeadLetter] = {}
+            finished: list[Message] = []
+            # Accepting a letter that was not resent would delete it from a queue.
+            passed = kept if is_queue(backlog.topic) else finished
+            for index, message in enumerate(messages):
+                if message.offset >= ends.get(message.partition, 0):
+                    unfinished.discard(message.partition)
+                    kept.append(message)
+                    continue
+                remaining -= 1
+                if not backlog.includes(letter := parse_dead_letter(message)):
+                    passed.append(message)
+                elif letter.omitted is not None:
+                    skipped["The dead letter lacks the content of its record."] += 1
+                    passed.append(message)
+                else:
+                    letters[index] = letter
+            obstacles = target.write(letters) if letters else {}
+            skipped.update(obstacles.values())
+            for index in letters:
+                (passed if index in obstacles else finished).append(messages[index])
+            if finished:
+                consumer.acknowledge(finished)
+            resent += len(letters) - len(obstacles)
+            if on_progress is not None:
+                on_progress(len(letters) - len(obstacles))
+        if kept:
+            with suppress(InvalidRecordState):  # The locks have ended, which has the same effect.
+                consumer.acknowledge(kept, "release")
+        return ResendResult(resent, dict(skipped))
+
+    def _take(self, backlog: DeadLetterBacklog, consumer: ShareConsumer, count: int) -> list[Message]:
+        """Locks dead letters. The result is empty if other clients have taken the remaining ones."""
+        deadline = time.monotonic() + STALL_TIMEOUT_S
+        self._driver.check_usable()
+        while not (messages := consumer.consume(count, POLL_TIMEOUT_S)):
+            if not self._driver.run(self._admin.locate_dead_letters(backlog.group)).waiting:
+                break
+            if time.monotonic() > deadline:
+                raise _stalled_error(backlog)
+        return messages
+
+
+class DeadLetterCalls:
+    """Runs each call with its own `DeadLetterClient`, and can end the calls that are in progress."""
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        self._settings = settings
+        self._clients: set[DeadLetterClient] = set()
+
+    def run(self, call: Callable[[DeadLetterClient], T]) -> T:
+        """Runs a call on the calling thread."""
+        with self._client() as client:
+            return call(client)
+
+    async def run_async(self, call: Callable[[DeadLetterClient], T]) -> T:
+        """Runs a call without blocking the event loop. A cancellation ends the call."""
+        with self._client() as client:
+            return await asyncio.to_thread(call, client)
+
+    def close(self) -> None:
+        """Makes the calls that are in progress raise `ClientClosed`."""
+        for client in list(self._clients):
+            client.close()
+
+    @contextmanager
+    def _client(self) -> Iterator[DeadLetterClient]:
+        self._clients.add(client := DeadLetterClient(self._settings))
+        try:
+            yield client
+        finally:
+            self._clients.remove(client)
+            client.close()
+
+
+class _QueueTarget:
+    """Appends dead letters to a queue, and waits while the queue is full."""
+
+    def __init__(self, driver: BlockingDriver, queue: TopicInfo) -> None:
+        self._driver = driver
+        self._is_bounded = queue.configs["queue.max.size"] != "0"
+        with driver.lock:
+            self._core = QueueCore(driver.metadata, queue.name, queue.topic_id)
+
+    def batch_size(self) -> int:
+        """Returns the number of letters for the next write. A batch needs room for all of its items at once."""
+        size = self._driver.run(self._core.size()) if self._is_bounded else None
+        return max(1, min(BATCH_RECORDS, size.max_size - size.size)) if size and size.max_size else BATCH_RECORDS
+
+    def write(self, letters: Mapping[int, DeadLetter]) -> dict[int, str]:
+        """Works like `_TopicTarget.write`. A queue accepts every letter."""
+        values, keys = [one.value for one in letters.values()], [one.key for one in letters.values()]
+        items = encode_items(values, keys, [one.headers for one in letters.values()])
+        self._driver.run(self._core.put(items, block=True, timeout=None))
+        return {}
+
+
+class _TopicTarget:
+    """Appends dead letters to the partitions from which they came."""
+
+    def __init__(self, producer: Producer, find_topic: Callable[[str], TopicInfo | None]) -> None:
+        self._producer = producer
+        self._find_topic = find_topic
+
+    def batch_size(self) -> int:
+        return BATCH_RECORDS
+
+    def write(self, letters: Mapping[int, DeadLetter]) -> dict[int, str]:
+        """Returns when the letters are replicated. The result has the reason for each one that cannot be resent."""
+        sources: defaultdict[str, defaultdict[int | None, dict[int, DeadLetter]]] = defaultdict(
+            lambda: defaultdict(dict)
+        )
+        for index, letter in letters.items():
+            sources[letter.source_topic or ""][letter.source_partition][index] = letter
+        futures: list[Any] = []
+        obstacles: dict[int, str] = {}
+        for name, partitions in sources.items():
+            topic = self._find_topic(name) if is_topic_name(name) else None
+            for partition, batch in partitions.items():
+                if topic is None or partition is None or partition >= len(topic.partitions):
+                    obstacles |= dict.fromkeys(batch, "The source partition no longer exists.")
+                elif TopicConfig.parse(topic.configs).compacted:
+                    reason = f"Topic {name!r} is compacted, so the record could replace a newer one with its key."
+                    obstacles |= dict.fromkeys(batch, reason)
+                elif topic.typed:
+                    tables = _typed_tables(topic, batch, obstacles)
+                    futures += [self._producer.produce_batch(name, table, partition=partition) for table in tables]
+                else:
+                    futures += [
+                        self._producer.produce(name, one.value, one.key, partition, one.headers or None)
+                        for one in batch.values()
+                    ]
+        for future in futures:
+            future.result()
+        return obstacles
+
+
+def _typed_tables(topic: TopicInfo, letters: Mapping[int, DeadLetter], obstacles: dict[int, str]) -> list[pa.Table]:
+    """Converts dead letters as if a Kafka client had produced them. Adds those that do not fit to `obstacles`."""
+    schema, config = LogSchema(topic.schema), TopicConfig.parse(topic.configs)
+    codec, now_ms = JsonCodec(schema), wall_ms()
+
+    def convert(indexes: list[int]) -> list[pa.Table]:
+        rows = [(letters[i].key, letters[i].value, letters[i].headers or None, now_ms) for i in indexes]
+        columns = zip(zip(*rows, strict=True), DEFAULT_SCHEMA.types, strict=True)
+        records = pa.record_batch([pa.array(values, kind) for values, kind in columns], schema=DEFAULT_SCHEMA)
+        try:
+            table = pa.Table.from_batches([codec.to_batch(records, config)])
+        except (InvalidJsonRecord, RecordTooLarge) as error:
+            if len(indexes) > 1:
+                return convert(indexes[: len(indexes) // 2]) + convert(indexes[len(indexes) // 2 :])
+            obstacles[indexes[0]] = f"The record does not fit topic {topic.name!r}. {error}"
+            return []
+        return [with_declared_types(table, schema.declared)]
+
+    return convert(list(letters))
+
+
+def read_dead_letters(
+    consumer: Consumer, backlog: DeadLetterBacklog, check_open: Callable[[], object] = lambda: None
+) -> Iterator[DeadLetter]:
+    """Yields the dead letters of a backlog by partition and offset, without locking them.
+
+    Args:
+        consumer: A consumer without a group.
+        backlog: The offsets to read.
+        check_open: Raises an error to end the call. It is called before every read.
+    """
+    for offset in backlog.offsets:
+        position, end = max(offset.committed or 0, offset.start or 0), offset.last_stable_offset or 0
+        partition = TopicPartition(offset.topic, offset.partition, position)
+        if position < end:
+            consumer.assign([partition])
+        deadline = time.monotonic() + STALL_TIMEOUT_S
+        while position < end:
+            check_open()
+            try:
+                messages = consumer.consume(BATCH_RECORDS, POLL_TIMEOUT_S)
+            except OffsetOutOfRange:  # The letters were deleted in the meantime.
+                consumer.seek_to_beginning()
+                messages = []
+            letters = (parse_dead_letter(message) for message in messages if message.offset < end)
+            yield from filter(backlog.includes, letters)
+            if messages:
+                deadline = time.monotonic() + STALL_TIMEOUT_S
+            elif time.monotonic() > deadline:
+                raise _stalled_error(backlog)
+            position = consumer.position(partition)
+
+
+def parse_dead_letter(message: Message) -> DeadLetter:
+    """Separates a record of a dead-letter topic from the headers that describe its source."""
+    headers = message.headers or []
+    source = {name: value for name, value in headers if name.startswith(share.DEAD_LETTER_PREFIX)}
+
+    def text(name: str) -> str | None:
+        value = source.get(name)
+        return None if value is None else value.decode(errors="replace")
+
+    def number(name: str) -> int | None:
+        value = source.get(name) or b""
+        return int(value) if value.isdigit() and len(value) < 20 else None
+
+    return DeadLetter(
+        partition=message.partition,
+        offset=message.offset,
+        timestamp=message.timestamp,
+        key=message.key,
+        value=message.value,
+        headers=[(name, value) for name, value in headers if name not in source],
+        group=text(share.DEAD_LETTER_GROUP),
+        source_topic=text(share.DEAD_LETTER_TOPIC),
+        source_partition=number(share.DEAD_LETTER_PARTITION),
+        source_offset=number(share.DEAD_LETTER_OFFSET),
+        delivery_count=number(share.DEAD_LETTER_DELIVERY_COUNT),
+        error=text(share.DEAD_LETTER_MESSAGE),
+        omitted=text(share.DEAD_LETTER_RECORD_OMITTED),
+    )
+
+
+def _checked_limit(limit: int | None) -> int | None:
+    number = None if limit is None else as_int64(limit)
+    if limit is not None and (number is None or number < 0):
+        raise ConfigError(f"limit must be a non-negative integer or None, not {limit!r}.")
+    return number
+
+
+def _stalled_error(backlog: DeadLetterBacklog) -> RequestTimeout:
+    return RequestTimeout(
+        f"No dead letter arrived from {backlog.topic.name!r} within {STALL_TIMEOUT_S:g} s. Run `rayqueue status`."
+    )

@@ -1,0 +1,1 @@
+"""The JSON form of rows, and its conversion to and from columns."""

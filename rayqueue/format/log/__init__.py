@@ -1,0 +1,1 @@
+"""The files of a log: batches, segments with their indexes, and the checkpoint."""

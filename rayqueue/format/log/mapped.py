@@ -1,0 +1,139 @@
+"""Zero-copy reads of a log by a consumer on the same host.
+
+The consumer maps the data files and reads the index files. The replica sends it the directory, the log's generation and
+the high watermark. The replica writes each batch before its index entry and never shortens a data file below a
+published batch, so the consumer can safely access every batch that it finds in the index.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+from bisect import bisect_right
+
+import pyarrow as pa
+
+from rayqueue._internal.files import OsFiles
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError, UnsupportedVersion
+from rayqueue.format.batch_header import ENTRY_SIZE, BatchLayout
+from rayqueue.format.log.checkpoint import named_offsets, read_checkpoint
+from rayqueue.format.log.segment import DATA_SUFFIX, CorruptIndex, LogSlice, Segment
+
+_MIN_MAPPING_BYTES = 16 << 20
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.mmap.restype = ctypes.c_void_p
+_libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_int64]
+_libc.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
+_MAP_FAILED = ctypes.c_void_p(-1).value
+
+
+class _Mapping:
+    """Owns a memory mapping, and unmaps it when the last Arrow buffer that refers to it is released."""
+
+    __slots__ = ("_address", "_length", "_munmap")
+
+    def __init__(self, address: int, length: int) -> None:
+        self._address, self._length = address, length
+        self._munmap = _libc.munmap  # The module's globals may be cleared before this object at exit.
+
+    def __del__(self) -> None:
+        self._munmap(self._address, self._length)
+
+
+def _map_file(path: str) -> tuple[pa.Buffer, int]:
+    """Maps a file with room to grow, and returns the buffer and the file's inode number.
+
+    Python's `mmap` rejects a length beyond the end of the file and keeps a descriptor for each mapping. Accessing the
+    buffer beyond the current end of the file raises SIGBUS.
+    """
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        status = os.fstat(fd)
+        length = max(_MIN_MAPPING_BYTES, 2 * status.st_size)
+        address = _libc.mmap(None, length, mmap.PROT_READ, mmap.MAP_SHARED, fd, 0)
+        if address == _MAP_FAILED:
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), path)
+    finally:
+        os.close(fd)
+    return pa.foreign_buffer(address, length, _Mapping(address, length)), status.st_ino
+
+
+class _SegmentChanged(Exception):
+    """The mapped file was replaced or has outgrown its mapping."""
+
+
+class MappedLog:
+    """A reader for a log that another process writes. It is not thread-safe, and it holds no file descriptors.
+
+    Args:
+        directory: The log's directory.
+        generation: The log's generation at the time of the high watermarks that the caller passes to `read`.
+    """
+
+    def __init__(self, directory: str, generation: int) -> None:
+        self.generation = generation
+        self._directory = directory
+        self._files = OsFiles()
+        self._segment: Segment | None = None
+        self._data = pa.py_buffer(b"")
+        self._inode = 0
+
+    def read(self, offset: int, max_bytes: int, limit: int) -> LogSlice | None:
+        """Returns batches like `Log.read`. Their data is a buffer in the mapping, which it keeps alive.
+
+        Raises:
+            OffsetOutOfRange: The records were deleted.
+            StorageError: The files are missing or belong to another generation. Fetch from the replica instead.
+            CorruptRecord: The index is corrupt, or the data file is too short.
+        """
+        if offset >= limit:
+            return None
+        if self._segment is not None and offset >= self._segment.base_offset:
+            try:
+                return self._read(self._segment, offset, max_bytes, limit)
+            except (CorruptIndex, _SegmentChanged, OSError):
+                self._segment = None  # The offset is in the next segment, or this one was compacted or deleted.
+        try:
+            return self._read(self._open_segment(offset), offset, max_bytes, limit)
+        except CorruptIndex as error:
+            raise CorruptRecord(f"{error.segment.index_path} has no valid entry for offset {offset}.") from None
+        except (OSError, _SegmentChanged, UnsupportedVersion) as error:
+            raise StorageError(f"Failed to map the log in {self._directory}: {error!r}") from error
+
+    def _open_segment(self, offset: int) -> Segment:
+        bases = named_offsets(os.listdir(self._directory), DATA_SUFFIX)
+        if not bases or offset < bases[0]:
+            raise OffsetOutOfRange(f"Offset {offset} is no longer in {self._directory}.")
+        # The layout of a segment matters only to its writer. A reader takes it from each index entry.
+        segment = Segment(self._files, self._directory, bases[bisect_right(bases, offset) - 1], BatchLayout())
+        self._data, self._inode = _map_file(segment.data_path)
+        # A truncation writes the checkpoint first. If the generation is unchanged, this file is from before any
+        # truncation, and the caller's high watermark applies to it.
+        checkpoint = read_checkpoint(self._files, self._directory)
+        if checkpoint is None or checkpoint.generation != self.generation:
+            raise StorageError(f"The log in {self._directory} was truncated or replaced.")
+        self._segment = segment
+        return segment
+
+    def _read(self, segment: Segment, offset: int, max_bytes: int, limit: int) -> LogSlice | None:
+        segment.index = (os.stat(segment.index_path).st_size // ENTRY_SIZE, b"")
+        return segment.read(offset, max_bytes, limit, self._slice)
+
+    def _slice(self, position: int, length: int) -> pa.Buffer:
+        # This runs after the index was read. An unchanged inode proves that the entries describe the mapped file,
+        # because the mapping prevents the reuse of its inode number.
+        assert self._segment is not None
+        status = os.stat(self._segment.data_path)
+        end = min(position + length, status.st_size)
+        if status.st_ino != self._inode or end > self._data.size:
+            raise _SegmentChanged(self._segment.data_path)
+        return self._data.slice(min(position, end), max(0, end - position))
+
+    def release(self) -> None:
+        """Releases the mapping until the next read, so that a deleted segment frees its disk space.
+
+        Slices that were returned remain valid.
+        """
+        self._segment, self._data = None, pa.py_buffer(b"")

@@ -1,0 +1,1 @@
+"""The schemas of topics: column types, field ids, schema changes and the sizes of rows."""

@@ -1,0 +1,295 @@
+"""Writes and reads the Parquet files of a tiered topic.
+
+The metadata of a file has an index with the offsets of each row group. A reader therefore needs two requests for a
+record: one for the footer, which it keeps, and one for the row group. The manifest has a CRC of the footer, and each
+page has its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from operator import attrgetter, itemgetter
+
+import google_crc32c
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from rayqueue.errors import CorruptRemoteObject, RayQueueError, SchemaMismatch
+from rayqueue.format.batch_header import SPARSE_BATCH
+from rayqueue.format.ipc import Bytes
+from rayqueue.format.log.batches import decode, first_layout, int64_values, unpack_entries
+from rayqueue.format.log.segment import LogSlice
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.schema.row_sizes import row_sizes
+from rayqueue.format.tiered.manifests import DataFile
+from rayqueue.format.tiered.parquet_columns import FileLayout, convert, file_layout
+from rayqueue.format.tiered.store import ObjectStore
+
+# The size of a row group in memory. A fetch decodes a whole row group.
+ROW_GROUP_BYTES = 4 << 20
+# A reader gets two columns with one request if at most this many bytes lie between them.
+MAX_SKIPPED_BYTES = 256 << 10
+
+_INDEX_KEY = b"rayqueue:row_groups"
+_TRAILER_BYTES = 8  # The length of the metadata, and Parquet's magic number.
+
+
+class RowGroup(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An entry of a file's index. The fields have the same meaning as in `DataFile`."""
+
+    start_offset: int
+    end_offset: int
+    records: int
+    arrow_bytes: int
+    max_timestamp: int
+
+
+def to_file_rows(batches: LogSlice, schemas: SchemaHistory, partition: int) -> tuple[FileLayout, pa.RecordBatch]:
+    """Returns the records of stored batches as the rows of a file, with the layout that the file must have.
+
+    Raises:
+        CorruptRecord: A batch is corrupt.
+    """
+    entries = unpack_entries(batches.entries)
+    layout = first_layout(entries)
+    log_schema = schemas.version(layout.schema_version)
+    decoded = decode(pa.py_buffer(batches.data), entries, log_schema)
+    with _unsupported_values(batches.base_offset):
+        batch = decoded[0] if len(decoded) == 1 else pa.concat_batches(decoded)
+    offsets = None
+    if layout.attributes & SPARSE_BATCH:
+        batch, offsets = batch.remove_column(batch.num_columns - 1), batch.column(batch.num_columns - 1)
+        entries = entries.copy()
+        entries["record_count"] = [one.num_rows for one in decoded]
+    with _unsupported_values(batches.base_offset):
+        target = file_layout(log_schema)
+        try:
+            rows = target.to_rows(batch, entries, partition)
+        except pa.ArrowInvalid:
+            target = file_layout(log_schema, has_raw_times=True)
+            rows = target.to_rows(batch, entries, partition)
+    if offsets is not None:  # The topic was compacted before its tiering was enabled.
+        position = target.schema.get_field_index(target.names.offset)
+        rows = rows.set_column(position, target.schema.field(position), offsets)
+    return target, rows
+
+
+def rows_between(layout: FileLayout, rows: pa.RecordBatch, start: int, end: int) -> pa.RecordBatch:
+    """Returns the rows with the offsets from `start` up to `end`."""
+    first, stop = np.searchsorted(int64_values(rows.column(layout.names.offset)), [start, end]).tolist()
+    return rows.slice(first, stop - first)
+
+
+class FileWriter:
+    """Builds one file in memory.
+
+    Attributes:
+        layout: The columns of the file.
+        end_offset: The offset after those that the file covers so far.
+        arrow_bytes: The size of its rows in memory.
+    """
+
+    def __init__(self, layout: FileLayout, start_offset: int) -> None:
+        self.layout = layout
+        self.start_offset = self.end_offset = start_offset
+        self.arrow_bytes = 0
+        self._sink = pa.BufferOutputStream()
+        self._index: list[RowGroup] = []
+        self._buffered: list[pa.RecordBatch] = []
+        self._buffered_bytes = 0
+        self._min_timestamps: list[int] = []
+        # Dictionaries and statistics take time, and they do not help with opaque values or with unique numbers.
+        simple = [one.name for one in layout.schema if not (pa.types.is_nested(one.type) or one.type == pa.binary())]
+        with _unsupported_values(start_offset):
+            self._writer = pq.ParquetWriter(
+                self._sink,
+                layout.schema,
+                compression="zstd",
+                use_dictionary=[name for name in simple if name != layout.names.offset],
+                write_statistics=simple,
+                write_page_checksum=True,
+            )
+
+    def append(self, rows: pa.RecordBatch, end_offset: int) -> None:
+        """Adds all records of the offsets from `self.end_offset` up to `end_offset`.
+
+        Raises:
+            SchemaMismatch: Parquet cannot store a value.
+        """
+        ends = np.cumsum(row_sizes(rows.columns)) if rows.num_rows else np.zeros(0)
+        first, counted = 0, 0
+        while first < rows.num_rows:
+            stop = min(rows.num_rows, 1 + int(np.searchsorted(ends, counted + ROW_GROUP_BYTES - self._buffered_bytes)))
+            size = int(ends[stop - 1]) - counted
+            self._buffered.append(rows.slice(first, stop - first))
+            self._buffered_bytes += size
+            self.arrow_bytes += size
+            first, counted = stop, counted + size
+            if self._buffered_bytes >= ROW_GROUP_BYTES:
+                self._write_row_group()
+        self.end_offset = end_offset
+
+    def _write_row_group(self) -> None:
+        start = self._index[-1].end_offset if self._index else self.start_offset
+        with _unsupported_values(start):
+            self._writer.write_table(pa.Table.from_batches(self._buffered), row_group_size=ROW_GROUP_BYTES)
+        times = np.concatenate([int64_values(self.layout.timestamps(rows)) for rows in self._buffered])
+        end = int(int64_values(self._buffered[-1].column(self.layout.names.offset))[-1]) + 1
+        self._index.append(RowGroup(start, end, len(times), self._buffered_bytes, int(times.max())))
+        self._min_timestamps.append(int(times.min()))
+        self._buffered, self._buffered_bytes = [], 0
+
+    def finish(self, name: str, created_ms: int) -> tuple[DataFile, Bytes]:
+        """Returns the file's entry for the manifest, and its content."""
+        if self._buffered:
+            self._write_row_group()
+        index = self._index or [RowGroup(self.start_offset, self.end_offset, 0, 0, -1)]
+        index[-1] = msgspec.structs.replace(index[-1], end_offset=self.end_offset)
+        with _unsupported_values(self.start_offset):
+            self._writer.add_key_value_metadata({_INDEX_KEY: msgspec.json.encode(index)})
+            self._writer.close()
+        data = memoryview(self._sink.getvalue()).cast("B")
+        footer_size = int.from_bytes(data[-_TRAILER_BYTES:-4], "little") + _TRAILER_BYTES
+        file = DataFile(
+            name=name,
+            start_offset=self.start_offset,
+            end_offset=self.end_offset,
+            records=sum(group.records for group in index),
+            size=len(data),
+            arrow_bytes=self.arrow_bytes,
+            min_timestamp=min(self._min_timestamps, default=-1),
+            max_timestamp=max(group.max_timestamp for group in index),
+            created_ms=created_ms,
+            schema_version=self.layout.log_schema.version,
+            has_raw_times=self.layout.has_raw_times,
+            footer_size=footer_size,
+            footer_crc=google_crc32c.value(bytes(data[-footer_size:])),
+        )
+        return file, data
+
+
+@contextlib.contextmanager
+def _unsupported_values(offset: int) -> Iterator[None]:
+    try:
+        yield
+    except (pa.ArrowException, OSError) as error:
+        raise SchemaMismatch(f"Failed to convert the records from offset {offset} on to Parquet: {error}") from error
+
+
+class FileReader:
+    """Reads the row groups of one file. It is thread-safe. Creating one reads the file's footer.
+
+    Attributes:
+        layout: The columns of the file.
+        row_groups: The index. A file without records has one entry, which is not a row group of Parquet.
+
+    Raises:
+        CorruptRemoteObject: The file is missing or corrupt. All methods can raise this error.
+        RemoteStorageError: The store has failed.
+    """
+
+    def __init__(self, store: ObjectStore, key: str, file: DataFile, schemas: SchemaHistory) -> None:
+        self.layout = file_layout(schemas.version(file.schema_version), file.has_raw_times)
+        self._store = store
+        self._key = key
+        self._size = file.size
+        footer = bytes(store.read(key, file.size - file.footer_size, file.size))
+        with self._corruption():
+            if google_crc32c.value(footer) != file.footer_crc:
+                raise ValueError("its footer does not match its CRC32C")
+            self._metadata = pq.read_metadata(pa.BufferReader(footer))
+            self.row_groups = msgspec.json.decode(self._metadata.metadata[_INDEX_KEY], type=list[RowGroup])
+        self._leaves: dict[str, range] = {}  # Parquet has one column for each leaf of a nested type.
+        position = 0
+        for field in self.layout.schema:
+            self._leaves[field.name] = range(position, position + _count_leaves(field.type))
+            position = self._leaves[field.name].stop
+
+    def row_groups_between(self, start: int, end: int) -> range:
+        """Returns the numbers of the row groups that cover any offset from `start` up to `end`."""
+        first = bisect_right(self.row_groups, start, key=attrgetter("end_offset"))
+        return range(first, bisect_right(self.row_groups, end - 1, key=attrgetter("start_offset")))
+
+    def read(self, number: int, columns: Sequence[str] | None = None) -> pa.RecordBatch:
+        """Returns a row group, with the given columns of the layout or with all of them."""
+        schema = self.layout.schema
+        fields = [field for field in schema if columns is None or field.name in columns]
+        expected = self.row_groups[number].records
+        if not expected:
+            return pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in fields], schema=pa.schema(fields))
+        leaves = [leaf for field in fields for leaf in self._leaves[field.name]]
+        ranges = [(start, self._store.read(self._key, start, end)) for start, end in self._byte_ranges(number, leaves)]
+        with self._corruption():
+            source = _PartialFile(ranges, self._size)
+            file = pq.ParquetFile(source, metadata=self._metadata, pre_buffer=False, page_checksum_verification=True)
+            table = file.reader.read_row_group(number, column_indices=leaves, use_threads=False)
+            if table.num_rows != expected:
+                raise ValueError(f"row group {number} has {table.num_rows} rows instead of {expected}")
+            arrays = [
+                convert(column.chunk(0) if column.num_chunks == 1 else column.combine_chunks(), field.type)
+                for column, field in zip(table.columns, fields, strict=True)
+            ]
+        return pa.RecordBatch.from_arrays(arrays, schema=pa.schema(fields))
+
+    def _byte_ranges(self, number: int, leaves: list[int]) -> list[tuple[int, int]]:
+        ranges: list[tuple[int, int]] = []
+        row_group = self._metadata.row_group(number)
+        for chunk in map(row_group.column, leaves):
+            start = chunk.dictionary_page_offset if chunk.has_dictionary_page else chunk.data_page_offset
+            end = start + chunk.total_compressed_size
+            if ranges and start - ranges[-1][1] <= MAX_SKIPPED_BYTES:
+                start = ranges.pop()[0]
+            ranges.append((start, end))
+        return ranges
+
+    @contextlib.contextmanager
+    def _corruption(self) -> Iterator[None]:
+        try:
+            yield
+        except RayQueueError:
+            raise
+        except (pa.ArrowException, OSError, ValueError) as error:
+            raise CorruptRemoteObject(
+                f"The object {self._store.uri}/{self._key} is corrupt: {str(error).strip(' .')}. Restore it from a "
+                "backup of the store."
+            ) from error
+
+
+def _count_leaves(kind: pa.DataType) -> int:
+    return sum(_count_leaves(kind.field(index).type) for index in range(kind.num_fields)) or 1
+
+
+class _PartialFile(io.RawIOBase):
+    """A file of which only some ranges are in memory. Arrow reads each column with one call."""
+
+    def __init__(self, ranges: list[tuple[int, Bytes]], size: int) -> None:
+        self._ranges = ranges
+        self._size = size
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = offset + (self._size if whence == io.SEEK_END else 0)
+        return self._position
+
+    def read_buffer(self, size: int) -> pa.Buffer:
+        start, data = self._ranges[bisect_right(self._ranges, self._position, key=itemgetter(0)) - 1]
+        found = memoryview(data)[self._position - start : self._position - start + size]
+        self._position += len(found)
+        return pa.py_buffer(found)
+
+    def read(self, size: int = -1) -> bytes:
+        return bytes(self.read_buffer(size))

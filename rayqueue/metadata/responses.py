@@ -1,0 +1,108 @@
+"""Builds the responses to metadata requests from the cluster state."""
+
+from __future__ import annotations
+
+from rayqueue.config.iceberg import catalog_location
+from rayqueue.metadata.records import (
+    NO_LEADER,
+    BrokerRecord,
+    PartitionRecord,
+)
+from rayqueue.metadata.state import (
+    ICEBERG_ENABLE,
+    ClusterState,
+    Topic,
+)
+from rayqueue.protocol.controller import (
+    BrokerInfo,
+    Endpoint,
+    MetadataRequest,
+    MetadataResponse,
+    PartitionInfo,
+    TopicInfo,
+)
+
+
+def describe_cluster(
+    state: ClusterState, request: MetadataRequest, index: int, coordinator: tuple[str, int], coordinator_epoch: int
+) -> MetadataResponse:
+    """Builds the response to a metadata request. Topics that do not exist are omitted.
+
+    Args:
+        state: The cluster state.
+        request: The request.
+        index: The number of records that `state` has replayed.
+        coordinator: The host and port of the active coordinator.
+        coordinator_epoch: Its epoch.
+    """
+    names = sorted(state.topics) if request.topics is None else dict.fromkeys(request.topics)
+    brokers = [_describe_broker(state, broker) for broker in state.brokers_in_use()]
+    topics = []
+    for name in filter(state.topics.__contains__, names):
+        if name not in state.descriptions:
+            state.descriptions[name] = describe_topic(state, state.topics[name])
+        topics.append(state.descriptions[name])
+    return MetadataResponse(state.cluster_id, index, brokers, *coordinator, coordinator_epoch, topics)
+
+
+def _describe_broker(state: ClusterState, broker: BrokerRecord) -> BrokerInfo:
+    return BrokerInfo(
+        broker_id=broker.broker_id,
+        host=broker.host,
+        port=broker.port,
+        node_id=broker.node_id,
+        incarnation=broker.incarnation,
+        alive=broker.broker_id not in state.fenced_brokers,
+        zone=broker.zone,
+        drain=state.drain_reason(broker.broker_id),
+    )
+
+
+def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
+    """Describes a topic with its effective settings and its partitions."""
+    partitions = [_describe_partition(state, partition) for partition in topic.partitions]
+    remote, catalog = state.remote_logs.get(topic.topic_id), None
+    if remote is not None:
+        for partition in partitions:
+            partition.remote = topic.remote_pointer(partition.partition)
+        if topic.overrides.get(ICEBERG_ENABLE) == "true":
+            catalog = catalog_location(state.config, remote.store_uri)
+    return TopicInfo(
+        topic.name,
+        topic.topic_id,
+        topic.schema,
+        state.configs(topic),
+        partitions,
+        sorted(topic.overrides),
+        "" if remote is None else remote.uri,
+        "" if catalog is None else catalog.uri,
+        "" if catalog is None else ".".join(catalog.identifier(topic.name)),
+    )
+
+
+def _describe_partition(state: ClusterState, partition: PartitionRecord) -> PartitionInfo:
+    leader = state.leader_actor(partition)
+    followers = [
+        Endpoint(broker_id, actor.host, actor.port, actor.incarnation)
+        for broker_id in partition.isr
+        if broker_id != partition.leader
+        and state.is_online(partition, broker_id)
+        and (actor := state.actor_of(partition, broker_id))
+    ]
+    return PartitionInfo(
+        partition=partition.partition,
+        leader=partition.leader if leader else NO_LEADER,
+        leader_epoch=partition.leader_epoch,
+        replicas=partition.replicas,
+        isr=partition.isr,
+        host=leader.host if leader else "",
+        port=leader.port if leader else 0,
+        incarnation=leader.incarnation if leader else "",
+        followers=followers,
+        elr=partition.elr,
+        adding=partition.adding,
+        removing=partition.removing,
+        unclean_epoch=partition.unclean_epoch,
+        suspect=partition.suspect,
+        leader_online=state.is_online(partition, partition.leader),
+    )

@@ -1,0 +1,236 @@
+"""Finds the actors of a cluster by their names, and calls them.
+
+A client needs this module to find its cluster through Ray, so it imports no class of the servers. A handle can be stale
+and a call can hang, so every call has a timeout, and no safety rule depends on one.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Container, Iterable
+from typing import Any, NamedTuple
+
+import ray
+import ray._private.state
+import ray.exceptions
+
+from rayqueue._internal.error_text import first_line
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ClusterNotRunning,
+    ConfigError,
+    RayQueueError,
+    RequestTimeout,
+    UnsupportedVersion,
+)
+from rayqueue.ray_api.ray_client import on_cluster
+
+NAMESPACE = "rayqueue"
+CALL_TIMEOUT_S = 10.0
+# A new actor whose process has exited this many times counts as unable to start.
+MAX_FAILED_STARTS = 3
+# The limit for one attempt to get the overview. The active coordinator may hang and be replaced in the meantime.
+OVERVIEW_ATTEMPT_S = 2.0
+OVERVIEW_RETRY_DELAY_S = 0.05
+
+_CLUSTER_NAME = re.compile(r"[a-zA-Z0-9._-]{1,100}")
+_ACTOR_NAME = re.compile(r"[^/]+/(coordinator|broker)-(\d+)(?:/(groups|replica|console)(?:-(\d+))?)?")
+
+
+class ActorName(NamedTuple):
+    """The parts of an actor's name.
+
+    Attributes:
+        role: "coordinator", "broker", "replica", "groups" or "console".
+        member_id: The id of the coordinator or broker.
+        number: The number of a replica actor, or -1.
+    """
+
+    role: str
+    member_id: int
+    number: int
+
+    @classmethod
+    def parse(cls, name: str) -> ActorName:
+        """Splits a name that `actor_names` returned."""
+        match = _ACTOR_NAME.fullmatch(name)
+        assert match is not None, name
+        return cls(match[3] or match[1], int(match[2]), int(match[4] or -1))
+
+
+def check_cluster_name(name: str) -> None:
+    """Raises `ConfigError` if `name` is not a valid cluster name."""
+    if not isinstance(name, str) or not _CLUSTER_NAME.fullmatch(name) or name in (".", ".."):
+        hint = " To connect to an address, use bootstrap_servers or --bootstrap-servers." if ":" in str(name) else ""
+        raise ConfigError(
+            f"Invalid cluster name {name!r}. A name has 1 to 100 letters, digits, dots, underscores or hyphens.{hint}"
+        )
+
+
+def _all_actor_names() -> list[str]:
+    actors = ray.util.list_named_actors(all_namespaces=True)
+    return sorted(one["name"] for one in actors if one["namespace"] == NAMESPACE and _ACTOR_NAME.fullmatch(one["name"]))
+
+
+def actor_names(cluster: str) -> list[str]:
+    """Returns the names of a cluster's actors."""
+    return [name for name in _all_actor_names() if name.startswith(cluster + "/")]
+
+
+def cluster_names() -> list[str]:
+    """Returns the names of the clusters that have at least one actor."""
+    return sorted({name.partition("/")[0] for name in _all_actor_names()})
+
+
+def pending_actor_names() -> set[str]:
+    """Returns the names of the actors whose first process has not started yet."""
+    actors = ray._private.state.actors().values()
+    return {actor["Name"] for actor in actors if actor["State"] in ("DEPENDENCIES_UNREADY", "PENDING_CREATION")}
+
+
+def actor_pids(cluster: str) -> set[tuple[str, int]]:
+    """Returns the node id and the pid of each of a cluster's actors, including those that do not respond."""
+    names = set(actor_names(cluster))
+    return {
+        (actor["Address"]["NodeID"], actor["Pid"])
+        for actor in ray._private.state.actors().values()
+        if actor["Name"] in names and actor["Pid"] and actor["State"] != "DEAD"
+    }
+
+
+def _actor_table(cluster: str) -> dict[str, dict[str, Any]]:
+    """Returns Ray's entries for the current and the former actors of a cluster, by actor id."""
+    entries = ray._private.state.actors().items()
+    prefix = cluster + "/"
+    return {key: one for key, one in entries if one["Name"].startswith(prefix) and _ACTOR_NAME.fullmatch(one["Name"])}
+
+
+def actor_ids(cluster: str) -> set[str]:
+    """Returns Ray's ids of the current and the former actors of a cluster."""
+    return set(_actor_table(cluster))
+
+
+def started_actor_names(cluster: str, earlier: Container[str]) -> list[str]:
+    """Returns the names of the actors that have a process, except those whose ids are in `earlier`."""
+    return [one["Name"] for key, one in _actor_table(cluster).items() if key not in earlier and one["State"] == "ALIVE"]
+
+
+def start_failures(cluster: str, earlier: Container[str]) -> dict[str, str]:
+    """Returns the reason for each actor that Ray cannot start, by name, except those whose ids are in `earlier`."""
+    failures = {}
+    for key, actor in _actor_table(cluster).items():
+        if key in earlier:
+            continue
+        cause = actor["DeathCause"]
+        if cause.HasField("creation_task_failure_context"):
+            traceback = cause.creation_task_failure_context.formatted_exception_string
+            failures[actor["Name"]] = traceback.strip().rpartition("\n")[2]
+        elif cause.HasField("runtime_env_failed_context"):
+            failures[actor["Name"]] = cause.runtime_env_failed_context.error_message
+        elif int(actor["NumRestarts"]) >= MAX_FAILED_STARTS:
+            failures[actor["Name"]] = "Its process keeps exiting. See its file in logs/ in the data directory."
+    return failures
+
+
+def find(name: str) -> Any | None:
+    """Returns the handle of an actor, or None if there is no actor with this name. The actor may be restarting."""
+    for _ in range(2):
+        try:
+            handle = ray.get_actor(name, NAMESPACE)
+        except ValueError:
+            return None
+        if ray._private.state.actors(handle._ray_actor_id.hex()).get("State") != "DEAD":
+            return handle
+        # The handle came from this process's cache. Killing the dead actor again removes it from there.
+        kill(handle)
+    return None
+
+
+def find_each(names: Iterable[str]) -> dict[str, Any]:
+    """Returns the handles of the named actors that exist, by name."""
+    return {name: handle for name in names if (handle := find(name)) is not None}
+
+
+def find_all(cluster: str, role: str) -> dict[str, Any]:
+    """Returns the handles of a cluster's actors with one role, by name."""
+    return find_each(name for name in actor_names(cluster) if ActorName.parse(name).role == role)
+
+
+def invoke(handle: Any, method: str, *args: Any) -> Any:
+    """Starts a call of an actor's method, and returns the reference to its result."""
+    if not hasattr(handle, "invoke"):
+        raise UnsupportedVersion(
+            "The running cluster has rayqueue 0.1, which this release can neither use nor upgrade. Manage it with 0.1. "
+            "To copy its topics, start this release with another --name and --data-dir, and see docs/upgrades.md."
+        )
+    return handle.invoke.remote(method, *args)
+
+
+def result(reference: Any, method: str, timeout_s: float) -> Any:
+    """Waits for the result of an actor call or a task. Raises the same errors as `call`."""
+    try:
+        return ray.get(reference, timeout=timeout_s)
+    except ray.exceptions.RayTaskError as error:
+        if isinstance(error.cause, RayQueueError):
+            raise type(error.cause)(str(error.cause)) from error
+        raise RayQueueError(f"The actor call {method} failed: {error.cause!r}") from error
+    except ray.exceptions.GetTimeoutError:
+        raise RequestTimeout(f"The actor call {method} timed out.") from None
+    except ray.exceptions.RayError as error:
+        raise BrokerNotAvailable(f"Cannot reach an actor: {first_line(error)}") from error
+
+
+def first_overview(coordinators: list[Any], timeout_s: float) -> Any:
+    """Calls all coordinators concurrently, and returns the `ClusterOverview` of the first active one that responds.
+
+    Raises:
+        BrokerNotAvailable: No active coordinator responded in time.
+    """
+    pending = [invoke(handle, "overview") for handle in coordinators]
+    deadline = time.monotonic() + timeout_s
+    reason = f"No coordinator responded within {timeout_s:g} s."
+    while pending:
+        done, pending = ray.wait(pending, num_returns=1, timeout=max(0.0, deadline - time.monotonic()))
+        if not done:
+            break
+        try:
+            response = result(done[0], "overview", timeout_s)
+        except RayQueueError as error:
+            response = str(error)
+        if not isinstance(response, str):
+            return response
+        reason = response
+    raise BrokerNotAvailable(reason)
+
+
+@on_cluster
+def overview(name: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
+    """Returns the active coordinator's `ClusterOverview`, waiting for an election if necessary.
+
+    Raises:
+        ClusterNotRunning: The cluster has no coordinator.
+        BrokerNotAvailable: No active coordinator responded in time.
+    """
+    deadline = time.monotonic() + timeout_s
+    while coordinators := find_all(name, "coordinator"):
+        try:
+            attempt_s = min(OVERVIEW_ATTEMPT_S, max(0.1, deadline - time.monotonic()))
+            return first_overview(list(coordinators.values()), attempt_s)
+        except BrokerNotAvailable:
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(OVERVIEW_RETRY_DELAY_S)
+    others = ", ".join(map(repr, cluster_names()))
+    argument, option = ("", "") if name == "default" else (repr(name), f" --name {name}")
+    raise ClusterNotRunning(
+        f"The rayqueue cluster {name!r} is not running in this Ray cluster. "
+        + (f"The running clusters are {others}. Select one with cluster= or --name. " if others else "")
+        + f"To start it, call rayqueue.start({argument}) or run 'rayqueue start{option}'. "
+        "To restore existing data, use the same data directory as before."
+    )
+
+
+def kill(handle: Any, restart: bool = False) -> None:
+    """Kills an actor's process without waiting for it. Unless Ray restarts it, its name is free immediately."""
+    ray.kill(handle, no_restart=not restart)

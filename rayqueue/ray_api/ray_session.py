@@ -1,0 +1,117 @@
+"""Connects this process to a running Ray cluster.
+
+The order of preference is the existing connection, `RAY_ADDRESS`, and a Ray instance on this machine.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import socket
+import threading
+from collections.abc import Iterator
+
+import ray
+import ray._private.state
+import ray._private.worker
+from ray._private import services
+
+from rayqueue.errors import ClusterNotRunning
+
+log = logging.getLogger("rayqueue.cluster")
+
+CONNECT_TIMEOUT_S = 3.0
+
+# Ray rejects concurrent calls of `ray.init`.
+connect_lock = threading.RLock()
+
+
+class RayAuthenticationFailed(ClusterNotRunning):
+    """Ray is running, but this process does not have its authentication token."""
+
+
+def attach() -> bool:
+    """Connects to a running Ray cluster. Returns False if this process was already connected.
+
+    Raises:
+        ClusterNotRunning: Ray is not running.
+    """
+    with connect_lock:
+        return _attach()
+
+
+def try_attach() -> bool:
+    """Connects to a running Ray cluster if necessary. Returns False if there is none."""
+    try:
+        attach()
+    except ClusterNotRunning as error:
+        if isinstance(error, RayAuthenticationFailed):
+            log.warning("%s", error)
+        return False
+    return True
+
+
+@contextlib.contextmanager
+def attached() -> Iterator[None]:
+    """Connects to a running Ray cluster for the duration of a block. An existing connection stays open.
+
+    Raises:
+        ClusterNotRunning: Ray is not running.
+    """
+    connected = attach()
+    try:
+        yield
+    finally:
+        if connected:
+            ray.shutdown()
+
+
+def job_and_actor_ids() -> tuple[str, str]:
+    """Returns the ids of this process's job and actor. Each is "" if there is none, or if Ray Client is in use."""
+    worker = ray._private.worker.global_worker
+    if not worker.connected:
+        return "", ""
+    return worker.current_job_id.hex(), "" if worker.actor_id.is_nil() else worker.actor_id.hex()
+
+
+def dashboard_url() -> str:
+    """Returns the URL of Ray's dashboard, or "" if it does not run."""
+    address = ray._private.worker.get_dashboard_url()
+    return f"http://{address}" if address and "://" not in address else address or ""
+
+
+def _attach() -> bool:
+    if ray.is_initialized():
+        return False
+    address = os.environ.get("RAY_ADDRESS", "")
+    try:
+        if address == "local":
+            raise ConnectionError("RAY_ADDRESS=local requests a new Ray instance.")
+        connect(address or "auto")
+    except ConnectionError as error:
+        place = f"at RAY_ADDRESS={address}" if address else "on this machine"
+        if type(error).__name__ == "AuthenticationError" or "InvalidAuthToken" in str(error.__cause__):
+            raise RayAuthenticationFailed(
+                f"Failed to authenticate with the Ray cluster {place}. Copy the token from its head node to "
+                "~/.ray/auth_token, and set RAY_AUTH_MODE to the same value as on the head node."
+            ) from error
+        raise ClusterNotRunning(
+            f"Ray is not running {place}, so there is no rayqueue cluster. Run 'rayqueue start' or call "
+            "rayqueue.start(), with the same data directory as before if you have existing data. To connect without "
+            "Ray, pass the bootstrap servers."
+        ) from error
+    return True
+
+
+def connect(address: str) -> None:
+    """Connects to Ray, or raises `ConnectionError`."""
+    # A killed Ray instance leaves its address behind, and `ray.init` would retry that address for minutes.
+    resolved = services.canonicalize_bootstrap_address("auto") if address == "auto" else address
+    if resolved is not None and "://" not in resolved:
+        host, _, port = resolved.rpartition(":")
+        try:
+            socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
+        except (OSError, ValueError) as error:
+            raise ConnectionError(f"Cannot connect to Ray at {resolved}: {error}") from error
+    ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR)

@@ -1,0 +1,99 @@
+"""Records as the command line and the console print them.
+
+`format.json.json_columns` defines the JSON form of the values, which `topic produce` reads back without loss.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from rayqueue.client.conversion.decoding import column_to_storage
+from rayqueue.client.conversion.record_layout import KEY, USER_COLUMNS, key_column_of
+from rayqueue.format.json.json_columns import JsonRows, bytes_to_json, encode_json
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.schemas import declared_type
+from rayqueue.record_text.input_records import key_column_values
+
+
+class Record(NamedTuple):
+    """A record to print.
+
+    Attributes:
+        key: Bytes, `None`, or the value of the key column. The key of a rescued record is never that of the column.
+        value: Bytes, `None` for a tombstone, or a dict of the columns of a typed topic.
+        schema_version: The version with which the record is stored, or 0 if it is not to be printed.
+    """
+
+    topic: str
+    partition: int
+    offset: int
+    timestamp: int
+    key: Any
+    value: Any
+    headers: list[tuple[str, bytes | None]] | None
+    rescued_value: bytes | None = None
+    rescued_error: str | None = None
+    schema_version: int = 0
+
+    @property
+    def whole_value(self) -> Any:
+        """The value, or the original bytes if the columns have only a part of it."""
+        return self.value if self.rescued_value is None else self.rescued_value
+
+
+def format_json(record: Record) -> bytes:
+    """Returns a record as one line of JSON."""
+    return encode_json(json_fields(record)) + b"\n"
+
+
+def json_fields(record: Record) -> dict[str, Any]:
+    """Returns the fields of a record in their JSON form."""
+    fields: dict[str, Any] = {
+        "topic": record.topic,
+        "partition": record.partition,
+        "offset": record.offset,
+        "timestamp": record.timestamp,
+        "key": _json_value(record.key),
+        "value": _json_value(record.value),
+        "headers": [[name, _json_value(value)] for name, value in record.headers or ()],
+    }
+    if record.rescued_error is not None:
+        fields |= {"rescued_value": _json_value(record.rescued_value), "rescued_error": record.rescued_error}
+    if record.schema_version:
+        fields["schema_version"] = record.schema_version
+    return fields
+
+
+def table_records(table: pa.Table, declared: Mapping[str, ColumnType] | None = None) -> Iterator[Record]:
+    """Converts a table with the columns that `record_layout` describes to records.
+
+    Args:
+        table: The records.
+        declared: The declared types of the user's columns, if the table has only their storage types.
+    """
+    positions = [table.column(index).to_pylist() for index in range(3)]
+    positions.append(table.column(3).cast(pa.int64()).to_pylist())
+    key_column = key_column_of(table.schema)
+    if key_column is None:
+        return map(Record, *positions, *(table[name].to_pylist() for name in ("key", "value", "headers")))
+
+    kinds = declared or {field.name: declared_type(field) for field in list(table.schema)[USER_COLUMNS]}
+    stored = {name: column_to_storage(table[name], kind) for name, kind in kinds.items()}
+    json_rows = JsonRows(list(kinds.values()))
+    rows = [row for batch in pa.table(stored).to_batches() for row in json_rows.write(batch.columns)]
+    keys, headers, tombstones, rescued_values, rescued_errors = (
+        [None] * len(column) if column.null_count == len(column) else column.to_pylist()
+        for column in table.columns[KEY:]
+    )
+    if key_column:
+        own = key_column_values(stored[key_column], kinds[key_column])
+        keys = [value if error is None else key for value, key, error in zip(own, keys, rescued_errors, strict=True)]
+    values = [None if is_tombstone else row for row, is_tombstone in zip(rows, tombstones, strict=True)]
+    return map(Record, *positions, keys, values, headers, rescued_values, rescued_errors)
+
+
+def _json_value(value: Any) -> Any:
+    return bytes_to_json(value) if isinstance(value, bytes) else value

@@ -1,0 +1,264 @@
+"""Placement of replicas on brokers. Every decision is deterministic. `planner` places the brokers on nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from rayqueue.errors import InvalidReplicaAssignment, InvalidReplicationFactor
+from rayqueue.metadata.records import ActorKey
+from rayqueue.metadata.state import ClusterState
+from rayqueue.protocol.controller import DrainReason
+
+# If a listener has a first port, broker i listens on that port + i. The other processes add these offsets.
+GROUPS_PORT_OFFSET = 500
+CONSOLE_PORT_OFFSET = 999
+COORDINATOR_PORT_OFFSET = 1_000
+REPLICA_PORT_OFFSET = 1_016
+# The smallest distance between the first ports of the two listeners. It is enough for 61 brokers with 16 actors.
+LISTENER_PORT_DISTANCE = 2_000
+# The maximum number of replica actors per broker, if that number is derived from the number of cores.
+DEFAULT_POOL_SIZE_MAX = 16
+
+
+class Location(NamedTuple):
+    """The availability zone of a broker, which can be "", and its node."""
+
+    zone: str
+    node_id: str
+
+    def overlap(self, others: Iterable[Location]) -> tuple[int, int]:
+        """Returns how many of `others` are in the same zone, and how many are on the same node."""
+        zones = nodes = 0
+        for zone, node_id in others:
+            zones += zone == self.zone
+            nodes += node_id == self.node_id
+        return zones, nodes
+
+
+# --- New replicas ---
+
+
+class Assignment(NamedTuple):
+    """The brokers of a new partition, with the preferred leader first, and its `PartitionRecord.slot`."""
+
+    replicas: list[int]
+    slot: int
+
+
+class ReplicaPlacer:
+    """Assigns new partitions to unfenced brokers, taking the existing and the previously placed ones into account.
+
+    The preferred leader is the broker that is preferred for the fewest partitions. The followers go to zones and nodes
+    without a replica of the partition, and then to the brokers with the fewest replicas. The second replica rotates, so
+    that the partitions of a failed broker do not all move to the same one. The broker id breaks ties. The slot then
+    balances the leaders, and secondly the replicas, among the replica actors of those brokers.
+
+    A broker that is being removed gets no replicas. One on a draining node gets them only if there is no other.
+    """
+
+    def __init__(self, state: ClusterState) -> None:
+        self._state = state
+        self._brokers = {
+            broker_id: broker
+            for broker_id, broker in sorted(state.brokers.items())
+            if broker_id not in state.fenced_brokers and state.drain_reason(broker_id) is not DrainReason.REMOVAL
+        }
+        self._locations = {broker_id: Location(one.zone, one.node_id) for broker_id, one in state.brokers.items()}
+        # A broker is fenced later than its replica actors.
+        self._without_actors = {
+            broker_id
+            for broker_id, broker in self._brokers.items()
+            if not any(self.is_unfenced(broker_id, slot) for slot in range(broker.pool_size))
+        }
+        self._leaders: Counter[int] = Counter()
+        self._replicas: Counter[int] = Counter()
+        self._actor_leaders: Counter[ActorKey] = Counter()
+        self._actor_replicas: Counter[ActorKey] = Counter()
+        self._successors: Counter[tuple[int, int]] = Counter()  # By first and second replica.
+        for _, partition in state.partitions():
+            self._count(partition.target or partition.replicas, partition.replicas, partition.slot)
+
+    def check(self, replication_factor: int) -> None:
+        """Raises `InvalidReplicationFactor` unless the factor is between 1 and the number of unfenced brokers."""
+        if replication_factor < 1:
+            raise InvalidReplicationFactor(f"The replication factor must be at least 1, not {replication_factor}.")
+        if replication_factor > len(self._brokers):
+            raise InvalidReplicationFactor(
+                f"Replication factor {replication_factor} requires {replication_factor} brokers, but the number of "
+                f"online brokers is {len(self._brokers)}. Lower it, or start more brokers."
+            )
+
+    def place(self, replication_factor: int) -> Assignment:
+        """Places one partition. Raises the same error as `check`."""
+        self.check(replication_factor)
+        chosen: list[int] = []
+
+        def cost(number: int) -> tuple[int, ...]:
+            is_last = len(chosen) + 1 == replication_factor
+            leaves_no_leader = is_last and self._without_actors.issuperset([*chosen, number])
+            last_resort = leaves_no_leader, number in self._state.drains
+            if not chosen:
+                return *last_resort, self._leaders[number], self._replicas[number], number
+            successions = self._successors[chosen[0], number]
+            return *last_resort, *self._overlap(number, chosen), self._replicas[number], successions, number
+
+        while len(chosen) < replication_factor:
+            chosen.append(min((number for number in self._brokers if number not in chosen), key=cost))
+        chosen[1:] = sorted(chosen[1:], key=lambda follower: self._successors[chosen[0], follower])
+        slot = self._choose_slot(chosen)
+        self._count(chosen, chosen, slot)
+        return Assignment(chosen, slot)
+
+    def assign(self, replicas: list[int], slot: int, replication_factor: int) -> Assignment:
+        """Places one partition where the caller wants it.
+
+        Raises:
+            InvalidReplicaAssignment: The number of distinct brokers is wrong, or a broker cannot get replicas.
+        """
+        if not replicas or not len(set(replicas)) == len(replicas) == replication_factor:
+            raise InvalidReplicaAssignment(
+                f"Each partition needs {max(1, replication_factor)} distinct brokers, not {replicas}."
+            )
+        if unusable := sorted(set(replicas) - self._brokers.keys()):
+            raise InvalidReplicaAssignment(
+                f"Cannot place a replica on broker {unusable[0]}. The online brokers are {list(self._brokers)}."
+            )
+        if not 0 <= slot < self._brokers[replicas[0]].pool_size:
+            raise InvalidReplicaAssignment(f"Broker {replicas[0]} has no replica actor in slot {slot}.")
+        self._count(replicas, replicas, slot)
+        return Assignment(replicas, slot)
+
+    def replace(self, replicas: list[int], broker_id: int) -> list[int]:
+        """Returns `replicas` with a broker that is in service in place of `broker_id`, if there is such a broker."""
+        drains = self._state.drains
+        staying = [replica for replica in replicas if replica not in drains]
+        candidates = self._brokers.keys() - {*replicas, *drains, *self._without_actors}
+        if not candidates:
+            return replicas
+        best = min(candidates, key=lambda number: (self._overlap(number, staying), self._replicas[number], number))
+        self._replicas[best] += 1
+        return [best if replica == broker_id else replica for replica in replicas]
+
+    def _overlap(self, broker_id: int, others: list[int]) -> tuple[int, int]:
+        return self._locations[broker_id].overlap([self._locations[other] for other in others])
+
+    def _choose_slot(self, replicas: list[int]) -> int:
+        def cost(slot: int) -> tuple[int, int]:
+            actors = [self._actor(broker_id, slot) for broker_id in replicas]
+            return self._actor_leaders[actors[0]], sum(self._actor_replicas[actor] for actor in actors)
+
+        return min(range(max(broker.pool_size for broker in self._brokers.values())), key=cost)
+
+    def is_unfenced(self, broker_id: int, slot: int) -> bool:
+        """Returns whether the replica actor for a partition's slot is registered and unfenced."""
+        actor = self._actor(broker_id, slot)
+        return actor in self._state.replica_actors and actor not in self._state.fenced_actors
+
+    def _actor(self, broker_id: int, slot: int) -> ActorKey:
+        return broker_id, slot % self._state.brokers[broker_id].pool_size
+
+    def _count(self, order: list[int], replicas: list[int], slot: int) -> None:
+        """Adds a partition to the load. `order` differs from `replicas` during a reassignment."""
+        self._leaders[order[0]] += 1
+        self._actor_leaders[self._actor(order[0], slot)] += 1
+        if len(order) > 1:
+            self._successors[order[0], order[1]] += 1
+        for broker_id in replicas:
+            self._replicas[broker_id] += 1
+            self._actor_replicas[self._actor(broker_id, slot)] += 1
+
+
+# --- Rebalancing ---
+
+PartitionKey = tuple[str, int]
+
+
+class _Balance:
+    """Counts the replicas or the preferred leaders of each broker, in total and for each topic."""
+
+    def __init__(self) -> None:
+        self._total: Counter[int] = Counter()
+        self._by_topic: Counter[tuple[str, int]] = Counter()
+
+    def add(self, topic: str, broker_id: int, count: int = 1) -> None:
+        self._total[broker_id] += count
+        self._by_topic[topic, broker_id] += count
+
+    def move(self, topic: str, source: int, target: int) -> None:
+        self.add(topic, source, -1)
+        self.add(topic, target)
+
+    def cost(self, topic: str, source: int, target: int) -> tuple[int, int]:
+        """Returns how a move would change the imbalance of the topic and of the cluster. Less than (0, 0) is better."""
+        return (
+            self._by_topic[topic, target] + 1 - self._by_topic[topic, source],
+            self._total[target] + 1 - self._total[source],
+        )
+
+
+def plan_rebalance(
+    assignment: Mapping[PartitionKey, Sequence[int]],
+    locations: Mapping[int, Location],
+    min_factors: Mapping[str, int] | None = None,
+) -> dict[PartitionKey, list[int]]:
+    """Returns the new replicas of the partitions that should move. Planning again from the result changes nothing.
+
+    A replica moves only if that improves the first of these goals that it affects: each partition is spread over
+    zones, each partition is spread over nodes, each topic is even among the brokers, and the brokers have equal numbers
+    of replicas. The preferred leaders are then balanced in the same way, which copies no data.
+
+    Args:
+        assignment: The replicas of each partition, by topic name and partition number. All must be in `locations`.
+        locations: The brokers to use.
+        min_factors: The replication factors to which topics should be raised, as far as there are brokers.
+    """
+    plan = {key: list(replicas) for key, replicas in assignment.items()}
+    for (topic, _), replicas in plan.items():
+        unused = [broker_id for broker_id in locations if broker_id not in replicas]
+        replicas += unused[: max(0, (min_factors or {}).get(topic, 0) - len(replicas))]
+    _balance_replicas(plan, locations)
+    _balance_leaders(plan)
+    return {key: replicas for key, replicas in plan.items() if replicas != list(assignment[key])}
+
+
+def _balance_replicas(plan: Mapping[PartitionKey, list[int]], locations: Mapping[int, Location]) -> None:
+    balance = _Balance()
+    for (topic, _), replicas in plan.items():
+        for broker_id in replicas:
+            balance.add(topic, broker_id)
+
+    def moves(topic: str, replicas: list[int]) -> Iterator[tuple[tuple[int, ...], int, int]]:
+        for source in replicas:
+            others = [locations[broker_id] for broker_id in replicas if broker_id != source]
+            zones, nodes = locations[source].overlap(others)
+            for target in locations.keys() - set(replicas):
+                new_zones, new_nodes = locations[target].overlap(others)
+                yield (new_zones - zones, new_nodes - nodes, *balance.cost(topic, source, target)), source, target
+
+    is_balanced = False
+    while not is_balanced:
+        is_balanced = True
+        for (topic, _), replicas in plan.items():
+            best = min(moves(topic, replicas), default=None)
+            if best is not None and best[0] < (0, 0, 0, 0):
+                _, source, target = best
+                replicas[replicas.index(source)] = target
+                balance.move(topic, source, target)
+                is_balanced = False
+
+
+def _balance_leaders(plan: Mapping[PartitionKey, list[int]]) -> None:
+    balance = _Balance()
+    for (topic, _), replicas in plan.items():
+        balance.add(topic, replicas[0])
+    is_balanced = False
+    while not is_balanced:
+        is_balanced = True
+        for (topic, _), replicas in plan.items():
+            cost, leader = min((balance.cost(topic, replicas[0], broker_id), broker_id) for broker_id in replicas)
+            if cost < (0, 0):
+                balance.move(topic, replicas[0], leader)
+                replicas.insert(0, replicas.pop(replicas.index(leader)))
+                is_balanced = False

@@ -1,0 +1,235 @@
+"""`AccessControl`, which finds out who the peer of a connection is, and `Permission`, which declares what an API needs.
+
+A peer presents a token, a user's password through SASL, or a certificate with a user's name. The client token makes it
+the superuser, and so does the lack of any credential if the cluster has no token. Only a user has a `Caller`, and only
+the requests of a `Caller` are checked against the ACLs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+from weakref import WeakValueDictionary
+
+from rayqueue.errors import AuthenticationError, AuthorizationError, BrokerNotAvailable
+from rayqueue.security.acls import canonical_host
+from rayqueue.security.authorizer import Authorizer
+from rayqueue.security.caller import GRANT_ADVICE, Action, Caller, SecurityMetadata
+from rayqueue.security.delegation import find_delegation
+from rayqueue.security.sasl import MECHANISMS, Claim, SaslServer, wrong_credentials
+from rayqueue.security.scram import ScramCredential
+from rayqueue.server.network.audit import AuditEvent, AuditLog
+from rayqueue.server.network.listener import Listener
+from rayqueue.server.network.scheduler import Principal
+
+# After a wrong password, the next login with that user name from that host waits for this long.
+FAILED_LOGIN_DELAY_S = 0.25
+MAX_SASL_BYTES = 4096
+
+
+@dataclass(frozen=True)
+class Permission:
+    """What a user needs for a native API.
+
+    Attributes:
+        needs: Receives a request and the `ClusterState`, and returns actions. The user must be allowed all of them.
+        prepare: Changes a request before its handler receives it.
+        restrict: Receives the caller, the request and the response. Returns the response without the parts that the
+            user may not see. It must not change the response, whose parts may be shared.
+        audit: Describes an administrative change for the audit log, without secrets. It returns None for a request
+            that is not such a change.
+    """
+
+    needs: Callable[[Any, Any], Iterable[Action]]
+    prepare: Callable[[Caller, Any], None] | None = None
+    restrict: Callable[[Caller, Any, Any], Any] | None = None
+    audit: Callable[[Any], str | None] | None = None
+
+
+class Peer(Protocol):
+    """The part of a `ServerConnection` that a login needs."""
+
+    host: str
+    listener: Listener
+
+    @property
+    def address(self) -> str: ...
+
+    def on_close(self, callback: Callable[[], None]) -> None: ...
+
+
+class Login(NamedTuple):
+    """The identity that a peer has proved.
+
+    Attributes:
+        user: The name of the user, or None for the superuser and for a member of the cluster.
+        origin: The IP address of the browser for which the console acts, or None for any other peer.
+    """
+
+    principal: Principal
+    user: str | None = None
+    origin: str | None = None
+
+
+@dataclass(frozen=True)
+class _NoUsers:
+    """The metadata of a server that accepts only tokens."""
+
+    users: Mapping[str, Sequence[ScramCredential]] = field(default_factory=dict)
+    authorizer: Authorizer = field(default_factory=Authorizer)
+
+    def topic_name(self, topic_id: bytes) -> None:
+        return None
+
+    def is_deleted(self, topic_id: bytes) -> bool:
+        return False
+
+
+class AccessControl:
+    """Authenticates the peers of one process. All methods must be called on its event loop.
+
+    Args:
+        client_token: The token of the superuser, or None if a peer without credentials is the superuser.
+        member_token: The token of the cluster's processes.
+        metadata: Returns the current metadata. It raises a retriable error while the process does not have it. Without
+            this function, there are no users.
+
+    Attributes:
+        audit: The audit log of the process.
+    """
+
+    def __init__(
+        self, client_token: str | None, member_token: str, metadata: Callable[[], SecurityMetadata] | None
+    ) -> None:
+        self.metadata = metadata or _NoUsers
+        self.audit = AuditLog()
+        self._client_token = client_token
+        self._member_token = member_token
+        self._attempts: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+        self._hashing = ThreadPoolExecutor(1, "passwords")
+
+    def close(self) -> None:
+        """Ends the thread that hashes passwords."""
+        self._hashing.shutdown(wait=False, cancel_futures=True)
+
+    def log_in_with_token(self, peer: Peer, token: str) -> Login:
+        """Returns the identity that a token proves.
+
+        Raises:
+            AuthenticationError: The token is missing or wrong.
+        """
+        if peer.listener.is_internal and _is_same(token, self._member_token):
+            return Login(Principal.MEMBER)
+        if not self._client_token or _is_same(token, self._client_token):
+            return Login(Principal.CLIENT)
+        self.record_failed_login(peer, None, "The token is missing or wrong.")
+        raise AuthenticationError(
+            "The cluster's token is missing or wrong. Pass token=..., or set RAYQUEUE_TOKEN to the value that "
+            "`rayqueue start` printed. To log in as a user, pass sasl.username and sasl.password."
+        )
+
+    def log_in_with_certificate(self, certificate: Mapping[str, Any] | None) -> Login | None:
+        """Returns the user whose name is the common name of a verified certificate, or None if there is none."""
+        subject = (certificate or {}).get("subject", ())
+        names = [value for part in subject for key, value in part if key == "commonName"]
+        return Login(Principal.CLIENT, names[0]) if len(names) == 1 and names[0] in self.metadata().users else None
+
+    def start_sasl(self, mechanism: str) -> SaslServer:
+        """Starts an exchange. Raises `AuthenticationError` if the mechanism is not supported."""
+        if mechanism not in MECHANISMS:
+            raise AuthenticationError(f"The SASL mechanism must be one of {', '.join(MECHANISMS)}.")
+        return SaslServer(mechanism, self._credentials_of, self._member_token.encode(), secrets.token_hex(16))
+
+    def _credentials_of(self, user: str) -> Sequence[ScramCredential]:
+        return self.metadata().users.get(user, ())
+
+    async def continue_sasl(self, peer: Peer, exchange: SaslServer, message: bytes) -> tuple[bytes, Login | None]:
+        """Handles a message. Returns the response, and the peer's identity if the exchange has ended.
+
+        Raises:
+            AuthenticationError: The login has failed, and the connection must be closed.
+            BrokerNotAvailable: The process does not know the users at the moment, or the peer has disconnected.
+        """
+        user = ""
+        try:
+            if len(message) > MAX_SASL_BYTES:
+                raise AuthenticationError(f"A SASL message can have at most {MAX_SASL_BYTES} bytes.")
+            claim = exchange.step(message)
+            if not isinstance(claim, Claim):
+                return claim, None
+            user = claim.user
+            if claim.password is not None and (login := self._find_token_login(peer, user, claim.password)):
+                return b"", login
+            attempt = asyncio.get_running_loop().create_task(self._verify(peer.host, claim))
+            peer.on_close(partial(_cancel, attempt))
+            await asyncio.wait([attempt])
+            if attempt.cancelled():
+                raise BrokerNotAvailable("The client has disconnected.")
+            return attempt.result(), Login(Principal.CLIENT, user)
+        except AuthenticationError:
+            self.record_failed_login(peer, user, "The SASL exchange has failed.")
+            raise
+
+    def _find_token_login(self, peer: Peer, user: str, password: str) -> Login | None:
+        """Returns the identity of a PLAIN login that does not depend on a user's password, or None."""
+        delegation = find_delegation(user, password, self._member_token, time.time())
+        if delegation is not None and peer.listener.is_internal:
+            return Login(Principal.CLIENT, delegation.user, delegation.host)
+        if _is_same(password, self._client_token) if self._client_token else user not in self.metadata().users:
+            return Login(Principal.CLIENT)
+        return None
+
+    async def _verify(self, host: str, claim: Claim) -> bytes:
+        async with self.login_turn(host, claim.user):
+            if claim.password is None:
+                return claim.verify()
+            return await asyncio.get_running_loop().run_in_executor(self._hashing, claim.verify)
+
+    @asynccontextmanager
+    async def login_turn(self, host: str, user: str) -> AsyncIterator[None]:
+        """Runs the logins with one name from one host in turn, so that more connections do not guess faster.
+
+        An exception in the block delays the next turn.
+        """
+        turn = self._attempts.setdefault((host, user), asyncio.Lock())
+        await turn.acquire()
+        try:
+            yield
+        except BaseException:  # A peer must not get its next turn earlier by disconnecting.
+            asyncio.get_running_loop().call_later(FAILED_LOGIN_DELAY_S, turn.release)
+            raise
+        turn.release()
+
+    def record_failed_login(self, peer: Peer, user: str | None, reason: str) -> None:
+        """Adds an entry to the audit log. `user` is the name that the peer gave, or None if it gave a token."""
+        self.audit.record(AuditEvent.FAILED_LOGIN, user, peer.address, reason)
+
+    def create_caller(self, user: str, host: str, address: str) -> Caller:
+        """Returns the caller for a user who has logged in. `host` is for the ACLs, and `address` for the audit log.
+
+        Raises:
+            AuthenticationError: The user has been deleted in the meantime.
+        """
+        if user not in self.metadata().users:
+            raise wrong_credentials()
+
+        def record_denial(error: AuthorizationError) -> None:
+            self.audit.record(AuditEvent.DENIED, user, address, str(error).removesuffix(f" {GRANT_ADVICE}"))
+
+        return Caller(user, canonical_host(host), self.metadata, record_denial)
+
+
+def _is_same(given: str, secret: str) -> bool:
+    return hmac.compare_digest(given.encode(), secret.encode())
+
+
+def _cancel(task: asyncio.Task[Any]) -> None:
+    task.cancel()

@@ -1,0 +1,86 @@
+"""The process of a `SchemaChecker`. Its argument is the CPU time for one check, in seconds."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import resource
+import signal
+import sys
+import warnings
+
+import msgspec
+
+from rayqueue.errors import InvalidSchema
+from rayqueue.schema_registry.checks import MAX_PROBLEM_CHARACTERS, MAX_PROBLEMS, ParsedSchema
+from rayqueue.schema_registry.subjects import resolve
+from rayqueue.server.schema_registry.checker import (
+    MAX_MEMORY_BYTES,
+    NEW_SCHEMA_ID,
+    CheckRequest,
+    CheckResult,
+    read_message,
+    write_message,
+)
+
+NICENESS = 10
+MAX_ERROR_CHARACTERS = 2_000
+
+
+def check(request: CheckRequest) -> CheckResult:
+    """Returns the result of a request. A schema on which a library fails is invalid or incompatible."""
+    schemas = resolve(request.schemas)
+    try:
+        parsed = ParsedSchema(schemas[NEW_SCHEMA_ID])
+        if request.checks_defaults:
+            parsed.check_defaults()
+        text, descriptor, normal_form = parsed.forms()
+        result = CheckResult(_encodable(text), descriptor, hashlib.sha256(normal_form.encode()).digest())
+    except InvalidSchema as error:
+        return CheckResult(error=_encodable(str(error)[:MAX_ERROR_CHARACTERS]))
+    except Exception as error:  # The libraries raise many types for input that they do not expect.
+        return CheckResult(error=f"The schema cannot be parsed: {_describe(error)}")
+    for version, schema_id in reversed(request.versions):
+        try:
+            problems = parsed.find_problems(request.level, version, ParsedSchema(schemas[schema_id]))
+        except Exception as error:
+            problems = [f"The registry cannot check the schema against version {version}: {_describe(error)}"]
+        result.problems += map(_encodable, problems)
+        if len(result.problems) >= MAX_PROBLEMS:
+            break
+    return result
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, RecursionError | MemoryError):
+        return "It is too large or too deeply nested, or it has a circular definition."
+    return _encodable(repr(error)[:MAX_PROBLEM_CHARACTERS])
+
+
+def _encodable(text: str) -> str:
+    """Replaces the lone surrogates that an escape sequence in a JSON string can produce."""
+    return text.encode(errors="replace").decode()
+
+
+def _limit_process() -> None:
+    os.nice(NICENESS)
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    _, hard = resource.getrlimit(resource.RLIMIT_DATA)
+    # macOS does not enforce a limit on data, and rejects one that is below its address space.
+    if sys.platform == "linux" and (hard == resource.RLIM_INFINITY or hard > MAX_MEMORY_BYTES):
+        resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
+    for number in (signal.SIGPROF, signal.SIGCHLD):  # The broker may ignore them, which a process inherits.
+        signal.signal(number, signal.SIG_DFL)
+
+
+def main() -> None:
+    """Serves requests until the broker closes the pipe. The timer's signal ends the process."""
+    _limit_process()
+    warnings.simplefilter("ignore")  # A schema must not write to the broker's log.
+    while (data := read_message(sys.stdin.buffer)) is not None:
+        signal.setitimer(signal.ITIMER_PROF, float(sys.argv[1]))
+        write_message(sys.stdout.buffer, check(msgspec.msgpack.decode(data, type=CheckRequest)))
+
+
+if __name__ == "__main__":
+    main()
