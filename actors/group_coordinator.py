@@ -36,7 +36,7 @@ from rayqueue.server.coordinator_runtime.log import max_write_bytes
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Shard
 from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, Request
 from rayqueue.server.groups import coordinator as groups
-from rayqueue.server.groups.assignors import TopicMetadata, Topics
+from rayqueue.server.groups.assignors import SubscribedTopic, Topics
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
 from rayqueue.server.network.server import MAX_FORWARDED_WAIT_S, ServerConnection
 from rayqueue.server.options import BrokerOptions
@@ -204,7 +204,7 @@ class GroupCoordinator(BrokerActor):
         for topic_id in touched:
             if (topic := state.topics_by_id.get(topic_id)) is not None:
                 replicas = tuple(tuple(partition.replicas) for partition in topic.partitions)
-                topics[topic.name] = TopicMetadata(topic_id, replicas)
+                topics[topic.name] = SubscribedTopic(topic_id, replicas)
         return self._topics if topics == self._topics else topics
 
     # Requests

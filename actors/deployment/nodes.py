@@ -32,7 +32,7 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.ray_api.ray_client import HEAD_RESOURCE
-from rayqueue.server.controller.planner import Node, eligible_nodes, least_loaded
+from rayqueue.server.controller.planner import RayNode, eligible_nodes, least_loaded
 from rayqueue.server.options import MetadataReplica, external_options
 
 log = logging.getLogger("rayqueue.cluster")
@@ -44,7 +44,7 @@ ACCELERATOR_LABEL = "ray.io/accelerator-type"
 
 
 @dataclass(frozen=True)
-class NodeReport(Node):
+class NodeReport(RayNode):
     """A node, and the result of probing it. A node that has not been probed is not usable and has no error.
 
     Attributes:

@@ -25,7 +25,7 @@ PROGRESS_INTERVAL_S = 10.0
 MAX_LISTED_PROBLEMS = 5
 
 
-class Problem(NamedTuple):
+class Obstacle(NamedTuple):
     """A reason not to stop another broker or coordinator.
 
     Attributes:
@@ -120,31 +120,31 @@ def member_of(actor: str) -> str:
     return "/".join(actor.split("/")[:2])
 
 
-def problems(cluster: ClusterOverview) -> Iterator[Problem]:
+def problems(cluster: ClusterOverview) -> Iterator[Obstacle]:
     """Yields a problem for each actor that is not ready and for each replica that is not in sync."""
     name = cluster.options.name
     for broker in cluster.metadata.brokers:
         if not broker.alive:
-            yield Problem(broker_name(name, broker.broker_id), f"broker {broker.broker_id} is down")
+            yield Obstacle(broker_name(name, broker.broker_id), f"broker {broker.broker_id} is down")
     for actor, reason in cluster.missing.items():
-        yield Problem(member_of(actor), f"{actor} {reason}")
+        yield Obstacle(member_of(actor), f"{actor} {reason}")
     # While one voter is missing, stopping another one could cost the majority.
     for peer in cluster.quorum.peers:
         if peer.voter in cluster.quorum.membership.voters and (peer.idle_ms >= UNRESPONSIVE_MS or not peer.caught_up):
             number, is_down = peer.voter.coordinator_id, peer.idle_ms >= UNRESPONSIVE_MS
             description = f"coordinator {number} {'is not responding' if is_down else 'is catching up'}"
-            yield Problem(coordinator_name(name, number), description, is_down)
+            yield Obstacle(coordinator_name(name, number), description, is_down)
     for topic in cluster.metadata.topics:
         for partition in topic.partitions:
             for number in sorted(set(partition.replicas) - {*partition.adding, *partition.isr}):
                 description = f"{topic.name}-{partition.partition} is not in sync on broker {number}"
-                yield Problem(broker_name(name, number), description, is_down=False)
+                yield Obstacle(broker_name(name, number), description, is_down=False)
 
 
-def not_restarted(member: str, before: ClusterOverview, now: ClusterOverview) -> Iterator[Problem]:
+def not_restarted(member: str, before: ClusterOverview, now: ClusterOverview) -> Iterator[Obstacle]:
     """Yields a problem while a broker or coordinator is still registered with the process that it had before."""
     if member in _incarnations(now) and _incarnations(now)[member] == _incarnations(before).get(member):
-        yield Problem(member, f"{member} has not registered again yet")
+        yield Obstacle(member, f"{member} has not registered again yet")
 
 
 def _incarnations(cluster: ClusterOverview) -> dict[str, str]:
@@ -156,7 +156,7 @@ def _incarnations(cluster: ClusterOverview) -> dict[str, str]:
 def wait_until(
     name: str,
     timeout_s: float,
-    find_problems: Callable[[ClusterOverview], Iterable[Problem]] = problems,
+    find_problems: Callable[[ClusterOverview], Iterable[Obstacle]] = problems,
     check: Callable[[], None] = lambda: None,
 ) -> ClusterOverview:
     """Waits until the cluster has an active coordinator and no problems, and returns its overview.

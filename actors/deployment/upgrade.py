@@ -19,7 +19,7 @@ from typing import Any
 from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.actors.deployment import lifecycle, nodes, ray_actors, rolling
 from rayqueue.actors.deployment.jobs import in_clean_job
-from rayqueue.actors.deployment.rolling import Problem, member_of
+from rayqueue.actors.deployment.rolling import Obstacle, member_of
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RayQueueError, StorageError
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors
@@ -120,11 +120,11 @@ class _Upgrade:
         (member,) = down
         return member if self._node_ids(cluster).get(member) in self._nodes else None
 
-    def _obstacles(self, cluster: ClusterOverview) -> list[Problem]:
+    def _obstacles(self, cluster: ClusterOverview) -> list[Obstacle]:
         down = self._replaceable_down_member(cluster)
         return [problem for problem in rolling.problems(cluster) if problem.member != down]
 
-    def _problems(self, cluster: ClusterOverview) -> list[Problem]:
+    def _problems(self, cluster: ClusterOverview) -> list[Obstacle]:
         return [problem for problem in rolling.problems(cluster) if problem.member != self._down]
 
     def _plan(self, cluster: ClusterOverview) -> list[str]:
@@ -217,7 +217,7 @@ class _Upgrade:
                 return
         log.warning("%s is not running. Run 'rayqueue start' with the previous release.", member)
 
-    def _not_started(self, member: str, before: ClusterOverview, now: ClusterOverview) -> Iterator[Problem]:
+    def _not_started(self, member: str, before: ClusterOverview, now: ClusterOverview) -> Iterator[Obstacle]:
         yield from rolling.not_restarted(member, before, now)
         yield from (problem for problem in rolling.problems(now) if problem.member == member and problem.is_down)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 from benchmarks import host
 from benchmarks.nodes import Node
 from benchmarks.systems.kafka_clients import KafkaClients
-from rayqueue.cli.perf.clients import Reader, Writer
+from rayqueue.cli.perf.clients import PerfConsumer, PerfProducer
 
 if TYPE_CHECKING:
     import ray.data
@@ -55,9 +55,9 @@ class Clients(Protocol):
     Writers are idempotent and use `acks=all`. Readers start at the end of the topic and belong to no group.
     """
 
-    def writer(self, topic: str, settings: Settings) -> AbstractContextManager[Writer]: ...
+    def writer(self, topic: str, settings: Settings) -> AbstractContextManager[PerfProducer]: ...
 
-    def reader(self, topic: str, settings: Settings) -> AbstractContextManager[Reader]: ...
+    def reader(self, topic: str, settings: Settings) -> AbstractContextManager[PerfConsumer]: ...
 
 
 class System(ABC):

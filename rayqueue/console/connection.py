@@ -17,7 +17,7 @@ from rayqueue.net.connection import receive_buffer
 from rayqueue.server.network.admission import UnauthenticatedConnections
 from rayqueue.server.network.listener import Listener
 from rayqueue.server.network.memory import Charges, MemoryAccount
-from rayqueue.server.network.scheduler import FairScheduler, Principal, Share
+from rayqueue.server.network.scheduler import CpuShare, FairScheduler, Principal
 from rayqueue.server.network.stream import ScheduledStream, TlsStream
 
 # The cursor of a page of messages has an entry for each partition.
@@ -47,17 +47,17 @@ class HttpConnections:
 
     def new_protocol(self) -> asyncio.BaseProtocol:
         """Returns the protocol for an accepted socket."""
-        connection = HttpConnection(self, self._server())
+        connection = ConsoleConnection(self, self._server())
         if self._listener.tls is None:
             return ScheduledStream(connection, self.scheduler, connection.share)
         return TlsStream(connection, self.scheduler, connection.share, self._listener.tls)
 
 
-class HttpConnection(asyncio.BufferedProtocol):
+class ConsoleConnection(asyncio.BufferedProtocol):
     """Counts the bytes and the requests of one connection, and passes them to aiohttp's protocol."""
 
     def __init__(self, connections: HttpConnections, http: asyncio.Protocol) -> None:
-        self.share = Share()
+        self.share = CpuShare()
         self._connections = connections
         self._http = http
         self._charges = Charges(connections.memory, self)
@@ -144,7 +144,7 @@ class HttpConnection(asyncio.BufferedProtocol):
 
 @web.middleware
 async def overload_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Passes every request to its `HttpConnection`."""
+    """Passes every request to its `ConsoleConnection`."""
     if request.transport is None:
         raise ConnectionError("The client has disconnected.")
-    return await cast(HttpConnection, request.transport.get_protocol()).handle(request, handler)
+    return await cast(ConsoleConnection, request.transport.get_protocol()).handle(request, handler)

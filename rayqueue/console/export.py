@@ -13,7 +13,7 @@ import pyarrow as pa
 from aiohttp import web
 
 from rayqueue.console.http import read_query, write
-from rayqueue.console.reader import Selection, TopicReader
+from rayqueue.console.reader import RecordSelection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import StorageLayout, small_slices
 from rayqueue.console.visitor import VISITOR, on_topic, requires
@@ -29,7 +29,7 @@ _UNTYPED_CSV_COLUMNS = ["partition", "offset", "timestamp", "key", "value", "hea
 routes = web.RouteTableDef()
 
 
-class ExportRequest(Selection):
+class ExportRequest(RecordSelection):
     """The query parameters of an export."""
 
     format: Literal["parquet", "csv", "jsonl"] = "parquet"

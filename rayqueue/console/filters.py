@@ -52,7 +52,7 @@ _NUMBER = re.compile(r"-?\d+(\.\d+)?(e[-+]?\d+)?", re.IGNORECASE | re.ASCII)
 _SHORT_JSON_ESCAPES = dict(zip('"\\/\b\f\n\r\t', '"\\/bfnrt', strict=True))
 
 
-class Condition(msgspec.Struct, forbid_unknown_fields=True):
+class FilterCondition(msgspec.Struct, forbid_unknown_fields=True):
     """One condition of a filter. A null satisfies only the operator "null".
 
     Attributes:
@@ -75,7 +75,7 @@ class RecordFilter:
 
     Args:
         layout: The topic's columns.
-        text: A JSON list of `Condition`, or "" for none.
+        text: A JSON list of `FilterCondition`, or "" for none.
 
     Raises:
         ConfigError: A condition is invalid, or does not apply to the topic.
@@ -83,7 +83,7 @@ class RecordFilter:
 
     def __init__(self, layout: StorageLayout, text: str) -> None:
         try:
-            conditions = msgspec.json.decode(text or "[]", type=list[Condition])
+            conditions = msgspec.json.decode(text or "[]", type=list[FilterCondition])
         except (msgspec.DecodeError, UnicodeError) as error:
             raise ConfigError(f"The filter is not valid: {error}") from error
         if len(conditions) > MAX_CONDITIONS:
@@ -110,7 +110,7 @@ class RecordFilter:
         return batch
 
 
-def _compile(layout: StorageLayout, condition: Condition) -> BatchTest:
+def _compile(layout: StorageLayout, condition: FilterCondition) -> BatchTest:
     field, names = condition.field, layout.metadata_columns
     if field == "value" and layout.typed and condition.op in ("null", "not_null"):
         return lambda batch: _to_mask(batch.column(names.tombstone)) == (condition.op == "null")
@@ -133,7 +133,7 @@ def _compile(layout: StorageLayout, condition: Condition) -> BatchTest:
     )
 
 
-def _search(layout: StorageLayout, condition: Condition) -> BatchTest:
+def _search(layout: StorageLayout, condition: FilterCondition) -> BatchTest:
     """Returns a test for the text of any part of the value or, for the field "text", of the whole record."""
     if condition.op not in ("contains", "regex", "="):
         raise ConfigError(f"A search in all columns supports contains, regex and =, not {condition.op}.")
@@ -152,7 +152,7 @@ def _search(layout: StorageLayout, condition: Condition) -> BatchTest:
     return lambda batch: _any([test_column(batch, name) for name in columns], batch.num_rows)
 
 
-def _column_test(layout: StorageLayout, name: str, condition: Condition) -> BatchTest:
+def _column_test(layout: StorageLayout, name: str, condition: FilterCondition) -> BatchTest:
     columns = list(layout.declared.values())
     found = _find_field(columns, name) or _find_field(columns, _current_path(layout.schema.root, name))
     if found is None:
@@ -187,7 +187,7 @@ def _find_field(fields: list[ColumnType], name: str) -> tuple[list[int], ColumnT
     return None
 
 
-def _header_test(column: str, condition: Condition) -> BatchTest:
+def _header_test(column: str, condition: FilterCondition) -> BatchTest:
     """Returns a test for any header with the name, or for any header at all if the name is empty."""
     # A record satisfies "null" if it has no such header with a value.
     is_negated = condition.op == "null"
@@ -206,7 +206,7 @@ def _header_test(column: str, condition: Condition) -> BatchTest:
     return test
 
 
-def _value_test(column: ColumnType, condition: Condition) -> ArrayTest:
+def _value_test(column: ColumnType, condition: FilterCondition) -> ArrayTest:
     if condition.op in ("null", "not_null"):
         is_negated = condition.op == "null"
         return lambda array: _to_mask(array.is_valid()) != is_negated
@@ -241,7 +241,7 @@ def _parse_value(column: ColumnType, text: str) -> pa.Scalar:
     raise ConfigError(f"The filter has an invalid value. {errors[1] if errors[1].path else errors[0]}")
 
 
-def _text_test(condition: Condition) -> LeafTest:
+def _text_test(condition: FilterCondition) -> LeafTest:
     """Returns a test of the text of an array without children."""
     op, pattern = condition.op, condition.value
     # Searching without regard to case takes several times as long, so it is only done if there are letters.

@@ -21,7 +21,7 @@ from rayqueue import aio
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.http import json_response, read_body, read_query, send_events
-from rayqueue.console.reader import NonNegative, Selection, TopicReader
+from rayqueue.console.reader import NonNegative, RecordSelection, TopicReader
 from rayqueue.console.reader_threads import READERS, ReaderThreads
 from rayqueue.console.records import TIMESTAMP, StorageLayout
 from rayqueue.console.visitor import VISITOR, on_topic, requires
@@ -65,7 +65,7 @@ def setup(app: web.Application) -> None:
 # Browsing
 
 
-class PageRequest(Selection):
+class PageRequest(RecordSelection):
     """The query parameters for one page.
 
     Attributes:
@@ -215,10 +215,12 @@ async def get_record(request: web.Request) -> web.Response:
     """Returns one record without truncating it."""
     topic = request.match_info["topic"]
     partition, offset = int(request.match_info["partition"]), int(request.match_info["offset"])
-    value_format = read_query(request, Selection).value_format
+    value_format = read_query(request, RecordSelection).value_format
 
     def read(reader: TopicReader) -> Generator[web.Response]:
-        layout, offsets, _ = reader.select(topic, Selection(partition, offset, offset + 1, value_format=value_format))
+        layout, offsets, _ = reader.select(
+            topic, RecordSelection(partition, offset, offset + 1, value_format=value_format)
+        )
         for batch in list(reader.batches(offsets)):
             yield json_response(layout.records(batch, whole=True)[0])
 
@@ -240,12 +242,12 @@ async def tail(request: web.Request) -> web.StreamResponse:
     """
 
     def events(reader: TopicReader) -> Generator[Event]:
-        yield from _tail_events(reader, request.match_info["topic"], read_query(request, Selection))
+        yield from _tail_events(reader, request.match_info["topic"], read_query(request, RecordSelection))
 
     return await send_events(request, request.app[READERS].run(VISITOR.get(), events, is_endless=True))
 
 
-def _tail_events(reader: TopicReader, topic: str, selection: Selection) -> Generator[Event]:
+def _tail_events(reader: TopicReader, topic: str, selection: RecordSelection) -> Generator[Event]:
     layout = reader.follow(topic, selection)
     record_filter = RecordFilter(layout, selection.filter)
     yield "start", {**layout.describe(), "total": 0}

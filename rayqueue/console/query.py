@@ -18,7 +18,7 @@ from aiohttp import web
 
 from rayqueue.console.http import json_response, read_body, read_query
 from rayqueue.console.query_worker import MAX_ROWS, QueryFailure, QueryRequest
-from rayqueue.console.reader import Selection
+from rayqueue.console.reader import RecordSelection
 from rayqueue.console.security import not_a_write
 from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.errors import BrokerNotAvailable, ConfigError, from_code
@@ -81,7 +81,7 @@ async def run_query(request: web.Request) -> web.Response:
     """Runs one SELECT statement on the selected records. The process is killed if the client disconnects."""
     if problem := _duckdb_problem():
         raise web.HTTPNotImplemented(text=problem)
-    sql, selection = (await read_body(request, _Statement)).sql, read_query(request, Selection)
+    sql, selection = (await read_body(request, _Statement)).sql, read_query(request, RecordSelection)
     visitor, slots = VISITOR.get(), request.app[_SLOTS]
     query = QueryRequest(visitor.client_settings(), request.match_info["topic"], selection, sql, TIMEOUT_S)
     await slots.wait(visitor.user, SLOT_WAIT_S)

@@ -22,7 +22,7 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.client.conversion.decoding import to_storage
-from rayqueue.console.reader import Selection, TopicReader
+from rayqueue.console.reader import RecordSelection, TopicReader
 from rayqueue.console.records import preview_cell, small_slices
 from rayqueue.console.sql_table import SqlTable, quote
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
@@ -53,7 +53,7 @@ class QueryRequest(msgspec.Struct):
 
     settings: dict[str, Any]
     topic: str
-    selection: Selection
+    selection: RecordSelection
     sql: str
     timeout_s: float
 

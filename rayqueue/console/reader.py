@@ -31,7 +31,7 @@ LOOKUP_TIMEOUT_S = 10.0
 _REMEMBERED_LAYOUTS = 16
 
 
-class Selection(msgspec.Struct):
+class RecordSelection(msgspec.Struct):
     """The query parameters that select records. Each end is exclusive, and the offsets apply to every partition.
 
     Attributes:
@@ -80,7 +80,7 @@ class TopicReader(RangeReader):
                 return layout
         raise UnknownSchemaVersion("The topic's schema changes too quickly to show its records. Retry later.")
 
-    def select(self, topic: str, selection: Selection) -> tuple[StorageLayout, TopicRange, RecordFilter]:
+    def select(self, topic: str, selection: RecordSelection) -> tuple[StorageLayout, TopicRange, RecordFilter]:
         """Returns the topic's columns, the selected offsets that exist now, and the filter.
 
         The range keeps these columns, even if the schema changes while it is read.
@@ -108,7 +108,7 @@ class TopicReader(RangeReader):
             layout = cast(StorageLayout, self.find_columns(info, offsets).layout)
         return layout, offsets, RecordFilter(layout, selection.filter)
 
-    def follow(self, topic: str, selection: Selection) -> StorageLayout:
+    def follow(self, topic: str, selection: RecordSelection) -> StorageLayout:
         """Assigns the selected partitions at their ends, and returns the columns. Later records can change them."""
         partitions, info = self._look_up(topic, selection.partition)
         ends = dict(zip(partitions, self.offsets_at(topic, partitions, LATEST_TIMESTAMP), strict=True))
@@ -122,7 +122,7 @@ class TopicReader(RangeReader):
         self.assign([TopicPartition(topic, partition, end) for partition, end in ends.items()])
         return layout
 
-    def _start_decoding(self, info: TopicInfo, selection: Selection) -> bool:
+    def _start_decoding(self, info: TopicInfo, selection: RecordSelection) -> bool:
         """Returns whether the values are to be decoded. Those that are undecodable are then rescued."""
         if (value_format := self._value_format(info, selection)) is not None:
             self._core.fetcher.decode_values(replace(self._config, value_format=value_format, on_bad_value="rescue"))
@@ -135,7 +135,7 @@ class TopicReader(RangeReader):
             return {}
         return {name: getattr(decoders.config, name) for name in ("value_format", "value_schema", "on_bad_value")}
 
-    def _value_format(self, info: TopicInfo, selection: Selection) -> str | None:
+    def _value_format(self, info: TopicInfo, selection: RecordSelection) -> str | None:
         if info.typed or selection.value_format == "bytes":
             return None
         if selection.value_format != "auto":

@@ -16,7 +16,7 @@ from rayqueue.client.admin.schema_changes import SchemaEdit, plan_changes
 from rayqueue.client.conversion.schema_inference import propose_fields
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response
-from rayqueue.console.reader import Selection, TopicReader
+from rayqueue.console.reader import RecordSelection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import PREVIEW_BYTES, StorageLayout, describe_bytes, small_slices
 from rayqueue.console.visitor import VISITOR, on_topic, requires
@@ -57,7 +57,7 @@ async def describe_rescued(request: web.Request) -> web.Response:
         raise SchemaMismatch(f"Topic {name!r} is untyped, so it has no rescued records.")
 
     def scan(reader: TopicReader) -> Generator[web.Response]:
-        layout, offsets, _ = reader.select(name, Selection(value_format="bytes"))
+        layout, offsets, _ = reader.select(name, RecordSelection(value_format="bytes"))
         summary = RescuedSummary()
         for batch in _scan(reader, layout, offsets):
             summary.add(batch)

@@ -29,11 +29,11 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-import rayqueue
+from rayqueue._internal.version import __version__
 from rayqueue.config.broker import ip_networks
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import json_response, read_body
-from rayqueue.console.sessions import Session, UserSessions
+from rayqueue.console.sessions import LoginSession, UserSessions
 from rayqueue.console.visitor import VISITOR, Needs, Visitor, needs_of, public, requires
 from rayqueue.errors import AuthenticationError, AuthorizationError
 from rayqueue.metadata.records import Record
@@ -120,7 +120,7 @@ class Authenticator:
         expiry = cookie.partition(".")[0]
         return expiry.isascii() and _equal(cookie, self._session(expiry)) and time.time() < int(expiry)
 
-    def user_session(self, request: web.Request) -> Session | None:
+    def user_session(self, request: web.Request) -> LoginSession | None:
         """Returns the session of a request's user, or None. The Bearer token takes precedence over a cookie."""
         return None if self.has_bearer_token(request) else self.sessions.find(request.cookies.get(self.cookie_name, ""))
 
@@ -134,7 +134,9 @@ class Authenticator:
         for watcher in list(self.watchers):
             watcher()
 
-    def set_cookie(self, request: web.Request, response: web.StreamResponse, session: Session | None = None) -> None:
+    def set_cookie(
+        self, request: web.Request, response: web.StreamResponse, session: LoginSession | None = None
+    ) -> None:
         """Sets the cookie for the session of a user, or else for the superuser."""
         is_https = request.secure or request.headers.get("X-Forwarded-Proto") == "https"
         value = session.key if session else self._session(str(int(time.time()) + SESSION_LIFETIME_S))
@@ -211,7 +213,7 @@ async def _protect(request: web.Request, handler: Handler) -> web.StreamResponse
 
 
 async def _serve_visitor(
-    request: web.Request, handler: Handler, session: Session | None, needs: Sequence[Needs], is_write: bool
+    request: web.Request, handler: Handler, session: LoginSession | None, needs: Sequence[Needs], is_write: bool
 ) -> web.StreamResponse:
     VISITOR.set(visitor := _visitor(request, session))
     try:
@@ -256,7 +258,7 @@ async def _serve_until_revoked(
         watchers.discard(watch)
 
 
-def _visitor(request: web.Request, session: Session | None) -> Visitor:
+def _visitor(request: web.Request, session: LoginSession | None) -> Visitor:
     return Visitor(request.app[CONTEXT], None if session is None else session.user, _browser_host(request))
 
 
@@ -367,7 +369,7 @@ async def describe_session(request: web.Request) -> web.Response:
             "read_only": options.config.console_read_only,
             "cluster": options.name,
             "cluster_id": options.cluster_id,
-            "version": rayqueue.__version__,
+            "version": __version__,
         }
     return json_response(result)
 

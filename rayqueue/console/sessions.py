@@ -29,7 +29,7 @@ LOGIN_TIMEOUT_S = 5.0
 
 
 @dataclass(frozen=True)
-class Session:
+class LoginSession:
     """The login of a user. `key` is the value of the cookie, and `expiry_s` is a time of the monotonic clock."""
 
     key: str
@@ -42,17 +42,17 @@ class UserSessions:
 
     def __init__(self, context: ConsoleContext) -> None:
         self._context = context
-        self._by_key: dict[str, Session] = {}
-        self._by_user: defaultdict[str, list[Session]] = defaultdict(list)  # The oldest is first.
+        self._by_key: dict[str, LoginSession] = {}
+        self._by_user: defaultdict[str, list[LoginSession]] = defaultdict(list)  # The oldest is first.
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_LOGINS)
         self._user_changes = 0
 
-    def find(self, key: str) -> Session | None:
+    def find(self, key: str) -> LoginSession | None:
         """Returns the session that has a key, unless it has ended or expired."""
         session = self._by_key.get(key)
         return session if session is not None and time.monotonic() < session.expiry_s else None
 
-    async def start(self, user: str, password: str, lifetime_s: float) -> Session:
+    async def start(self, user: str, password: str, lifetime_s: float) -> LoginSession:
         """Verifies a password and returns a new session.
 
         Raises:
@@ -67,7 +67,7 @@ class UserSessions:
                     await self._verify(user, password)
         except TimeoutError:
             raise BrokerNotAvailable("No broker has verified the password in time. Retry later.") from None
-        session = Session(secrets.token_urlsafe(32), user, time.monotonic() + lifetime_s)
+        session = LoginSession(secrets.token_urlsafe(32), user, time.monotonic() + lifetime_s)
         self._by_key[session.key] = session
         self._by_user[user].append(session)
         if len(self._by_user[user]) > MAX_SESSIONS_PER_USER:
@@ -88,7 +88,7 @@ class UserSessions:
         if user not in context.state.users:  # Without a token, a broker accepts an unknown name as the superuser.
             raise wrong_credentials()
 
-    def end(self, session: Session) -> None:
+    def end(self, session: LoginSession) -> None:
         """Ends a session that `find` has just returned."""
         del self._by_key[session.key]
         self._by_user[session.user].remove(session)

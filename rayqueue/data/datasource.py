@@ -51,7 +51,6 @@ from rayqueue.data.topic_range import (
     Slice,
     TopicRange,
     ValueFormat,
-    Watermarks,
     check_available,
     measure,
     resolve_range,
@@ -64,6 +63,7 @@ from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
 from rayqueue.ray_api.ray_client import HEAD_RESOURCE, uses_ray_client
+from rayqueue.types import Watermarks
 
 log = logging.getLogger("rayqueue.data")
 

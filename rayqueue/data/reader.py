@@ -29,7 +29,7 @@ from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.consumer import Consumer
 from rayqueue.data.history import HistoryReader
-from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, Watermarks, check_available, check_topic_id
+from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, check_available, check_topic_id
 from rayqueue.errors import (
     OffsetOutOfRange,
     RayQueueError,
@@ -41,7 +41,7 @@ from rayqueue.errors import (
 from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.protocol.controller import RemotePointer, TopicInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP
-from rayqueue.types import TopicPartition
+from rayqueue.types import TopicPartition, Watermarks
 
 if TYPE_CHECKING:
     from rayqueue.client.decoding.decoder import TopicDecoder, ValueDecoders

@@ -31,7 +31,7 @@ from rayqueue.protocol.replica import (
     MeasureResult,
     RangeQuery,
 )
-from rayqueue.types import TopicPartition
+from rayqueue.types import TopicPartition, Watermarks
 
 log = logging.getLogger("rayqueue.data")
 
@@ -466,13 +466,6 @@ def find_gaps(client: MetadataClient, info: TopicInfo, offsets: TopicRange, read
 
 
 # Missing records
-
-
-class Watermarks(NamedTuple):
-    """The first offset of a partition, and the offset after its last readable record."""
-
-    low: int
-    high: int
 
 
 async def fetch_watermarks(

@@ -78,7 +78,7 @@ class FinishRemoteDeletionRequest(ApiMessage):
     uri: str
 
 
-class RestoredPartition(ApiMessage):
+class RestoredPointer(ApiMessage):
     """The pointer of a restored partition, and a leader epoch above all that the store has seen."""
 
     pointer: RemotePointer
@@ -100,7 +100,7 @@ class AttachTopicRequest(ApiMessage):
     replication_factor: int
     uri: str
     generation: int
-    partitions: list[RestoredPartition]
+    partitions: list[RestoredPointer]
     validate_only: bool = False
 
 

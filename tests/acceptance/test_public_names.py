@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import subprocess
 import sys
@@ -42,6 +43,34 @@ def test_special_offsets_have_kafkas_values():
 
 def test_all_errors_share_a_base_class():
     assert all(issubclass(getattr(rayqueue.errors, name), rayqueue.RayQueueError) for name in dir(rayqueue.errors))
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [("rayqueue.registry.schemas", "ResolvedSchema"), ("rayqueue.server.coordination.recovery", "QuorumRecovery")],
+)
+def test_path_in_the_reference_of_release_0_2_can_be_imported(module, name):
+    assert getattr(importlib.import_module(module), name).__name__ == name
+
+
+def test_clients_with_an_address_import_neither_the_server_nor_the_actors(cluster):
+    program = f"""if True:
+        import sys, rayqueue
+        address = {{"bootstrap_servers": {cluster.bootstrap_servers!r}}}
+        queue = rayqueue.Queue(name="imports", **address)  # This also imports Ray.
+        queue.put(1)
+        assert queue.get(timeout=30) == 1
+        with rayqueue.AdminClient(**address) as admin:
+            admin.create_topic("imports-topic")
+        with rayqueue.Producer(**address) as producer:
+            producer.produce("imports-topic", b"value").result()
+        with rayqueue.Consumer("imports-topic", group_id="g", auto_offset_reset="earliest", **address) as consumer:
+            assert consumer.poll(30).value == b"value"
+        print(*sys.modules)
+    """
+    result = run_python(program)
+    assert result.returncode == 0, result.stderr
+    assert [name for name in result.stdout.split() if name.startswith(("rayqueue.server", "rayqueue.actors"))] == []
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ import pytest
 
 import rayqueue
 from rayqueue.console import query, query_worker
-from rayqueue.console.reader import Selection
+from rayqueue.console.reader import RecordSelection
 from rayqueue.errors import ConfigError
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api, Response
@@ -45,7 +45,7 @@ def post(cluster: InProcessCluster, sql: str, **selection: Any) -> Response:
 def run(cluster: InProcessCluster, sql: str, topic: str = "sales") -> dict[str, Any]:
     """Runs a query in this process, which is faster and lacks the protection of the process limits."""
     settings = {"bootstrap.servers": cluster.bootstrap_servers, "token": "secret"}
-    return query_worker.run(query_worker.QueryRequest(settings, topic, Selection(), sql, 30))
+    return query_worker.run(query_worker.QueryRequest(settings, topic, RecordSelection(), sql, 30))
 
 
 def workers() -> list[psutil.Process]:

@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from rayqueue.console import query_worker, rescued
-from rayqueue.console.reader import Selection
+from rayqueue.console.reader import RecordSelection
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import Env
@@ -100,7 +100,7 @@ def test_exports_contain_whole_records(env: Env, api: Api, rides: str) -> None:
 
 
 def query_request(env: Env, topic: str, sql: str = "") -> query_worker.QueryRequest:
-    return query_worker.QueryRequest({"bootstrap.servers": env.servers}, topic, Selection(), sql, 30)
+    return query_worker.QueryRequest({"bootstrap.servers": env.servers}, topic, RecordSelection(), sql, 30)
 
 
 def test_sql_sees_whole_records(env: Env, rides: str) -> None:

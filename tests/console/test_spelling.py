@@ -13,7 +13,7 @@ import pytest
 
 import rayqueue
 from rayqueue.console import query_worker
-from rayqueue.console.reader import Selection
+from rayqueue.console.reader import RecordSelection
 from rayqueue.errors import ConfigError
 from rayqueue.testing import InProcessCluster
 from tests.console.support import Api
@@ -75,7 +75,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessClust
 
 def run(cluster: InProcessCluster, topic: str, sql: str, **selection: Any) -> dict[str, Any]:
     settings = {"bootstrap.servers": cluster.bootstrap_servers}
-    return query_worker.run(query_worker.QueryRequest(settings, topic, Selection(**selection), sql, 30))
+    return query_worker.run(query_worker.QueryRequest(settings, topic, RecordSelection(**selection), sql, 30))
 
 
 def matches(cluster: InProcessCluster, topic: str, **condition: str) -> list[int]:

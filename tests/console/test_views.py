@@ -10,7 +10,7 @@ import pytest
 
 from rayqueue import Queue, ShareConsumer, admin
 from rayqueue.console import listing, query_worker, views
-from rayqueue.console.reader import Selection
+from rayqueue.console.reader import RecordSelection
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.queue_support import malicious_pickle, reject, share_group
@@ -194,7 +194,7 @@ def test_readers_and_figures_end_at_an_open_transaction(env, api):
     assert [json.loads(line)["value"] for line in exported.splitlines()] == ["a", "b", "c"]
 
     query = query_worker.QueryRequest(
-        {"bootstrap.servers": env.servers}, topic, Selection(), "SELECT count(*) FROM records", TIMEOUT
+        {"bootstrap.servers": env.servers}, topic, RecordSelection(), "SELECT count(*) FROM records", TIMEOUT
     )
     assert query_worker.run(query)["rows"] == [(3,)]
 

@@ -16,7 +16,7 @@ from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
 
 from rayqueue.console import query_worker
-from rayqueue.console.reader import Selection
+from rayqueue.console.reader import RecordSelection
 from tests.acceptance.support import Env, unique_name
 from tests.console.support import Api
 from tests.decoding.support import frame, message_class, proto_source, record
@@ -73,7 +73,7 @@ def test_console_decodes_searches_exports_and_queries_a_topic_with_a_subject(env
     assert exported["n"].to_pylist() == [0, 1, 2, None]
 
     sql = "SELECT place.city, sum(n) FROM records WHERE rescued_error IS NULL GROUP BY 1 ORDER BY 1"
-    request = query_worker.QueryRequest({"bootstrap.servers": env.servers}, topic, Selection(), sql, 30)
+    request = query_worker.QueryRequest({"bootstrap.servers": env.servers}, topic, RecordSelection(), sql, 30)
     assert query_worker.run(request)["rows"] == [("Oslo", 2), ("Rome", 1)]
 
 

@@ -110,7 +110,7 @@ def _layouts() -> Iterator[tuple[str, str]]:
         yield f"setting {name}", f"level {setting.level}: text"
     for message in get_args(raft_messages.AnyMessage):
         yield f"Raft message {_tag(message)}", describe(message)
-    for name, stored in (("journal", raft_storage._JournalOp), ("snapshot", raft_messages.Snapshot)):
+    for name, stored in (("journal", raft_storage._JournalOp), ("snapshot", raft_messages.RaftSnapshot)):
         yield f"Raft {name}, version {raft_storage.FORMAT_VERSION}", describe(stored)
     for key in (OwnerKey, BarrierKey, *get_args(group_records.Key)):
         yield f"offsets topic key {_tag(key)!r}", describe(key)

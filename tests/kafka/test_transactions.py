@@ -14,9 +14,9 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import errors
-from rayqueue.errors import TopicAuthorizationFailed, TransactionalIdAuthorizationFailed
+from rayqueue.errors import TopicAuthorizationFailed, TransactionAbortable, TransactionalIdAuthorizationFailed
 from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import ErrorCode, TransactionAbortable
+from rayqueue.protocol.kafka.apis import ErrorCode
 from rayqueue.protocol.transactions import AddToTransactionResponse
 from rayqueue.server.kafka import record_reader
 from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard

@@ -33,7 +33,11 @@ from tests.simulation.quorum import formatting
 from tests.simulation.quorum.node import DiskState
 
 CONFIG = RaftConfig(snapshot_after_entries=10, kept_entries=2, snapshot_chunk_bytes=16, append_entries_max=8)
-_ACTIONS = {"adds": messages.Action.ADD_LEARNER, "promotes": messages.Action.PROMOTE, "removes": messages.Action.REMOVE}
+_ACTIONS = {
+    "adds": messages.MembershipAction.ADD_LEARNER,
+    "promotes": messages.MembershipAction.PROMOTE,
+    "removes": messages.MembershipAction.REMOVE,
+}
 
 
 class Node:

@@ -27,7 +27,7 @@ from rayqueue.protocol.api import HANDSHAKE, Api, Empty, HandshakeRequest, Ident
 from rayqueue.protocol.tunnels import ACCEPT_TUNNEL, AcceptTunnelRequest, ProxyAddress
 from rayqueue.server.network import admission, memory, scheduler
 from rayqueue.server.network import server as server_module
-from rayqueue.server.network.scheduler import Share
+from rayqueue.server.network.scheduler import CpuShare
 from rayqueue.server.network.server import Server, ServerConnection
 from rayqueue.server.tunnels import accept_tunnels
 
@@ -430,7 +430,7 @@ async def test_member_is_served_while_clients_wait_for_their_turns(run):
         assert server.handled == 0
         del server.scheduler.submit
         for step in steps:
-            server.scheduler.submit(Share(), step)
+            server.scheduler.submit(CpuShare(), step)
         assert [(await one.receive())[1] for one in (client, member)] == [bytes(1)] * 2
 
 

@@ -14,7 +14,7 @@ from rayqueue.consumer import Consumer
 from rayqueue.producer import Producer
 
 
-class Writer(Protocol):
+class PerfProducer(Protocol):
     """A producer that writes to one topic. The send methods do not wait for acknowledgements."""
 
     def send(self, value: bytes, key: bytes | None = None, due_ns: int | None = None) -> None:
@@ -30,7 +30,7 @@ class Writer(Protocol):
         """Waits for all acknowledgements and raises an error if a write failed."""
 
 
-class Reader(Protocol):
+class PerfConsumer(Protocol):
     """A consumer that reads all partitions of one topic. Timeouts are in seconds."""
 
     def read(self, timeout: float) -> bytes | None:
@@ -47,7 +47,7 @@ class Reader(Protocol):
 
 
 class RayqueueWriter:
-    """A `Writer` for rayqueue. Use it as a context manager.
+    """A `PerfProducer` for rayqueue. Use it as a context manager.
 
     `send_values` checks and times only the last record of each call, because checking a future costs about as much as
     producing a record. To confirm that all records were written, compare the topic's end offsets.
@@ -105,7 +105,7 @@ class RayqueueWriter:
 
 
 class RayqueueReader:
-    """A `Reader` for rayqueue that starts at the current end of the topic. Use it as a context manager.
+    """A `PerfConsumer` for rayqueue that starts at the current end of the topic. Use it as a context manager.
 
     Args:
         topic: The topic to read. It must not be a typed topic.

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from rayqueue.cli.perf.clients import Reader, Writer
+from rayqueue.cli.perf.clients import PerfConsumer, PerfProducer
 from rayqueue.cli.perf.throughput import READ_TIMEOUT_S, Progress, Transfer
 
 _TIME_BYTES = 8
@@ -31,7 +31,9 @@ def use_precise_timers() -> None:
         ctypes.CDLL(None).prctl(_PR_SET_TIMERSLACK, 1, 0, 0, 0)
 
 
-def send_at_rate(writer: Writer, records: int, rate: float, size: int, progress: Progress | None = None) -> Transfer:
+def send_at_rate(
+    writer: PerfProducer, records: int, rate: float, size: int, progress: Progress | None = None
+) -> Transfer:
     """Sends keyed records at a fixed rate and waits for all acknowledgements.
 
     Args:
@@ -64,7 +66,7 @@ def send_at_rate(writer: Writer, records: int, rate: float, size: int, progress:
     return Transfer(records, total_size, (time.monotonic_ns() - started_ns) / 1e9)
 
 
-def receive_latencies(reader: Reader, records: int, timeout: float = READ_TIMEOUT_S) -> Sequence[int]:
+def receive_latencies(reader: PerfConsumer, records: int, timeout: float = READ_TIMEOUT_S) -> Sequence[int]:
     """Receives records from `send_at_rate` and returns their latencies in nanoseconds, in order of arrival.
 
     Raises:

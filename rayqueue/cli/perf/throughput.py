@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import pyarrow as pa
 
-from rayqueue.cli.perf.clients import Reader, Writer
+from rayqueue.cli.perf.clients import PerfConsumer, PerfProducer
 from rayqueue.cli.perf.payload import checksum_column, checksum_values, random_values
 
 Progress: TypeAlias = Callable[[int], None]
@@ -53,7 +53,11 @@ def value_pool(size: int) -> list[bytes]:
 
 
 def produce_records(
-    writer: Writer, pool: Sequence[bytes], records: int, max_seconds: float = math.inf, progress: Progress | None = None
+    writer: PerfProducer,
+    pool: Sequence[bytes],
+    records: int,
+    max_seconds: float = math.inf,
+    progress: Progress | None = None,
 ) -> Transfer:
     """Sends records one by one and waits for all acknowledgements.
 
@@ -78,7 +82,7 @@ def produce_records(
 
 
 def produce_tables(
-    writer: Writer, table: pa.Table, records: int, max_seconds: float = math.inf, progress: Progress | None = None
+    writer: PerfProducer, table: pa.Table, records: int, max_seconds: float = math.inf, progress: Progress | None = None
 ) -> Transfer:
     """Sends one table repeatedly and waits for all acknowledgements.
 
@@ -102,7 +106,7 @@ def produce_tables(
     return Transfer(sent, sent * value_size, time.perf_counter() - started)
 
 
-def consume_records(reader: Reader, records: int, progress: Progress | None = None) -> Transfer:
+def consume_records(reader: PerfConsumer, records: int, progress: Progress | None = None) -> Transfer:
     """Reads the first `records` records of a topic as messages and touches every byte of their values.
 
     Raises:
@@ -116,7 +120,7 @@ def consume_records(reader: Reader, records: int, progress: Progress | None = No
     return _consume(reader, read, records, progress)
 
 
-def consume_tables(reader: Reader, records: int, progress: Progress | None = None) -> Transfer:
+def consume_tables(reader: PerfConsumer, records: int, progress: Progress | None = None) -> Transfer:
     """Reads the first `records` records of a topic as Arrow tables and touches every byte of their values.
 
     Raises:
@@ -134,7 +138,7 @@ def consume_tables(reader: Reader, records: int, progress: Progress | None = Non
 
 
 def _consume(
-    reader: Reader, read: Callable[[int], tuple[int, int, int]], records: int, progress: Progress | None
+    reader: PerfConsumer, read: Callable[[int], tuple[int, int, int]], records: int, progress: Progress | None
 ) -> Transfer:
     """Calls `read(limit)`, which returns a record count, a size and a checksum, until all records have been read."""
     # The first read opens the connections. It is not timed.

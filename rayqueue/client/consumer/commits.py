@@ -21,7 +21,7 @@ from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.client.metrics import CommitCounters
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Future, Task
+from rayqueue.client.network.scheduler import Future, ScheduledTask
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.protocol.groups import (
     OFFSET_COMMIT,
@@ -74,7 +74,7 @@ class CommitManager:
         self._membership = membership
         self._sequences = itertools.count(1)
         self._pending: deque[_PendingCommit] = deque()  # The commits of the request in flight come first.
-        self._sender: Task[None] | None = None
+        self._sender: ScheduledTask[None] | None = None
 
     def commit(self, offsets: Iterable[CommittedOffset], epoch: int | None) -> Future[None]:
         """Queues a commit. Commits that wait behind a request in flight are combined if they have the same epoch.
@@ -190,7 +190,7 @@ class CommitManager:
         )
         future.set_exception(copy_error(error))
 
-    def _on_sender_done(self, sender: Task[None]) -> None:
+    def _on_sender_done(self, sender: ScheduledTask[None]) -> None:
         """Fails the remaining commits if the client was closed."""
         if sender.error is not None:
             remaining, self._pending = self._pending, deque()

@@ -34,7 +34,7 @@ from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, Topic
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Task
+from rayqueue.client.network.scheduler import ScheduledTask
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import (
     AuthenticationError,
@@ -95,7 +95,7 @@ _SEEK_ADVICE = "Call seek(), or set auto.offset.reset."
 _NO_MESSAGES: Iterator[Message] = iter(())
 
 
-class FetchSession:
+class FetchSessionHandler:
     """The subscriptions and the credit of one connection to a replica actor.
 
     Attributes:
@@ -174,7 +174,7 @@ class Fetcher:
             resolve_deserializer(config.value_deserializer, "value.deserializer"),
         )
         self.decoders: ValueDecoders | None = None
-        self._schema_lookup: Task[None] | None = None
+        self._schema_lookup: ScheduledTask[None] | None = None
         if config.value_format is not None:
             self.decode_values(config)
 
@@ -188,7 +188,7 @@ class Fetcher:
         self._tables = TableBuilder()
         self._min_bytes_deadline = math.inf
 
-        self._sessions: dict[Endpoint, FetchSession] = {}
+        self._sessions: dict[Endpoint, FetchSessionHandler] = {}
         self._subscription_ids = itertools.count(PING + 1)
         self._changed: dict[TopicPartitionState, None] = {}
         self._awaiting_metadata: dict[TopicPartitionState, None] = {}
@@ -379,11 +379,11 @@ class Fetcher:
     def _may_be_local(self, endpoint: Endpoint) -> bool:
         return endpoint not in self._remote and may_be_local_host(endpoint.host)
 
-    def _reads_from_follower(self, state: TopicPartitionState, session: FetchSession) -> bool:
+    def _reads_from_follower(self, state: TopicPartitionState, session: FetchSessionHandler) -> bool:
         info = self._metadata.partition(state.topic, state.topic_id, state.partition)
         return info is not None and session.endpoint in info.followers
 
-    def _subscribe(self, state: TopicPartitionState, session: FetchSession) -> None:
+    def _subscribe(self, state: TopicPartitionState, session: FetchSessionHandler) -> None:
         if not session.stream:
             session.waiting.add(state)
             return
@@ -405,7 +405,7 @@ class Fetcher:
             )
         )
 
-    def _send_changes(self, session: FetchSession) -> None:
+    def _send_changes(self, session: FetchSessionHandler) -> None:
         """Sends new and ended subscriptions, and credit once a quarter of the session's window is free."""
         config = self._config
         window = min(config.fetch_max_bytes, max(1, len(session.subscriptions)) * config.max_partition_fetch_bytes)
@@ -424,15 +424,15 @@ class Fetcher:
 
     # Sessions
 
-    def _session(self, endpoint: Endpoint) -> FetchSession:
+    def _session(self, endpoint: Endpoint) -> FetchSessionHandler:
         session = self._sessions.get(endpoint)
         if session is None:
-            session = self._sessions[endpoint] = FetchSession(self._network.connection(endpoint, Channel.FETCH))
+            session = self._sessions[endpoint] = FetchSessionHandler(self._network.connection(endpoint, Channel.FETCH))
             session.connection.on_close(partial(self._on_session_closed, session))
             self._scheduler.spawn(self._open_session(session))
         return session
 
-    async def _open_session(self, session: FetchSession) -> None:
+    async def _open_session(self, session: FetchSessionHandler) -> None:
         connection = session.connection
         try:
             directory = await connection.call(LOCATE_DATA, Empty(), self._network.request_timeout)
@@ -452,7 +452,7 @@ class Fetcher:
         for state in sorted(waiting, key=lambda state: state.key):
             self._mark_changed(state)
 
-    def _on_session_closed(self, session: FetchSession) -> None:
+    def _on_session_closed(self, session: FetchSessionHandler) -> None:
         if self._sessions.get(session.endpoint) is not session:
             return
         del self._sessions[session.endpoint]
@@ -465,7 +465,7 @@ class Fetcher:
         elif not error.retriable and not self._scheduler.stopped:
             self._warn(f"Failed to fetch from {session.connection.address}. Retrying: {error}")
 
-    def _leave_replica(self, state: TopicPartitionState, session: FetchSession) -> None:
+    def _leave_replica(self, state: TopicPartitionState, session: FetchSessionHandler) -> None:
         """Continues at the leader after a follower has failed. After the leader has failed, waits for new metadata."""
         if self._reads_from_follower(state, session):
             self._failed_followers[session.endpoint] = self._scheduler.now()
@@ -535,7 +535,7 @@ class Fetcher:
                 request = FetchRequest([], [], 0, reads[start : start + MAX_SHORT_LIST])
                 session.connection.send(FETCH, request, correlation_id=session.stream)
 
-    def _check_session(self, session: FetchSession) -> None:
+    def _check_session(self, session: FetchSessionHandler) -> None:
         connection = session.connection
         if session.stream:
             connection.transport.read()  # The application may not have polled since the last check.
@@ -563,7 +563,7 @@ class Fetcher:
 
     # Responses
 
-    def _on_response(self, session: FetchSession, response: FetchResponse, buffers: Sequence[Buffer]) -> None:
+    def _on_response(self, session: FetchSessionHandler, response: FetchResponse, buffers: Sequence[Buffer]) -> None:
         session.awaits_response = False
         for index, part in enumerate(response.parts):
             session.credit -= part.cost
@@ -597,7 +597,7 @@ class Fetcher:
         if self._watermarks_only or not session.connection.transport.in_foreground:
             self._on_change()
 
-    def _on_mapped_part(self, session: FetchSession, state: TopicPartitionState, part: FetchPart) -> None:
+    def _on_mapped_part(self, session: FetchSessionHandler, state: TopicPartitionState, part: FetchPart) -> None:
         assert state.position is not None
         mapped = state.mapped_log
         if mapped is None:
@@ -628,7 +628,7 @@ class Fetcher:
         self._discard(state)
         self._mark_changed(state)
 
-    def _on_part_error(self, session: FetchSession, state: TopicPartitionState, part: FetchPart) -> None:
+    def _on_part_error(self, session: FetchSessionHandler, state: TopicPartitionState, part: FetchPart) -> None:
         error = from_code(part.error, part.message)
         is_outdated = not part.error or 0 <= part.leader_epoch < state.leader_epoch
         if isinstance(error, RemoteStorageError):

@@ -43,10 +43,10 @@ from typing import Any
 
 from rayqueue._internal.validation import validate
 from rayqueue.client.network.client import Channel, NodeConnection, copy_error
-from rayqueue.client.network.coordinators import ATTEMPT_TIMEOUT_S, CoordinatorClient, coordinator_endpoint
+from rayqueue.client.network.coordinators import ATTEMPT_TIMEOUT_S, CoordinatorConnection, coordinator_endpoint
 from rayqueue.client.network.discovery import current_ray_process
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Future, Task, Timer
+from rayqueue.client.network.scheduler import Future, ScheduledTask, Timer
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import (
     AuthenticationError,
@@ -165,7 +165,7 @@ class GroupMembership:
         assert config.group_id is not None
         self.group_id = config.group_id
         self.member_id = str(uuid.uuid4())
-        self.coordinator = CoordinatorClient(metadata, config.group_id)
+        self.coordinator = CoordinatorConnection(metadata, config.group_id)
         self.state = MemberState.UNSUBSCRIBED
         self.epoch = JOIN_EPOCH
         self.subscribed = False
@@ -187,7 +187,7 @@ class GroupMembership:
         self._subscriptions: dict[str, SubscribedExpression] = {}
         self._assignment: Partitions = {}
 
-        self._heartbeat_task: Task[None] | None = None
+        self._heartbeat_task: ScheduledTask[None] | None = None
         self._wakeup: Future[None] = Future()
         self._heartbeat_interval = config.heartbeat_interval_ms / 1000
         self._heartbeat_is_urgent = False
@@ -202,8 +202,8 @@ class GroupMembership:
         self._left: Future[None] = Future()
         self._poll_interval_exceeded = False  # Whether the member stays out of the group until the next poll.
 
-        self._monitors: list[Task[None]] = []
-        self._settled_check: Task[None] | None = None
+        self._monitors: list[ScheduledTask[None]] = []
+        self._settled_check: ScheduledTask[None] | None = None
         self._settled_epoch = -1
         self._wait_reason = ""
 

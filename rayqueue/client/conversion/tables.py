@@ -37,7 +37,7 @@ _MIN_CACHED_ROWS = 1024
 _MAX_UNORDERED_CATEGORIES_BYTES = 16 * 1024
 
 
-class Selection(NamedTuple):
+class ColumnSelection(NamedTuple):
     """The columns that a reader has selected.
 
     Attributes:
@@ -89,7 +89,7 @@ class TopicLayout:
         self.value_columns = list(self.schema.declared if self.typed else _UNTYPED_COLUMNS)
         self.metadata_columns = self.schema.names
         self.stored_columns = tuple(self.schema.stored(OPTIONAL_COLUMNS).names)
-        self._selections: dict[tuple[str, ...] | None, Selection] = {}
+        self._selections: dict[tuple[str, ...] | None, ColumnSelection] = {}
         self._allow_pickle = allow_pickle
         self._shows_rescued = shows_rescued
         self._is_lenient = info.configs.get("schema.validation") == "lenient"
@@ -127,7 +127,7 @@ class TopicLayout:
         columns = pa.schema([column.to_field() for column in self.schema.declared.values()])
         return serialize_schema(columns) + repr(self.metadata_columns).encode()
 
-    def project(self, columns: Sequence[str] | None) -> Selection:
+    def project(self, columns: Sequence[str] | None) -> ColumnSelection:
         """Selects columns in the given order. None selects the default columns.
 
         A column can be selected by a former name, under which the table then has it.
@@ -145,7 +145,7 @@ class TopicLayout:
         optional = self.metadata_columns.optional_fields() if self.typed else []
         return [*self.metadata_columns.position_fields()[LEADING_COLUMNS:], *(field for _, field in optional)]
 
-    def _select(self, columns: Sequence[str]) -> Selection:
+    def _select(self, columns: Sequence[str]) -> ColumnSelection:
         available = [*self.table_schema, *self.extra_fields()]
         former_names = self.schema.former_names.current if self.schema.former_names else {}
         for name in columns:
@@ -154,7 +154,7 @@ class TopicLayout:
         sources = tuple(former_names.get(name) or name for name in columns)
         fields = select_fields(available, sources, f"Topic {self.topic!r}")
         schema = pa.schema([field.with_name(name) for field, name in zip(fields, columns, strict=True)])
-        return Selection(schema, sources, tuple(name for name in self.stored_columns if name in sources))
+        return ColumnSelection(schema, sources, tuple(name for name in self.stored_columns if name in sources))
 
 
 def untyped_table_schema(columns: Sequence[str] | None) -> pa.Schema:
@@ -248,7 +248,7 @@ class TableBuilder:
         tables = [pa.Table.from_arrays(piece, schema=schema) for piece in arrays]
         return tables[0] if len(tables) == 1 else pa.concat_tables(tables)
 
-    def _build_columns(self, rows: PartitionRows, selection: Selection) -> list[Any]:
+    def _build_columns(self, rows: PartitionRows, selection: ColumnSelection) -> list[Any]:
         stored = pa.Table.from_batches(rows.batches) if selection.stored else None
         names = rows.layout.metadata_columns
         constants = {

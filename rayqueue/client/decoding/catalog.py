@@ -10,7 +10,7 @@ from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.decoding.registries import ClusterRegistry, HttpRegistry, SchemaSource, compile_schema, in_thread
 from rayqueue.client.decoding.writers import WriterSchema
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Operation, Task
+from rayqueue.client.network.scheduler import Operation, ScheduledTask
 from rayqueue.config.clients import DeserializingConfig
 from rayqueue.errors import RayQueueError, SchemaRegistryUnavailable
 
@@ -43,7 +43,7 @@ class SchemaCatalog:
         )
         self._schemas: dict[int, WriterSchema | str] = {}
         self._unknown: dict[int, _UnknownId] = {}
-        self._lookup: Task[None] | None = None
+        self._lookup: ScheduledTask[None] | None = None
 
     def get(self, schema_id: int) -> WriterSchema | str | None:
         """Returns a schema, or the reason why its values cannot be decoded, or None if it must be looked up."""
@@ -51,7 +51,7 @@ class SchemaCatalog:
             return unknown.reason
         return self._schemas.get(schema_id)
 
-    def look_up(self, needed: SchemasNeeded) -> Task[None]:
+    def look_up(self, needed: SchemasNeeded) -> ScheduledTask[None]:
         """Starts a lookup unless one is running, and returns that. The task outlives a caller that stops waiting.
 
         The task fails with `SchemaRegistryUnavailable` if the registry does not respond within `request.timeout.ms`.

@@ -23,7 +23,7 @@ T = TypeVar("T")
 ATTEMPT_TIMEOUT_S = 5.0
 
 
-class CoordinatorClient:
+class CoordinatorConnection:
     """The connection to one coordinator.
 
     Args:

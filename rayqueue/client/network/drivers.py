@@ -42,7 +42,7 @@ from typing import Any, TypeVar
 from rayqueue.client.network.client import Channel, NetworkClient, NodeConnection, Security
 from rayqueue.client.network.discovery import configured_security, discover, latest_servers
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import MAX_DELAY_S, Future, Operation, Task, TaskScheduler
+from rayqueue.client.network.scheduler import MAX_DELAY_S, Future, Operation, ScheduledTask, TaskScheduler
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import BrokerNotAvailable, ClientClosed, ConfigError, RayQueueError, RequestTimeout
 from rayqueue.net import framing
@@ -494,7 +494,7 @@ class _Call:
     def __init__(
         self, scheduler: TaskScheduler, operation: Operation[Any], timeout: float | None, on_done: Callable[[], None]
     ) -> None:
-        self.task: Task[Any] | None = None
+        self.task: ScheduledTask[Any] | None = None
         self._scheduler = scheduler
         self._operation = operation
         self._timeout = timeout

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from rayqueue.client.network.client import NetworkClient, Security
-from rayqueue.client.network.scheduler import Future, Operation, Task
+from rayqueue.client.network.scheduler import Future, Operation, ScheduledTask
 from rayqueue.config.names import check_topic_name
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -140,7 +140,7 @@ class ClusterMetadata:
         self._tracked: list[str] | None = []
         self._listeners: list[Callable[[], None]] = []
         self._update_requested: Future[None] = Future()
-        self._refresh_task: Task[None] | None = None
+        self._refresh_task: ScheduledTask[None] | None = None
 
     # The cache
 

@@ -83,7 +83,7 @@ class Cancelled(Exception):
     """The outcome of a task that was cancelled without a more specific error. Users never see it."""
 
 
-class Task(Future[T]):
+class ScheduledTask(Future[T]):
     """A running operation.
 
     Attributes:
@@ -93,7 +93,7 @@ class Task(Future[T]):
 
     __slots__ = ("_awaited", "_operation", "_scheduler", "last_error", "parent")
 
-    def __init__(self, scheduler: TaskScheduler, operation: Operation[T], parent: Task[Any] | None) -> None:
+    def __init__(self, scheduler: TaskScheduler, operation: Operation[T], parent: ScheduledTask[Any] | None) -> None:
         super().__init__()
         self.parent = parent
         self.last_error: RayQueueError | None = None
@@ -180,8 +180,8 @@ class TaskScheduler:
         self.wake = wake
         self.busy = False
         self.stopped = False
-        self.current_task: Task[Any] | None = None
-        self.tasks: dict[Task[Any], None] = {}
+        self.current_task: ScheduledTask[Any] | None = None
+        self.tasks: dict[ScheduledTask[Any], None] = {}
         self.ready: deque[Callable[[], object]] = deque()
         self.timers: list[tuple[float, int, Timer]] = []
         self._timer_numbers = itertools.count()
@@ -209,14 +209,14 @@ class TaskScheduler:
 
     # Operations
 
-    def start(self, operation: Operation[T], parent: Task[Any] | None = None) -> Task[T]:
+    def start(self, operation: Operation[T], parent: ScheduledTask[Any] | None = None) -> ScheduledTask[T]:
         """Starts an operation whose outcome the caller handles."""
-        task = Task(self, operation, parent)
+        task = ScheduledTask(self, operation, parent)
         self.tasks[task] = None
         self.call_soon(task.step)
         return task
 
-    def spawn(self, operation: Operation[Any]) -> Task[Any]:
+    def spawn(self, operation: Operation[Any]) -> ScheduledTask[Any]:
         """Starts an operation in the background. An exception that it raises is logged."""
         task = self.start(operation)
         task.add_done_callback(partial(_log_failure, task))
@@ -352,6 +352,6 @@ class Semaphore:
             self._permits += 1
 
 
-def _log_failure(task: Task[Any]) -> None:
+def _log_failure(task: ScheduledTask[Any]) -> None:
     if task.error is not None and not isinstance(task.error, (Cancelled, ClientClosed)):
         log.error("A background operation of the client failed", exc_info=task.error)

@@ -31,7 +31,7 @@ from rayqueue.client.conversion.serialization import (
 )
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Future, Operation, Task
+from rayqueue.client.network.scheduler import Future, Operation, ScheduledTask
 from rayqueue.client.producer.accumulator import (
     ALL_ROWS,
     NS_PER_MS,
@@ -131,7 +131,7 @@ class ProducerCore:
         self.context = context
         self._serialize_key = make_serializer(config.key_serializer, "key")
         self._serialize_value = make_serializer(config.value_serializer, "value")
-        self._topic_lookups: dict[str, Task[None]] = {}
+        self._topic_lookups: dict[str, ScheduledTask[None]] = {}
         self._aborted_records = 0
         self._scheduler.call_soon(self._watch_scheduler)
 
@@ -380,7 +380,7 @@ class ProducerCore:
             raise WouldBlock(partial(self._wait_for_metadata, name, partition or 0))
         return topic, partition
 
-    def _look_up(self, name: str) -> Task[None]:
+    def _look_up(self, name: str) -> ScheduledTask[None]:
         """Returns the running request for the metadata of a topic, and starts it if there is none."""
         lookup = self._topic_lookups.get(name)
         if lookup is None:

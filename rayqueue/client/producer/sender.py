@@ -18,7 +18,7 @@ import msgspec
 from rayqueue.client.metrics import Metrics, ProducerCounters, average, latency_metrics
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Task, Timer
+from rayqueue.client.network.scheduler import ScheduledTask, Timer
 from rayqueue.client.producer.accumulator import PartitionQueue, ProducerTopic, RecordAccumulator, TopicBatch
 from rayqueue.client.producer.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch, SequenceState
 from rayqueue.config.clients import ProducerConfig
@@ -125,7 +125,7 @@ class Sender:
         self._identity = identity
         self._linger = config.linger_ms / 1000
         self._producer_id, self._producer_epoch = NO_PRODUCER, 0
-        self._producer_id_task: Task[None] | None = None
+        self._producer_id_task: ScheduledTask[None] | None = None
         self._in_flight: dict[InFlightRequest, None] = {}
         self._windows: dict[NodeConnection, int] = {}  # The number of further requests that each connection accepts.
         self._shared_memory: dict[NodeConnection, ClientMemory] = {}

@@ -22,9 +22,9 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from rayqueue.client.network.client import copy_error
-from rayqueue.client.network.coordinators import CoordinatorClient
+from rayqueue.client.network.coordinators import CoordinatorConnection
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Operation, Task
+from rayqueue.client.network.scheduler import Operation, ScheduledTask
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.sender import Sender
 from rayqueue.config.clients import ProducerConfig
@@ -104,12 +104,12 @@ class TransactionManager:
         self._scheduler = metadata.scheduler
         self._sender = sender
         self._flush = flush
-        self._coordinator = CoordinatorClient(metadata, self.transactional_id, is_transactional_id=True)
-        self._group_coordinators: dict[str, CoordinatorClient] = {}
+        self._coordinator = CoordinatorConnection(metadata, self.transactional_id, is_transactional_id=True)
+        self._group_coordinators: dict[str, CoordinatorConnection] = {}
         self._producer = ProducerIdAndEpoch(-1, -1)
         self._error: RayQueueError | None = None  # The reason for the states FAILED and STOPPED.
-        self._pending: Task[None] | None = None  # The initialization, the commit or the abort.
-        self._renewals: Task[None] | None = None
+        self._pending: ScheduledTask[None] | None = None  # The initialization, the commit or the abort.
+        self._renewals: ScheduledTask[None] | None = None
         self._sequences = itertools.count(1)
         self._block: object = None  # Identifies the last `transaction()` block that has begun a transaction.
         self._committed_offsets: tuple[str, NamedOffsets] | None = None  # The last ones, with their group id.
@@ -143,7 +143,9 @@ class TransactionManager:
             self._enter(State.FAILED, _abortable(cause))
             self._sender.fail_all(self._state_error())
 
-    async def _wait(self, task: Task[None], timeout: float | None, error: Callable[[str], RayQueueError]) -> None:
+    async def _wait(
+        self, task: ScheduledTask[None], timeout: float | None, error: Callable[[str], RayQueueError]
+    ) -> None:
         """Waits for `_pending`. After the timeout, it raises the result of `error` for the last error's text."""
         if not await self._scheduler.wait(task, self._default_timeout if timeout is None else timeout):
             raise error(f" The last error was: {task.last_error}" if task.last_error else "")
@@ -245,7 +247,7 @@ class TransactionManager:
             sequence=next(self._sequences),
         )
         if group.group_id not in self._group_coordinators:
-            self._group_coordinators[group.group_id] = CoordinatorClient(self._metadata, group.group_id)
+            self._group_coordinators[group.group_id] = CoordinatorConnection(self._metadata, group.group_id)
         response = await self._group_coordinators[group.group_id].call(TRANSACTIONAL_COMMIT, request)
         for code, message in zip(response.errors, response.messages, strict=True):
             if code:
@@ -403,7 +405,7 @@ async def add_writer(metadata: ClusterMetadata, request: AddWriterRequest) -> Fi
         InvalidTransactionState: The transaction has too many writers.
     """
     transactional_id = request.transactional_id
-    coordinator = CoordinatorClient(metadata, transactional_id, is_transactional_id=True)
+    coordinator = CoordinatorConnection(metadata, transactional_id, is_transactional_id=True)
     writer = await coordinator.call(ADD_WRITER, request)
     return FixedIdentity(writer.producer_id, {}, writer.producer_epoch, transactional_id)
 

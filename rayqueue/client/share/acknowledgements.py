@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
-from rayqueue.client.network.scheduler import Future, Task, Timer
+from rayqueue.client.network.scheduler import Future, ScheduledTask, Timer
 from rayqueue.client.share.leaders import LeaderClient
 from rayqueue.errors import RayQueueError, from_code
 from rayqueue.protocol.api import MAX_SHORT_LIST
@@ -55,7 +55,7 @@ class _PartitionLocks:
 
     leases: dict[int, _Lease] = field(default_factory=dict)
     calls: deque[tuple[list[Acknowledgement], Future[None]]] = field(default_factory=deque)
-    sender: Task[None] | None = None
+    sender: ScheduledTask[None] | None = None
 
 
 class AcknowledgementSender:

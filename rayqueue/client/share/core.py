@@ -20,10 +20,10 @@ from rayqueue.client.consumer.message import Message, topic_id_of
 from rayqueue.client.conversion.tables import LEADING_COLUMNS, TableBuilder, TopicLayout, untyped_table_schema
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.client import copy_error
-from rayqueue.client.network.coordinators import CoordinatorClient
+from rayqueue.client.network.coordinators import CoordinatorConnection
 from rayqueue.client.network.discovery import current_ray_process
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Future, Task, TaskScheduler
+from rayqueue.client.network.scheduler import Future, ScheduledTask, TaskScheduler
 from rayqueue.client.share.acknowledgements import runs
 from rayqueue.client.share.fetcher import AcquiredBatches, Demand, ShareFetcher
 from rayqueue.client.share.leaders import LeaderClient
@@ -88,7 +88,7 @@ class ShareConsumerCore:
         self._scheduler = metadata.scheduler
         self._leaders = LeaderClient(metadata)
         self._fetcher = ShareFetcher(self._leaders, config.group_id, config.fetch_max_bytes, config.enable_auto_renew)
-        self._coordinator = CoordinatorClient(metadata, config.group_id)
+        self._coordinator = CoordinatorConnection(metadata, config.group_id)
         self._deserializers = Deserializers(
             resolve_deserializer(config.key_deserializer, "key.deserializer"),
             resolve_deserializer(config.value_deserializer, "value.deserializer"),
@@ -101,11 +101,11 @@ class ShareConsumerCore:
             self._decoders = decoder.ValueDecoders(metadata, config, create_layout)
         self._ray_process = current_ray_process()
         self._layouts: dict[bytes, TopicLayout] = {}  # By topic id. The scheduler replaces the whole dict.
-        self._subscribing: Task[None] | None = None
-        self._heartbeats: Task[None] | None = None
+        self._subscribing: ScheduledTask[None] | None = None
+        self._heartbeats: ScheduledTask[None] | None = None
         self._member_epoch = JOIN_EPOCH
         self._membership_error: RayQueueError | None = None
-        self._polls: dict[Task[None], None] = {}
+        self._polls: dict[ScheduledTask[None], None] = {}
         self._wakeup_requested = False
 
     # Membership

@@ -217,12 +217,6 @@ class FetchSessionTopicIdError(RayQueueError):
     code = 106
 
 
-class TransactionAbortable(RayQueueError):
-    """A write is not a part of an ongoing transaction. The producer can continue after an abort (KIP-890)."""
-
-    code = 120
-
-
 class ShareSessionNotFound(RayQueueError):
     """The share session does not exist, so the client must open a new one."""
 

@@ -30,8 +30,8 @@ from rayqueue.server.controller.controller import Call, Controller, LogMessage, 
 from rayqueue.server.controller.planner import UNRESPONSIVE_MS, VOTERS_MAX, voters_wanted
 from rayqueue.server.controller.topics import ControllerContext
 from rayqueue.server.raft import messages as raft
-from rayqueue.server.raft.messages import Action
-from rayqueue.server.raft.raft import Leader, QuorumStatus, RaftNode
+from rayqueue.server.raft.messages import MembershipAction
+from rayqueue.server.raft.raft import LeaderRole, QuorumStatus, RaftNode
 
 # The time between checks of the quorum's membership.
 VOTER_CHECK_INTERVAL_MS = 250
@@ -205,7 +205,7 @@ class CoordinatorNode:
         limits. The other half is for the last accepted request, for fencing and for background tasks.
         """
         leader, config = self.raft.role, self.raft.config
-        assert isinstance(leader, Leader)
+        assert isinstance(leader, LeaderRole)
         return (
             leader.uncommitted_entries >= config.uncommitted_entries_max // 2
             or leader.uncommitted_bytes >= config.uncommitted_bytes_max // 2
@@ -352,7 +352,7 @@ class VoterManager:
         # The time until which each removed replica stays out. A new incarnation is tried immediately.
         self._removed: dict[tuple[Voter, str], int] = {}
 
-    def poll(self, status: QuorumStatus, state: ClusterState, now_ms: int) -> tuple[Action, Voter] | None:
+    def poll(self, status: QuorumStatus, state: ClusterState, now_ms: int) -> tuple[MembershipAction, Voter] | None:
         """Returns the membership change to propose now, if any."""
         if now_ms < self.next_check_ms:
             return None
@@ -368,14 +368,14 @@ class VoterManager:
                 alive = (voter, record.incarnation) not in self._removed
             candidates.append(VoterCandidate(voter, alive, voter.coordinator_id in state.retiring))
         change = next_membership_change(status, candidates, VOTERS_MAX)
-        if change is not None and change[0] is Action.REMOVE and change[1] in registered:
+        if change is not None and change[0] is MembershipAction.REMOVE and change[1] in registered:
             self._removed[change[1], registered[change[1]].incarnation] = now_ms + READMIT_AFTER_MS
         return change
 
 
 def next_membership_change(
     status: QuorumStatus, coordinators: Sequence[VoterCandidate], voters_max: int
-) -> tuple[Action, Voter] | None:
+) -> tuple[MembershipAction, Voter] | None:
     """Returns the next step towards the desired membership. No plan is kept, so a failed step is simply repeated.
 
     Members whose directory is no longer registered are removed first, and so are retiring voters that are down. Then
@@ -393,24 +393,26 @@ def next_membership_change(
     obsolete = [member for member in (*learners, *voters) if member not in registered]
     obsolete += [voter for voter in retiring if not registered[voter].alive]
     if obsolete:
-        return None if voters == (obsolete[0],) else (Action.REMOVE, obsolete[0])
+        return None if voters == (obsolete[0],) else (MembershipAction.REMOVE, obsolete[0])
     staying = [candidate for candidate in coordinators if not candidate.retiring]
     missing = voters_wanted(len(staying), voters_max) - (len(voters) - len(retiring))
     spare = sorted(candidate.voter for candidate in staying if candidate.alive and candidate.voter not in voters)
     chosen = spare[: max(0, missing)]
     for learner in learners:
         if learner not in chosen:
-            return Action.REMOVE, learner
+            return MembershipAction.REMOVE, learner
     for voter in chosen:
         if voter not in learners:
-            return Action.ADD_LEARNER, voter
+            return MembershipAction.ADD_LEARNER, voter
     caught_up = [peer.voter for peer in status.peers if peer.voter in chosen and peer.caught_up]
     # Two voters tolerate no failure, so a single voter waits until two learners can be promoted in quick succession.
     can_promote = missing > 0 and len(caught_up) >= min(missing, 2 if len(voters) == 1 else 1)
     if can_promote and len(voters) < voters_max:
-        return Action.PROMOTE, caught_up[0]
+        return MembershipAction.PROMOTE, caught_up[0]
     if retiring and (can_promote or missing <= 0):
-        return Action.REMOVE, min(retiring, key=lambda voter: voter == status.me)
+        return MembershipAction.REMOVE, min(retiring, key=lambda voter: voter == status.me)
     if missing < 0:
-        return Action.REMOVE, min(voters, key=lambda v: (v == status.me, registered[v].alive, -v.coordinator_id))
+        return MembershipAction.REMOVE, min(
+            voters, key=lambda v: (v == status.me, registered[v].alive, -v.coordinator_id)
+        )
     return None

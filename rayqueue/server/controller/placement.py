@@ -40,7 +40,7 @@ class Location(NamedTuple):
 # --- New replicas ---
 
 
-class Assignment(NamedTuple):
+class PartitionPlacement(NamedTuple):
     """The brokers of a new partition, with the preferred leader first, and its `PartitionRecord.slot`."""
 
     replicas: list[int]
@@ -90,7 +90,7 @@ class ReplicaPlacer:
                 f"online brokers is {len(self._brokers)}. Lower it, or start more brokers."
             )
 
-    def place(self, replication_factor: int) -> Assignment:
+    def place(self, replication_factor: int) -> PartitionPlacement:
         """Places one partition. Raises the same error as `check`."""
         self.check(replication_factor)
         chosen: list[int] = []
@@ -109,9 +109,9 @@ class ReplicaPlacer:
         chosen[1:] = sorted(chosen[1:], key=lambda follower: self._successors[chosen[0], follower])
         slot = self._choose_slot(chosen)
         self._count(chosen, chosen, slot)
-        return Assignment(chosen, slot)
+        return PartitionPlacement(chosen, slot)
 
-    def assign(self, replicas: list[int], slot: int, replication_factor: int) -> Assignment:
+    def assign(self, replicas: list[int], slot: int, replication_factor: int) -> PartitionPlacement:
         """Places one partition where the caller wants it.
 
         Raises:
@@ -128,7 +128,7 @@ class ReplicaPlacer:
         if not 0 <= slot < self._brokers[replicas[0]].pool_size:
             raise InvalidReplicaAssignment(f"Broker {replicas[0]} has no replica actor in slot {slot}.")
         self._count(replicas, replicas, slot)
-        return Assignment(replicas, slot)
+        return PartitionPlacement(replicas, slot)
 
     def replace(self, replicas: list[int], broker_id: int) -> list[int]:
         """Returns `replicas` with a broker that is in service in place of `broker_id`, if there is such a broker."""

@@ -59,7 +59,7 @@ class NodeKind(enum.IntEnum):
 
 
 @dataclass(frozen=True)
-class Node:
+class RayNode:
     """A live Ray node.
 
     Attributes:
@@ -115,7 +115,7 @@ class Node:
         return True
 
 
-AnyNode = TypeVar("AnyNode", bound=Node)
+AnyNode = TypeVar("AnyNode", bound=RayNode)
 
 
 def check_selector(selector: object) -> None:
@@ -156,7 +156,7 @@ def coordinator_nodes(
     return [one for one in broker_nodes if one.kind == best or (one.kind is NodeKind.GPU and one.node_id in occupied)]
 
 
-def least_loaded(choices: Iterable[AnyNode], loaded: Collection[Node] = ()) -> AnyNode:
+def least_loaded(choices: Iterable[AnyNode], loaded: Collection[RayNode] = ()) -> AnyNode:
     """Returns the best node for another process. `loaded` has the node of each existing process of that type."""
     per_node, per_zone = Counter(node.node_id for node in loaded), Counter(node.zone for node in loaded)
     return min(choices, key=lambda n: (per_node[n.node_id], n.kind, per_zone[n.zone], not n.is_head, n.node_id))
@@ -238,8 +238,8 @@ class Plan:
     """
 
     drains: list[DrainBroker] = field(default_factory=list)
-    start_brokers: dict[int, Node] = field(default_factory=dict)
-    start_coordinators: dict[int, Node] = field(default_factory=dict)
+    start_brokers: dict[int, RayNode] = field(default_factory=dict)
+    start_coordinators: dict[int, RayNode] = field(default_factory=dict)
     stop_brokers: list[int] = field(default_factory=list)
     retire: list[Voter] = field(default_factory=list)
     stop_coordinators: list[Voter] = field(default_factory=list)
@@ -267,17 +267,17 @@ class Planner:
     _view: ClusterView
 
     def __init__(self, selector: Mapping[str, str], on_every_node: bool, replacement_timeout_ms: int) -> None:
-        self.brokers: dict[int, Node] = {}
-        self.coordinators: dict[int, Node] = {}
+        self.brokers: dict[int, RayNode] = {}
+        self.coordinators: dict[int, RayNode] = {}
         self._selector = selector
         self._on_every_node = on_every_node
         self.replacement_timeout_ms = replacement_timeout_ms
-        self._nodes: dict[str, Node] = {}
+        self._nodes: dict[str, RayNode] = {}
         self._now_ms = 0
         self._added_ms: dict[int, int] = {}  # The time at which each new broker was added, until it is serving.
         self._offline_since_ms: dict[int, int] = {}
 
-    def update(self, view: ClusterView, nodes: Iterable[Node], now_ms: int) -> None:
+    def update(self, view: ClusterView, nodes: Iterable[RayNode], now_ms: int) -> None:
         """Takes in the current state, and finds the node of each existing broker."""
         self._view, self._nodes, self._now_ms = view, {node.node_id: node for node in nodes}, now_ms
         self._offline_since_ms = {number: self._offline_since_ms.get(number, now_ms) for number in view.offline}
@@ -297,7 +297,7 @@ class Planner:
             self.brokers[number] = least_loaded(choices, self.brokers.values())
         self.brokers = {number: node for number, node in self.brokers.items() if number not in finished}
 
-    def _brokers_on_disk(self, node: Node) -> set[int]:
+    def _brokers_on_disk(self, node: RayNode) -> set[int]:
         """Ignores the directory of a broker that never registered, if another broker has registered with its id."""
         registered = self._view.brokers
         return {n for n, found in node.brokers.items() if n not in registered or registered[n].directory_id == found}
@@ -346,21 +346,21 @@ class Planner:
             raise ConfigError(f"Cannot add a broker: no usable node {description}. The usable nodes are {others}.")
         return self._add_broker(choices)
 
-    def discard_broker(self, broker_id: int) -> Node | None:
+    def discard_broker(self, broker_id: int) -> RayNode | None:
         """Forgets a new broker that has failed to register, and returns its node. Returns `None` for any other id."""
         if broker_id in self._view.brokers:
             return None
         self._added_ms.pop(broker_id, None)
         return self.brokers.pop(broker_id, None)
 
-    def _add_broker(self, choices: list[Node]) -> int:
+    def _add_broker(self, choices: list[RayNode]) -> int:
         on_disk = {number for node in self._nodes.values() for number in node.brokers}
         number = _lowest_unused({*self._view.brokers, *self.brokers, *on_disk})
         staying = [node for other, node in self.brokers.items() if other not in self._view.drains]
         self.brokers[number], self._added_ms[number] = least_loaded(choices, staying), self._now_ms
         return number
 
-    def _eligible(self) -> list[Node]:
+    def _eligible(self) -> list[RayNode]:
         return eligible_nodes(self._nodes.values(), self._selector)
 
     # The periodic plan
@@ -416,7 +416,7 @@ class Planner:
                 return
             self._add_broker(free)
 
-    def _is_free(self, node: Node) -> bool:
+    def _is_free(self, node: RayNode) -> bool:
         view = self._view
         if not node.is_usable or any(other.node_id == node.node_id for other in self.brokers.values()):
             return False
@@ -468,7 +468,7 @@ class Planner:
         }
         return {view.coordinators[number].node_id for number in view.coordinators.keys() - kept}
 
-    def _locate_coordinators(self) -> dict[int, Node]:
+    def _locate_coordinators(self) -> dict[int, RayNode]:
         """Returns the live node of each registered or new coordinator that has one."""
         registered = self._view.coordinators
         located = {
@@ -486,12 +486,12 @@ class Planner:
                 located[number] = least_loaded(eligible or with_directory, located.values())
         return located
 
-    def _resize_quorum(self, size: int, hosts: list[Node], absent: set[int]) -> None:
+    def _resize_quorum(self, size: int, hosts: list[RayNode], absent: set[int]) -> None:
         """Changes `coordinators` and `absent` to `size` members that are spread over `hosts`."""
         view, coordinators = self._view, self.coordinators
         usable = [node for node in hosts if node.is_usable]
 
-        def load(node: Node) -> int:
+        def load(node: RayNode) -> int:
             return sum(other.node_id == node.node_id for other in coordinators.values())
 
         def most_dispensable() -> int:

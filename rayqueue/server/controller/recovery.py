@@ -38,7 +38,7 @@ from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.controller import DrainReason
 from rayqueue.server.controller.partitions import clear_elrs, partition_name
 from rayqueue.server.raft.log import RaftLog
-from rayqueue.server.raft.messages import RECORDS, Membership, PersistentState, Snapshot
+from rayqueue.server.raft.messages import RECORDS, Membership, PersistentState, RaftSnapshot
 
 EPOCH_GAP = 10_000
 PRODUCER_ID_GAP = 10_000_000
@@ -73,7 +73,7 @@ def replay_log(log: RaftLog) -> MetadataImage:
     return image
 
 
-def recover(stored: PersistentState, me: Voter, brokers: Collection[int]) -> tuple[Snapshot, QuorumRecovery]:
+def recover(stored: PersistentState, me: Voter, brokers: Collection[int]) -> tuple[RaftSnapshot, QuorumRecovery]:
     """Returns a snapshot that replaces the survivor's log and makes it the only voter, and the consequences.
 
     Args:
@@ -96,7 +96,7 @@ def recover(stored: PersistentState, me: Voter, brokers: Collection[int]) -> tup
         image.replay(record)
     degraded = sorted(state.topics_by_id[topic_id].name for topic_id in state.lowered_min_isr)
     epoch = max(stored.epoch, log.last_epoch) + EPOCH_GAP
-    snapshot = Snapshot(log.end + 1, epoch, Membership((me,)), image.dump())
+    snapshot = RaftSnapshot(log.end + 1, epoch, Membership((me,)), image.dump())
     return snapshot, QuorumRecovery(me.coordinator_id, lost_coordinators, lost_brokers, offline, degraded)
 
 

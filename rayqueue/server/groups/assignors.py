@@ -15,7 +15,7 @@ from rayqueue.protocol.groups import GroupPartition
 Replicas = tuple[int, ...]  # Broker ids.
 
 
-class TopicMetadata(NamedTuple):
+class SubscribedTopic(NamedTuple):
     """The id of a topic, and the replicas of each of its partitions."""
 
     topic_id: bytes
@@ -37,7 +37,7 @@ class MemberSubscription(NamedTuple):
 
 
 Members = Mapping[str, MemberSubscription]  # By member id.
-Topics = Mapping[str, TopicMetadata]  # By name.
+Topics = Mapping[str, SubscribedTopic]  # By name.
 Assignment = dict[str, set[GroupPartition]]  # By member id.
 PreviousAssignment = Mapping[str, Collection[GroupPartition]]
 

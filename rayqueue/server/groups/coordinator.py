@@ -283,7 +283,7 @@ class MemberStreams:
 
 
 @dataclass(slots=True)
-class Session:
+class MemberSession:
     """The state of a member that is not stored in the log.
 
     Attributes:
@@ -313,7 +313,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         self._topics: Topics = {}
         self._topic_names: dict[bytes, str] = {}
         self._streams = MemberStreams()
-        self._sessions: dict[GroupMember, Session] = {}
+        self._sessions: dict[GroupMember, MemberSession] = {}
         self._classic_groups: dict[str, ClassicGroup] = {}  # The classic groups that have members.
         self._next_assignment_ms: dict[str, int] = {}  # By group id.
         self._share_heartbeats_ms: dict[GroupMember, int] = {}  # The time of each share member's last heartbeat.
@@ -951,9 +951,9 @@ class GroupCoordinatorShard(CoordinatorShard):
 
     # Sessions
 
-    def _renew_session(self, group: ConsumerGroup, member_id: str) -> Session:
+    def _renew_session(self, group: ConsumerGroup, member_id: str) -> MemberSession:
         member, metadata = (group.group_id, member_id), group.members[member_id]
-        session = self._sessions.setdefault(member, Session(metadata, self._now_ms))
+        session = self._sessions.setdefault(member, MemberSession(metadata, self._now_ms))
         session.member, session.last_heartbeat_ms = metadata, self._now_ms
         self._timers.set(("session", member), self._now_ms + metadata.session_timeout_ms)
         return session

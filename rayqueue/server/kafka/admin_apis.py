@@ -113,7 +113,7 @@ class ValueType(enum.IntEnum):
     PASSWORD = 9
 
 
-class Operation(enum.IntEnum):
+class AlterConfigOperation(enum.IntEnum):
     """A change of a setting (KIP-339)."""
 
     SET = 0
@@ -640,26 +640,28 @@ def _changed_settings(
     changes: dict[str, str | None] = {}
     for entry in entries:
         name, declared = entry["name"], find(entry["name"])
-        operation = entry.get("config_operation", Operation.SET)
+        operation = entry.get("config_operation", AlterConfigOperation.SET)
         if name in (SCHEMA_SETTING, KEY_COLUMN_SETTING):
             raise ConfigError(
                 f"The setting {name!r} can be given only when a topic is created. To change a schema, run "
                 "`rayqueue topic alter-schema`."
             )
-        if entry["value"] is None and operation != Operation.DELETE:
+        if entry["value"] is None and operation != AlterConfigOperation.DELETE:
             raise ProtocolError(f"The setting {name!r} has no value.")
-        if operation == Operation.SET:
+        if operation == AlterConfigOperation.SET:
             changes[name] = _value_of(entry, config)
-        elif operation == Operation.DELETE:
+        elif operation == AlterConfigOperation.DELETE:
             if declared is not None:  # A setting that rayqueue lacks is never set.
                 changes[name] = None
-        elif operation not in (Operation.APPEND, Operation.SUBTRACT):
+        elif operation not in (AlterConfigOperation.APPEND, AlterConfigOperation.SUBTRACT):
             raise ProtocolError(f"The operation {operation} for the setting {name!r} is unknown.")
         elif declared is None or declared.name not in _LIST_SETTINGS:
             raise ConfigError(f"Cannot append to or subtract from the setting {name!r}, which is not a list.")
         else:
             items, given = set(split_list(current[declared.name])), set(split_list(entry["value"]))
-            changes[name] = ",".join(sorted(items | given if operation == Operation.APPEND else items - given))
+            changes[name] = ",".join(
+                sorted(items | given if operation == AlterConfigOperation.APPEND else items - given)
+            )
     return changes
 
 

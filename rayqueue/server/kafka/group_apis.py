@@ -25,6 +25,7 @@ from rayqueue.errors import (
     RayQueueError,
     RecordTooLarge,
     StaleMemberEpoch,
+    TransactionAbortable,
     UnknownTopicOrPartition,
     from_code,
 )
@@ -33,7 +34,7 @@ from rayqueue.protocol import kafka_groups, transactions
 from rayqueue.protocol.api import Api, Response
 from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, NO_OFFSET, CommittedOffset, GroupPartition
 from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import ErrorCode, TransactionAbortable, error_code
+from rayqueue.protocol.kafka.apis import ErrorCode, error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Caller

@@ -16,6 +16,7 @@ from rayqueue.errors import (
     InvalidTransactionState,
     RayQueueError,
     RequestTimeout,
+    TransactionAbortable,
     TransactionalIdAuthorizationFailed,
     from_code,
 )
@@ -27,11 +28,7 @@ from rayqueue.metadata.state import Topic
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.kafka import apis, conversion, records
-from rayqueue.protocol.kafka.apis import (
-    InvalidRequiredAcks,
-    TransactionAbortable,
-    error_code,
-)
+from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.protocol.kafka.conversion import ProducedBatch
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord

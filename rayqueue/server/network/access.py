@@ -54,7 +54,7 @@ class Permission:
     audit: Callable[[Any], str | None] | None = None
 
 
-class Peer(Protocol):
+class LoginConnection(Protocol):
     """The part of a `ServerConnection` that a login needs."""
 
     host: str
@@ -120,7 +120,7 @@ class AccessControl:
         """Ends the thread that hashes passwords."""
         self._hashing.shutdown(wait=False, cancel_futures=True)
 
-    def log_in_with_token(self, peer: Peer, token: str) -> Login:
+    def log_in_with_token(self, peer: LoginConnection, token: str) -> Login:
         """Returns the identity that a token proves.
 
         Raises:
@@ -151,7 +151,9 @@ class AccessControl:
     def _credentials_of(self, user: str) -> Sequence[ScramCredential]:
         return self.metadata().users.get(user, ())
 
-    async def continue_sasl(self, peer: Peer, exchange: SaslServer, message: bytes) -> tuple[bytes, Login | None]:
+    async def continue_sasl(
+        self, peer: LoginConnection, exchange: SaslServer, message: bytes
+    ) -> tuple[bytes, Login | None]:
         """Handles a message. Returns the response, and the peer's identity if the exchange has ended.
 
         Raises:
@@ -178,7 +180,7 @@ class AccessControl:
             self.record_failed_login(peer, user, "The SASL exchange has failed.")
             raise
 
-    def _find_token_login(self, peer: Peer, user: str, password: str) -> Login | None:
+    def _find_token_login(self, peer: LoginConnection, user: str, password: str) -> Login | None:
         """Returns the identity of a PLAIN login that does not depend on a user's password, or None."""
         delegation = find_delegation(user, password, self._member_token, time.time())
         if delegation is not None and peer.listener.is_internal:
@@ -208,7 +210,7 @@ class AccessControl:
             raise
         turn.release()
 
-    def record_failed_login(self, peer: Peer, user: str | None, reason: str) -> None:
+    def record_failed_login(self, peer: LoginConnection, user: str | None, reason: str) -> None:
         """Adds an entry to the audit log. `user` is the name that the peer gave, or None if it gave a token."""
         self.audit.record(AuditEvent.FAILED_LOGIN, user, peer.address, reason)
 

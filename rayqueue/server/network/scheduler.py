@@ -60,7 +60,7 @@ class Principal(enum.Enum):
     MEMBER = "cluster member"
 
 
-class Share:
+class CpuShare:
     """The claim of one connection to the time of the event loop.
 
     Attributes:
@@ -89,7 +89,7 @@ class _Lane:
     """The shares that wait for a turn, and the time that the lane has used."""
 
     def __init__(self) -> None:
-        self.shares: deque[Share] = deque()
+        self.shares: deque[CpuShare] = deque()
         self.used_s = 0.0
 
 
@@ -111,7 +111,7 @@ class _Turn(asyncio.Future[None]):
         return False  # The task then raises `CancelledError` when it is resumed.
 
 
-_current_handler: ContextVar[tuple[FairScheduler, Share] | None] = ContextVar("current_handler", default=None)
+_current_handler: ContextVar[tuple[FairScheduler, CpuShare] | None] = ContextVar("current_handler", default=None)
 
 
 class FairScheduler:
@@ -133,19 +133,19 @@ class FairScheduler:
         self.remaining_s = ROUND_S
         self._cpu_clock = cpu_clock
         self._lanes = self._light, self._heavy, self._long, self._unauthenticated = _Lane(), _Lane(), _Lane(), _Lane()
-        self._long_handlers = Share(Principal.CLIENT)
-        self._running: Share | None = None
+        self._long_handlers = CpuShare(Principal.CLIENT)
+        self._running: CpuShare | None = None
         self._round_is_scheduled = False
         self._least_used_s = 0.0
 
-    def run(self, share: Share, step: Step) -> None:
+    def run(self, share: CpuShare, step: Step) -> None:
         """Runs a step now if there is time left, and otherwise in the share's next turn."""
         if self.remaining_s > 0:
             self._run_step(step)
         else:
             self.submit(share, step)
 
-    def submit(self, share: Share, step: Step) -> None:
+    def submit(self, share: CpuShare, step: Step) -> None:
         """Runs a step in a turn of the share, after the share's earlier steps. The step must not raise an exception."""
         share.steps.append(step)
         if len(share.steps) == 1 and share is not self._running:
@@ -154,13 +154,13 @@ class FairScheduler:
             self._round_is_scheduled, self.remaining_s = True, 0.0
             asyncio.get_running_loop().call_soon(self._run_round)
 
-    async def in_turns(self, share: Share, handler: Awaitable[T]) -> T:
+    async def in_turns(self, share: CpuShare, handler: Awaitable[T]) -> T:
         """Awaits a handler, and runs each part of it between two suspensions as a step of the share."""
         _current_handler.set((self, share))
         return await self._drive(share, handler.__await__())
 
     @types.coroutine
-    def _drive(self, share: Share, handler: Generator[Any, None, T]) -> Generator[Any, None, T]:
+    def _drive(self, share: CpuShare, handler: Generator[Any, None, T]) -> Generator[Any, None, T]:
         error: BaseException | None = None
         computed_s, has_yielded = 0.0, False
         while True:
@@ -189,14 +189,14 @@ class FairScheduler:
                     # The failed future refers to this frame, and that cycle would keep the handler's request.
                     error, awaited = failure, None
 
-    def _submit_continuation(self, share: Share, step: Step) -> None:
+    def _submit_continuation(self, share: CpuShare, step: Step) -> None:
         """Submits the next step of a handler that is computing. It keeps its place until it finishes or waits."""
         if self._running is share:
             share.steps.appendleft(step)
         else:
             self.submit(share, step)
 
-    def _enqueue(self, share: Share) -> None:
+    def _enqueue(self, share: CpuShare) -> None:
         if share is self._long_handlers:
             lane = self._long
         elif share.principal is Principal.NONE:
@@ -226,7 +226,7 @@ class FairScheduler:
         else:
             self._round_is_scheduled, self.remaining_s = False, ROUND_S
 
-    def _run_turn(self, share: Share) -> float:
+    def _run_turn(self, share: CpuShare) -> float:
         """Runs steps of a share for `TURN_S`, and returns the time that they used."""
         started_s = self._cpu_clock()
         self._running, self.remaining_s = share, TURN_S
@@ -245,7 +245,7 @@ class FairScheduler:
         self.remaining_s = min(self.remaining_s, remaining_s - (self.clock() - started_s))
 
 
-def current_share() -> Share | None:
+def current_share() -> CpuShare | None:
     """Returns the share of the connection whose handler is running, or None outside a handler."""
     handler = _current_handler.get()
     return None if handler is None else handler[1]
@@ -269,7 +269,7 @@ async def map_in_steps(function: Callable[[T], Awaitable[Result]], items: Iterab
     Raises:
         BrokerNotAvailable: The handler's connection has closed, so the remaining items were skipped.
     """
-    scheduler, share = _current_handler.get() or (None, Share())
+    scheduler, share = _current_handler.get() or (None, CpuShare())
     remaining = deque(enumerate(items))
     results: list[Any] = [None] * len(remaining)
 

@@ -58,7 +58,7 @@ from rayqueue.server.network.listener import Listener, ListenerName
 from rayqueue.server.network.memory import Charges, MemoryAccount
 from rayqueue.server.network.quotas import ClientQuotaManager, ClientQuotas
 from rayqueue.server.network.rejections import RejectionCounter
-from rayqueue.server.network.scheduler import FairScheduler, Principal, Share
+from rayqueue.server.network.scheduler import CpuShare, FairScheduler, Principal
 from rayqueue.server.network.stream import UNAUTHENTICATED_READ_BYTES, TlsStream
 
 log = logging.getLogger(__name__)
@@ -488,7 +488,7 @@ class ServerConnection(FramedConnection):
         self.client_id = ""
         self.callbacks: dict[int, Callback[Any]] = {}
         self.scheduler = server.scheduler
-        self.share = Share(has_disconnected=self._has_disconnected)
+        self.share = CpuShare(has_disconnected=self._has_disconnected)
         self.charges = Charges(server.memory, self)
         self.request_bytes = 0
         self._server = server

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from rayqueue.net.connection import receive_buffer
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
-from rayqueue.server.network.scheduler import FairScheduler, Principal, Share
+from rayqueue.server.network.scheduler import CpuShare, FairScheduler, Principal
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ class ScheduledStream(asyncio.BufferedProtocol, asyncio.Transport):
         share: The share of the connection.
     """
 
-    def __init__(self, protocol: asyncio.BufferedProtocol, scheduler: FairScheduler, share: Share) -> None:
+    def __init__(self, protocol: asyncio.BufferedProtocol, scheduler: FairScheduler, share: CpuShare) -> None:
         asyncio.Transport.__init__(self)
         self.socket_transport: asyncio.Transport
         self.incoming = ssl.MemoryBIO()
@@ -148,7 +148,7 @@ class TlsStream(ScheduledStream):
     """
 
     def __init__(
-        self, protocol: asyncio.BufferedProtocol, scheduler: FairScheduler, share: Share, context: ssl.SSLContext
+        self, protocol: asyncio.BufferedProtocol, scheduler: FairScheduler, share: CpuShare, context: ssl.SSLContext
     ) -> None:
         super().__init__(protocol, scheduler, share)
         self._context = context

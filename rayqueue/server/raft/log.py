@@ -12,7 +12,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rayqueue.metadata.voter import Voter
-from rayqueue.server.raft.messages import MEMBERSHIP, Entry, Membership, PersistentState, Snapshot, decode_membership
+from rayqueue.server.raft.messages import (
+    MEMBERSHIP,
+    Entry,
+    Membership,
+    PersistentState,
+    RaftSnapshot,
+    decode_membership,
+)
 
 
 class RaftLog:
@@ -130,7 +137,7 @@ class RaftLog:
         self.membership_index, self.membership = self._memberships[-1]
         self._update_end()
 
-    def save(self, snapshot: Snapshot) -> None:
+    def save(self, snapshot: RaftSnapshot) -> None:
         """Records a local snapshot of a prefix of this log."""
         assert self.epoch_at(snapshot.index) == snapshot.epoch
         self.snapshot = snapshot
@@ -144,7 +151,7 @@ class RaftLog:
         self.base_index, self.base_epoch = index, epoch
         self._validated_index = max(self._validated_index, index)
 
-    def install(self, snapshot: Snapshot) -> None:
+    def install(self, snapshot: RaftSnapshot) -> None:
         """Replaces the whole log with the leader's snapshot."""
         self.snapshot = snapshot
         self.base_index, self.base_epoch = snapshot.index, snapshot.epoch

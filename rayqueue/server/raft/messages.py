@@ -47,7 +47,7 @@ class Entry(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=
     payload: bytes = b""
 
 
-class Snapshot(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
+class RaftSnapshot(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """The application's state after the entry `(index, epoch)`. Raft does not interpret `data`."""
 
     index: int = 0
@@ -70,7 +70,7 @@ class PersistentState(msgspec.Struct):
 
     epoch: int = 0
     vote: Voter | None = None
-    snapshot: Snapshot = Snapshot()
+    snapshot: RaftSnapshot = RaftSnapshot()
     base_index: int = 0
     base_epoch: int = 0
     entries: list[Entry] = []
@@ -79,7 +79,7 @@ class PersistentState(msgspec.Struct):
 # --- Messages between nodes ---
 
 
-class Message(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+class RaftMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """The header of every message. `epoch` is the sender's, except that a pre-vote carries the proposed epoch."""
 
     sender: Voter
@@ -87,7 +87,7 @@ class Message(msgspec.Struct, array_like=True, forbid_unknown_fields=True, froze
     epoch: int
 
 
-class VoteRequest(Message, array_like=True, frozen=True, gc=False, tag=1):
+class VoteRequest(RaftMessage, array_like=True, frozen=True, gc=False, tag=1):
     """Requests a vote.
 
     Attributes:
@@ -103,14 +103,14 @@ class VoteRequest(Message, array_like=True, frozen=True, gc=False, tag=1):
     forced: bool = False
 
 
-class VoteResponse(Message, array_like=True, frozen=True, gc=False, tag=2):
+class VoteResponse(RaftMessage, array_like=True, frozen=True, gc=False, tag=2):
     """Grants or rejects a vote. A rejection carries the voter's own epoch."""
 
     granted: bool
     pre: bool = False
 
 
-class AppendRequest(Message, array_like=True, frozen=True, gc=False, tag=3):
+class AppendRequest(RaftMessage, array_like=True, frozen=True, gc=False, tag=3):
     """Replicates the entries that follow `(prev_index, prev_epoch)`. A request without entries is a heartbeat.
 
     Attributes:
@@ -125,7 +125,7 @@ class AppendRequest(Message, array_like=True, frozen=True, gc=False, tag=3):
     round: int
 
 
-class AppendResponse(Message, array_like=True, frozen=True, gc=False, tag=4):
+class AppendResponse(RaftMessage, array_like=True, frozen=True, gc=False, tag=4):
     """Responds to an `AppendRequest`, or to the last chunk of a snapshot.
 
     Attributes:
@@ -143,7 +143,7 @@ class AppendResponse(Message, array_like=True, frozen=True, gc=False, tag=4):
     hint_epoch: int = 0
 
 
-class SnapshotRequest(Message, array_like=True, frozen=True, gc=False, tag=5):
+class SnapshotRequest(RaftMessage, array_like=True, frozen=True, gc=False, tag=5):
     """Sends one chunk of a snapshot to a follower whose next entry is no longer in the leader's log."""
 
     index: int
@@ -155,7 +155,7 @@ class SnapshotRequest(Message, array_like=True, frozen=True, gc=False, tag=5):
     round: int
 
 
-class SnapshotResponse(Message, array_like=True, frozen=True, gc=False, tag=6):
+class SnapshotResponse(RaftMessage, array_like=True, frozen=True, gc=False, tag=6):
     """Acknowledges the first `offset` bytes of the snapshot at `index`."""
 
     index: int
@@ -163,7 +163,7 @@ class SnapshotResponse(Message, array_like=True, frozen=True, gc=False, tag=6):
     round: int
 
 
-class TimeoutNowRequest(Message, array_like=True, frozen=True, gc=False, tag=7):
+class TimeoutNowRequest(RaftMessage, array_like=True, frozen=True, gc=False, tag=7):
     """Asks a voter to start an election immediately. A leader sends it when it leaves the quorum."""
 
 
@@ -235,7 +235,7 @@ class Read(msgspec.Struct, frozen=True, gc=False):
     token: int
 
 
-class Action(enum.Enum):
+class MembershipAction(enum.Enum):
     """A membership change. Each affects one replica, so the majorities before and after it overlap."""
 
     ADD_LEARNER = "add learner"
@@ -247,7 +247,7 @@ class ChangeMembership(msgspec.Struct, frozen=True, gc=False):
     """Asks the leader to change the membership. The result is `Committed` or `Dropped`."""
 
     token: int
-    action: Action
+    action: MembershipAction
     voter: Voter
 
 
@@ -303,7 +303,7 @@ class SaveSnapshot(msgspec.Struct, frozen=True, gc=False):
     """Replace the stored snapshot and keep the log. `Compact` follows when this write is durable."""
 
     write: int
-    snapshot: Snapshot
+    snapshot: RaftSnapshot
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
@@ -314,7 +314,7 @@ class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
     """
 
     write: int
-    snapshot: Snapshot
+    snapshot: RaftSnapshot
 
 
 class Compact(msgspec.Struct, frozen=True, gc=False):
@@ -345,7 +345,7 @@ class Apply(msgspec.Struct, frozen=True, gc=False):
 class Restore(msgspec.Struct, frozen=True, gc=False):
     """Replace the application's state with a committed snapshot."""
 
-    snapshot: Snapshot
+    snapshot: RaftSnapshot
 
 
 class TakeSnapshot(msgspec.Struct, frozen=True, gc=False):

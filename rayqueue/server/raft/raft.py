@@ -39,7 +39,6 @@ from rayqueue.server.raft.messages import (
     LEADER_CHANGE,
     MEMBERSHIP,
     RECORDS,
-    Action,
     AnyMessage,
     Append,
     AppendRequest,
@@ -56,17 +55,18 @@ from rayqueue.server.raft.messages import (
     InstallSnapshot,
     LeaderKnown,
     Membership,
+    MembershipAction,
     PeerLost,
     Persisted,
     PersistentState,
     PersistVote,
     Propose,
+    RaftSnapshot,
     Read,
     ReadReady,
     Restore,
     SaveSnapshot,
     Send,
-    Snapshot,
     SnapshotRequest,
     SnapshotResponse,
     SnapshotTaken,
@@ -178,8 +178,8 @@ class QuorumStatus(msgspec.Struct, frozen=True):
 class RaftNode:
     """One member of the quorum.
 
-    This class has the state and the rules that all roles share: epochs, votes, commits and snapshots. `Follower`,
-    `Candidate` and `Leader` have the rest.
+    This class has the state and the rules that all roles share: epochs, votes, commits and snapshots. `FollowerRole`,
+    `CandidateRole` and `LeaderRole` have the rest.
 
     Args:
         me: The identity of this node.
@@ -214,7 +214,7 @@ class RaftNode:
         self.commit = self.log.snapshot.index
         self.incoming_snapshot: IncomingSnapshot | None = None
         self.snapshot_requested = False
-        self.role: Follower | Candidate | Leader = Follower(self)
+        self.role: FollowerRole | CandidateRole | LeaderRole = FollowerRole(self)
         self._announced_leader: tuple[int, Voter | None] = (0, None)
         self._snapshot_write: tuple[int, int] | None = None  # The write number and index of a pending `SaveSnapshot`.
         self._validated_membership: Membership | None = None
@@ -247,7 +247,7 @@ class RaftNode:
     @property
     def is_active(self) -> bool:
         """Whether this node is the leader and has committed an entry of its epoch."""
-        return isinstance(self.role, Leader) and self.role.active
+        return isinstance(self.role, LeaderRole) and self.role.active
 
     @property
     def can_campaign(self) -> bool:
@@ -257,7 +257,7 @@ class RaftNode:
     def status(self) -> QuorumStatus:
         """Returns this node's view of the quorum."""
         role, peers = self.role, []
-        if isinstance(role, Leader):
+        if isinstance(role, LeaderRole):
             peers = [
                 PeerStatus(voter, peer.match, self.now_ms - peer.contact_ms, role.is_caught_up(peer))
                 for voter, peer in role.peers.items()
@@ -317,14 +317,14 @@ class RaftNode:
             return
         granted = up_to_date and self.vote in (None, request.sender)
         if granted:
-            assert not isinstance(self.role, Leader), "A leader has already voted for itself."
+            assert not isinstance(self.role, LeaderRole), "A leader has already voted for itself."
             if self.vote is None:
                 self.persist_vote(self.epoch, request.sender)
             self.role.reset_election_timer()
         self.send_after_writes(VoteResponse(self.me, request.sender, self.epoch, granted))
 
     def _has_live_leader(self) -> bool:
-        if isinstance(self.role, Leader):
+        if isinstance(self.role, LeaderRole):
             return True
         return self.leader is not None and self.now_ms - self.leader_contact_ms < self.config.election_timeout_ms_min
 
@@ -333,20 +333,20 @@ class RaftNode:
             if message.epoch == self.epoch:
                 self.send(message)
         self._compact_after_snapshot()
-        if not isinstance(self.role, Follower):
+        if not isinstance(self.role, FollowerRole):
             self.role.on_persisted()
 
     def _on_request(self, event: Propose | Read | ChangeMembership) -> None:
         # A leader whose process was paused may receive a request before any message from its successor. Checking the
         # timeout first makes it step down.
         self._check_timeout()
-        if isinstance(self.role, Leader):
+        if isinstance(self.role, LeaderRole):
             self.role.on_request(event)
         else:
             self.emit(Dropped(event.token, "this node is not the leader"))
 
     def _on_peer_lost(self, event: PeerLost) -> None:
-        if isinstance(self.role, Follower) and event.voter == self.leader:
+        if isinstance(self.role, FollowerRole) and event.voter == self.leader:
             self.role.on_leader_disconnected()
 
     # --- Snapshots ---
@@ -356,7 +356,7 @@ class RaftNode:
             return  # A newer snapshot from the leader has been installed in the meantime.
         epoch = self.log.epoch_at(event.index)
         assert epoch is not None and event.index <= self.commit
-        snapshot = Snapshot(event.index, epoch, self.log.membership_at(event.index), event.data)
+        snapshot = RaftSnapshot(event.index, epoch, self.log.membership_at(event.index), event.data)
         write = self.writes.next_write()
         self._snapshot_write = (write, event.index)
         self.log.save(snapshot)
@@ -372,7 +372,7 @@ class RaftNode:
             self.log.compact(base)
             self.emit(Compact(self.writes.next_write(), base, self.log.base_epoch))
 
-    def install_snapshot(self, snapshot: Snapshot) -> None:
+    def install_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Replaces the log and the application's state with the leader's snapshot."""
         # The disk has the old log until the write completes. Only its committed part still counts as durable.
         self.writes.truncate(self.commit)
@@ -439,21 +439,21 @@ class RaftNode:
 
     def become_follower(self, leader: Voter | None, reason: str) -> None:
         """Becomes a follower in the current epoch. An active leader reports `reason` in `StepDown`."""
-        if isinstance(self.role, Leader):
+        if isinstance(self.role, LeaderRole):
             self.role.step_down(reason)
         self.set_leader(leader)
-        self.role = Follower(self)
+        self.role = FollowerRole(self)
 
     def become_candidate(self, pre: bool, forced: bool = False) -> None:
         """Starts a pre-vote or an election."""
         self.set_leader(None)
-        self.role = Candidate(self, pre, forced)
+        self.role = CandidateRole(self, pre, forced)
         self.role.start()
 
     def become_leader(self) -> None:
         """Becomes the leader of the current epoch."""
         self.set_leader(self.me)
-        self.role = Leader(self)
+        self.role = LeaderRole(self)
         self.role.start()
 
     def set_leader(self, leader: Voter | None) -> None:
@@ -482,11 +482,11 @@ class RaftNode:
             assert len(membership.learners) <= self.config.learners_max
             assert not set(membership.voters) & set(membership.learners)
             assert len({voter.coordinator_id for voter in membership.voters}) == len(membership.voters)
-        assert (self.leader == self.me) == isinstance(self.role, Leader)
+        assert (self.leader == self.me) == isinstance(self.role, LeaderRole)
         self.role.validate()
 
 
-class Follower:
+class FollowerRole:
     """The role of a voter or learner that replicates the leader's log."""
 
     def __init__(self, node: RaftNode) -> None:
@@ -599,7 +599,7 @@ class Follower:
             node.send_after_epoch(response)
             return
         node.incoming_snapshot = None
-        node.install_snapshot(Snapshot(request.index, request.last_epoch, request.membership, bytes(incoming.data)))
+        node.install_snapshot(RaftSnapshot(request.index, request.last_epoch, request.membership, bytes(incoming.data)))
         node.send_after_writes(AppendResponse(node.me, request.sender, node.epoch, request.index, request.round))
 
     def validate(self) -> None:
@@ -607,7 +607,7 @@ class Follower:
         assert self._deadline_ms <= self._node.now_ms + self._node.config.election_timeout_ms_max
 
 
-class Candidate:
+class CandidateRole:
     """The role of a voter that runs a pre-vote or an election.
 
     The pre-vote keeps a partitioned node from raising its epoch and deposing a working leader when it reconnects (Raft
@@ -692,7 +692,7 @@ class Candidate:
         assert not self._has_majority()
 
 
-class Leader:
+class LeaderRole:
     """The role of the node that appends, replicates and commits entries.
 
     An entry is committed when it is durable on a majority and belongs to the current epoch. That also commits all
@@ -806,7 +806,7 @@ class Leader:
         result = apply_membership_change(node.log.membership, event.action, event.voter, node.config)
         if self._has_pending_change():
             result = "another membership change is in progress"
-        elif event.action is Action.PROMOTE and peer is not None and not self.is_caught_up(peer):
+        elif event.action is MembershipAction.PROMOTE and peer is not None and not self.is_caught_up(peer):
             result = f"{event.voter} has not caught up"
         elif isinstance(result, Membership) and not self._is_majority_responsive(result, require_response=True):
             result = "a majority of the new voters is not responding"
@@ -917,7 +917,7 @@ class Leader:
             return
         self._commit_at_heartbeat = node.commit
         for voter, peer in self.peers.items():
-            if peer.mode is Mode.SNAPSHOT:
+            if peer.mode is ReplicationMode.SNAPSHOT:
                 # A chunk is retransmitted only if it has been in flight for a whole heartbeat interval.
                 if peer.waiting:
                     self._send_snapshot_chunk(voter, peer)
@@ -942,8 +942,10 @@ class Leader:
     def _send_entries(self, voter: Voter, peer: Progress) -> None:
         """Sends one request in probe mode, or fills the window in pipeline mode."""
         log, config = self._node.log, self._node.config
-        while not peer.waiting and peer.mode is not Mode.SNAPSHOT:
-            if peer.mode is Mode.PIPELINE and (peer.next > log.end or len(peer.inflight) >= config.inflight_max):
+        while not peer.waiting and peer.mode is not ReplicationMode.SNAPSHOT:
+            if peer.mode is ReplicationMode.PIPELINE and (
+                peer.next > log.end or len(peer.inflight) >= config.inflight_max
+            ):
                 return
             if peer.next <= log.base_index:
                 peer.start_snapshot(log.snapshot)
@@ -951,7 +953,7 @@ class Leader:
                 return
             entries = log.slice(peer.next, log.end, config.append_entries_max, config.append_bytes_max)
             self._send_append(voter, peer, entries)
-            if peer.mode is Mode.PROBE:
+            if peer.mode is ReplicationMode.PROBE:
                 peer.waiting = True
             else:
                 peer.next += len(entries)
@@ -963,7 +965,7 @@ class Leader:
         if peer.snapshot is not None:
             # Reads can trigger many heartbeats, so this one carries no chunk. A rejection also echoes the read round.
             self._send_append(voter, peer, ())
-        elif peer.mode is Mode.PROBE and not peer.waiting:
+        elif peer.mode is ReplicationMode.PROBE and not peer.waiting:
             self._send_entries(voter, peer)
         elif peer.next <= log.base_index:
             peer.start_snapshot(log.snapshot)
@@ -1009,17 +1011,19 @@ class Leader:
         assert self.uncommitted_bytes >= 0
 
 
-def apply_membership_change(current: Membership, action: Action, voter: Voter, config: RaftConfig) -> Membership | str:
+def apply_membership_change(
+    current: Membership, action: MembershipAction, voter: Voter, config: RaftConfig
+) -> Membership | str:
     """Returns the membership after a change, or the reason why the change is not allowed."""
     voters, learners = current.voters, current.learners
     match action:
-        case Action.ADD_LEARNER:
+        case MembershipAction.ADD_LEARNER:
             if voter in voters or voter in learners:
                 return f"{voter} is already a member"
             if len(learners) >= config.learners_max:
                 return f"the quorum already has {config.learners_max} learners"
             return Membership(voters, (*learners, voter))
-        case Action.PROMOTE:
+        case MembershipAction.PROMOTE:
             if voter not in learners:
                 return f"{voter} is not a learner"
             if len(voters) >= config.voters_max:
@@ -1027,7 +1031,7 @@ def apply_membership_change(current: Membership, action: Action, voter: Voter, c
             if any(other.coordinator_id == voter.coordinator_id for other in voters):
                 return f"another directory of coordinator {voter.coordinator_id} is still a voter"
             return Membership((*voters, voter), tuple(v for v in learners if v != voter))
-        case Action.REMOVE:
+        case MembershipAction.REMOVE:
             if voter not in voters and voter not in learners:
                 return f"{voter} is not a member"
             if voters == (voter,):
@@ -1035,7 +1039,7 @@ def apply_membership_change(current: Membership, action: Action, voter: Voter, c
             return Membership(tuple(v for v in voters if v != voter), tuple(v for v in learners if v != voter))
 
 
-class Mode(enum.Enum):
+class ReplicationMode(enum.Enum):
     """How the leader replicates to a peer."""
 
     PROBE = "probe"  # One request at a time, until the peer accepts one. A rejection leads back to this mode.
@@ -1061,13 +1065,13 @@ class Progress:
     def __init__(self, next_index: int, now_ms: int) -> None:
         self.match = 0
         self.next = next_index
-        self.mode = Mode.PROBE
+        self.mode = ReplicationMode.PROBE
         self.inflight: deque[int] = deque()
         self.waiting = False
         self.contact_ms = now_ms
         self.responded = False
         self.round = 0
-        self.snapshot: Snapshot | None = None
+        self.snapshot: RaftSnapshot | None = None
         self.offset = 0
 
     def on_accepted(self, match: int, base_index: int) -> None:
@@ -1078,30 +1082,32 @@ class Progress:
         self.next = max(self.next, self.match + 1)
         # If the log has been compacted past this snapshot in the meantime, the next send starts a new one.
         if self.snapshot is None or self.match >= min(base_index, self.snapshot.index):
-            self.mode, self.snapshot, self.waiting = Mode.PIPELINE, None, False
+            self.mode, self.snapshot, self.waiting = ReplicationMode.PIPELINE, None, False
 
     def on_rejected(self, response: AppendResponse, next_index: int) -> bool:
         """Goes back to probing at `next_index`. Returns `False` and changes nothing if the rejection is outdated."""
-        if self.mode is Mode.SNAPSHOT or response.prev_index < self.match:
+        if self.mode is ReplicationMode.SNAPSHOT or response.prev_index < self.match:
             return False
-        if response.prev_index != self.next - 1 and (self.mode is Mode.PROBE or response.prev_index == self.match):
+        if response.prev_index != self.next - 1 and (
+            self.mode is ReplicationMode.PROBE or response.prev_index == self.match
+        ):
             return False
         if response.prev_index == self.match:
             self.match = 0  # The peer lost an entry that it had acknowledged, for example by restoring a backup.
         self.next = max(self.match + 1, min(next_index, response.prev_index))
-        self.mode, self.waiting = Mode.PROBE, False
+        self.mode, self.waiting = ReplicationMode.PROBE, False
         self.inflight.clear()
         return True
 
-    def start_snapshot(self, snapshot: Snapshot) -> None:
+    def start_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Switches to sending `snapshot` from its first byte."""
-        self.mode, self.snapshot, self.offset, self.waiting = Mode.SNAPSHOT, snapshot, 0, False
+        self.mode, self.snapshot, self.offset, self.waiting = ReplicationMode.SNAPSHOT, snapshot, 0, False
         self.inflight.clear()
 
     def validate(self, end: int, inflight_max: int) -> None:
         """Asserts the invariants."""
         assert 0 <= self.match < self.next <= end + 1
-        assert (self.mode is Mode.SNAPSHOT) == (self.snapshot is not None)
+        assert (self.mode is ReplicationMode.SNAPSHOT) == (self.snapshot is not None)
         if self.inflight:
             assert len(self.inflight) <= inflight_max
             assert self.match < self.inflight[0] <= self.inflight[-1] < self.next

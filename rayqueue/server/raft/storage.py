@@ -52,8 +52,8 @@ from rayqueue.server.raft.messages import (
     Membership,
     PersistentState,
     PersistVote,
+    RaftSnapshot,
     SaveSnapshot,
-    Snapshot,
     Truncate,
     encode,
 )
@@ -94,7 +94,7 @@ class _VoteOp(msgspec.Struct, array_like=True, forbid_unknown_fields=True, tag=3
 
 _JournalOp = _BaseOp | _AppendOp | _TruncateOp | _VoteOp
 _journal_decoder: msgspec.msgpack.Decoder[list[_JournalOp]] = msgspec.msgpack.Decoder(list[_JournalOp])
-_snapshot_decoder = msgspec.msgpack.Decoder(Snapshot)
+_snapshot_decoder = msgspec.msgpack.Decoder(RaftSnapshot)
 _membership_decoder = msgspec.msgpack.Decoder(Membership)
 
 
@@ -307,7 +307,7 @@ def read_state(files: FileSystem, directory: Path, must_exist: bool = False) -> 
     journal_path, snapshot_path = f"{directory}/journal", f"{directory}/snapshot"
     journal = _read_file(files, journal_path)
     snapshot = _read_single_frame(files, snapshot_path, _snapshot_decoder)
-    state = PersistentState(snapshot=snapshot or Snapshot())
+    state = PersistentState(snapshot=snapshot or RaftSnapshot())
     if journal is None:
         if must_exist or snapshot is not None:
             raise CorruptLog(f"{journal_path} is missing.")

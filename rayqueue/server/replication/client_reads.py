@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from rayqueue.server.network.scheduler import Share, current_share
+from rayqueue.server.network.scheduler import CpuShare, current_share
 
 T = TypeVar("T")
 
@@ -28,7 +28,7 @@ class ClientReadQueue:
     def __init__(self, concurrency: int) -> None:
         self._concurrency = concurrency
         self._running: dict[asyncio.Future[Any], asyncio.TimerHandle] = {}
-        self._waiting: dict[Share | None, deque[_Read]] = {}  # The connection whose turn is next comes first.
+        self._waiting: dict[CpuShare | None, deque[_Read]] = {}  # The connection whose turn is next comes first.
 
     def submit(self, start: Callable[[], asyncio.Future[T]], timeout_s: float) -> asyncio.Future[T]:
         """Returns a future for the result of a read. Cancelling it drops the read unless that has started.

@@ -52,7 +52,7 @@ MAX_DISK_BACKOFF_S = 5.0
 FETCH_ERROR_REPORT_DELAY_S = 2.0
 
 
-class Fetcher(Protocol):
+class FollowerTransport(Protocol):
     """Connects the followers of this process to their leaders."""
 
     def subscribe(self, follower: Follower, leader: Endpoint) -> None:
@@ -91,7 +91,7 @@ class Follower:
         self,
         context: ReplicaContext,
         controller: ControllerChannel,
-        fetcher: Fetcher,
+        fetcher: FollowerTransport,
         partition: PartitionState,
         disk: DiskOperations,
         unified: UnifiedLog,

@@ -51,7 +51,7 @@ from rayqueue.protocol.tiering import CommitRemoteLogRequest
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.disk_operations import DiskOperations
-from rayqueue.server.replication.follower import Fetcher, Follower
+from rayqueue.server.replication.follower import Follower, FollowerTransport
 from rayqueue.server.replication.leader import DELETION_POLL_INTERVAL_S, Leader
 from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
@@ -143,7 +143,7 @@ class Partition:
         self,
         context: ReplicaContext,
         controller: ControllerChannel,
-        fetcher: Fetcher,
+        fetcher: FollowerTransport,
         remote_cache: RemoteCache,
         topic: TopicMetadata,
         directory: str,

@@ -124,7 +124,7 @@ class _Text(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Call:
+class RestCall:
     """A request with the values in its path and its query."""
 
     reader: RegistryReader
@@ -197,9 +197,9 @@ class Call:
         self.connection.audit_change(name, f"subject={self.subject!r} {details}")
 
 
-Handler = Callable[[Call], Awaitable[Any]]
+Handler = Callable[[RestCall], Awaitable[Any]]
 # Raises `AuthorizationError` unless the user may make the call.
-Requirement = Callable[[Call, Caller], Awaitable[None]]
+Requirement = Callable[[RestCall, Caller], Awaitable[None]]
 
 
 class Route(NamedTuple):
@@ -232,25 +232,25 @@ def _route(method: str, *paths: str, needs: Requirement) -> Callable[[Handler], 
     return add
 
 
-async def _login(call: Call, caller: Caller) -> None:
+async def _login(call: RestCall, caller: Caller) -> None:
     """Allows every user. The response is constant, or has only the subjects that the user may read."""
 
 
-async def _readable_subject(call: Call, caller: Caller) -> None:
+async def _readable_subject(call: RestCall, caller: Caller) -> None:
     access.require_subject(caller, call.subject)
 
 
-async def _readable_version(call: Call, caller: Caller) -> None:
+async def _readable_version(call: RestCall, caller: Caller) -> None:
     await access.require_version(caller, call.reader.registry, call.subject, call.version)
 
 
-async def _readable_schema(call: Call, caller: Caller) -> None:
+async def _readable_schema(call: RestCall, caller: Caller) -> None:
     schema_id = await call.schema_id()
     await access.require_schema(caller, call.reader.registry, schema_id)
 
 
 def _allowed(operation: Operation) -> Requirement:
-    async def require(call: Call, caller: Caller) -> None:
+    async def require(call: RestCall, caller: Caller) -> None:
         caller.require(*access.action_on(call.subject, operation))
 
     return require
@@ -297,7 +297,7 @@ class RestApi:
         finally:
             self._server.http_request_durations[name].observe(time.perf_counter() - started_s)
 
-    def _match(self, request: HttpRequest) -> tuple[Route, Call]:
+    def _match(self, request: HttpRequest) -> tuple[Route, RestCall]:
         path, _, query = request.target.partition("?")
         try:
             segments = [unquote(segment, errors="strict") for segment in path.strip("/").split("/")]
@@ -307,7 +307,7 @@ class RestApi:
         matches = [(route, values) for route in ROUTES if (values := route.match(segments)) is not None]
         for route, values in matches:
             if route.method == request.method:
-                return route, Call(self._reader, self._writer, request.connection, values, fields, request.body)
+                return route, RestCall(self._reader, self._writer, request.connection, values, fields, request.body)
         if matches:
             raise HttpError(405, f"This path accepts only {', '.join(route.method for route, _ in matches)}.")
         raise HttpError(404, "The schema registry has no such path.")
@@ -317,22 +317,22 @@ class RestApi:
 
 
 @_route("GET", "/", needs=_login)
-async def _root(call: Call) -> Any:
+async def _root(call: RestCall) -> Any:
     return {}
 
 
 @_route("GET", "/schemas/types", needs=_login)
-async def _list_types(call: Call) -> Any:
+async def _list_types(call: RestCall) -> Any:
     return list(SchemaType)
 
 
 @_route("GET", "/contexts", needs=_login)
-async def _list_contexts(call: Call) -> Any:
+async def _list_contexts(call: RestCall) -> Any:
     return ["."]
 
 
 @_route("GET", "/schemas", needs=_login)
-async def _list_schemas(call: Call) -> Any:
+async def _list_schemas(call: RestCall) -> Any:
     async with call.reader.list_slots:
         versions: list[SubjectVersion] = []
         async for subject in in_steps(await _selected_subjects(call)):
@@ -350,28 +350,28 @@ async def _list_schemas(call: Call) -> Any:
 
 
 @_route("GET", "/schemas/ids/{id}", "/schemas/guids/{guid}", needs=_readable_schema)
-async def _get_schema(call: Call) -> Any:
+async def _get_schema(call: RestCall) -> Any:
     schema_id = await call.schema_id()
     return {"id": schema_id} | _schema_entity(call, call.reader.registry.schema(schema_id))
 
 
 @_route("GET", "/schemas/ids/{id}/schema", needs=_readable_schema)
-async def _get_schema_text(call: Call) -> Any:
+async def _get_schema_text(call: RestCall) -> Any:
     schema_id = await call.schema_id()
     return _Text(_text(call, call.reader.registry.schema(schema_id)))
 
 
 @_route("GET", "/schemas/ids/{id}/subjects", needs=_readable_schema)
-async def _list_subjects_of_schema(call: Call) -> Any:
+async def _list_subjects_of_schema(call: RestCall) -> Any:
     return call.page(list(dict.fromkeys(version.subject for version in await _versions_of_schema(call))))
 
 
 @_route("GET", "/schemas/ids/{id}/versions", needs=_readable_schema)
-async def _list_versions_of_schema(call: Call) -> Any:
+async def _list_versions_of_schema(call: RestCall) -> Any:
     return [{"subject": one.subject, "version": one.version} for one in call.page(await _versions_of_schema(call))]
 
 
-async def _versions_of_schema(call: Call) -> list[SubjectVersion]:
+async def _versions_of_schema(call: RestCall) -> list[SubjectVersion]:
     schema_id, is_readable = await call.schema_id(), access.readable_subjects(call.caller)
     async with call.reader.list_slots:
         versions = [
@@ -383,18 +383,18 @@ async def _versions_of_schema(call: Call) -> list[SubjectVersion]:
     return sorted(versions, key=lambda version: (version.subject, version.version))
 
 
-def _text(call: Call, schema: StoredSchema) -> str:
+def _text(call: RestCall, schema: StoredSchema) -> str:
     return (schema.descriptor if call.query.get("format") == "serialized" else "") or schema.text
 
 
-def _schema_entity(call: Call, schema: StoredSchema) -> dict[str, Any]:
+def _schema_entity(call: RestCall, schema: StoredSchema) -> dict[str, Any]:
     entity: dict[str, Any] = {"guid": schema.guid, "schemaType": schema.schema_type, "schema": _text(call, schema)}
     if schema.references:
         entity["references"] = [msgspec.structs.asdict(reference) for reference in schema.references]
     return entity
 
 
-def _version_entity(call: Call, version: SubjectVersion) -> dict[str, Any]:
+def _version_entity(call: RestCall, version: SubjectVersion) -> dict[str, Any]:
     entity = {"subject": version.subject, "version": version.version, "id": version.schema_id}
     deleted = {"deleted": True} if version.is_deleted else {}
     return entity | deleted | _schema_entity(call, call.reader.registry.schema(version.schema_id))
@@ -404,7 +404,7 @@ def _version_entity(call: Call, version: SubjectVersion) -> dict[str, Any]:
 
 
 @_route("GET", "/subjects", needs=_login)
-async def _list_subjects(call: Call) -> Any:
+async def _list_subjects(call: RestCall) -> Any:
     async with call.reader.list_slots:
         selected = await _selected_subjects(call)
         subjects = [one async for one in in_steps(selected) if _is_listed(call, call.reader.registry, one)]
@@ -412,18 +412,18 @@ async def _list_subjects(call: Call) -> Any:
     return call.page(subjects)
 
 
-async def _selected_subjects(call: Call) -> list[str]:
+async def _selected_subjects(call: RestCall) -> list[str]:
     prefix = call.query.get("subjectPrefix", "").removeprefix(":*:").removeprefix(":.:")  # These name contexts.
     return [subject for subject in await call.reader.subjects(call.caller) if subject.startswith(prefix)]
 
 
-def _is_listed(call: Call, registry: Registry, subject: str) -> bool:
+def _is_listed(call: RestCall, registry: Registry, subject: str) -> bool:
     is_deleted = not registry.versions(subject)
     return is_deleted if call.flag("deletedOnly") else call.flag("deleted") or not is_deleted
 
 
 @_route("GET", "/subjects/{subject}/versions", needs=_readable_subject)
-async def _list_versions(call: Call) -> Any:
+async def _list_versions(call: RestCall) -> Any:
     deleted_only = call.flag("deletedOnly")
     deleted = deleted_only or call.flag("deleted")
     versions = await call.reader.find(lambda registry: registry.existing_versions(call.subject, deleted))
@@ -431,24 +431,24 @@ async def _list_versions(call: Call) -> Any:
 
 
 @_route("GET", "/subjects/{subject}/versions/{version}", needs=_readable_version)
-async def _get_version(call: Call) -> Any:
+async def _get_version(call: RestCall) -> Any:
     return _version_entity(call, await call.find_version())
 
 
 @_route("GET", "/subjects/{subject}/versions/{version}/schema", needs=_readable_version)
-async def _get_version_text(call: Call) -> Any:
+async def _get_version_text(call: RestCall) -> Any:
     version = await call.find_version()
     return _Text(_text(call, call.reader.registry.schema(version.schema_id)))
 
 
 @_route("GET", "/subjects/{subject}/versions/{version}/referencedby", needs=_readable_subject)
-async def _list_referrers(call: Call) -> Any:
+async def _list_referrers(call: RestCall) -> Any:
     version = await call.find_version()
     return call.page(call.reader.registry.referrers(version))
 
 
 @_route("POST", "/subjects/{subject}/versions", needs=_allowed(Operation.WRITE))
-async def _register(call: Call) -> Any:
+async def _register(call: RestCall) -> Any:
     body, imported = call.decode(_SchemaBody, 42201), None
     if body.id is not None and body.id > 0:
         if call.caller is not None:
@@ -463,7 +463,7 @@ async def _register(call: Call) -> Any:
 
 
 @_route("POST", "/subjects/{subject}", needs=_readable_subject)
-async def _look_up(call: Call) -> Any:
+async def _look_up(call: RestCall) -> Any:
     schema = await _new_schema(call, call.decode(_SchemaBody, 42201))
     version = await call.writer.look_up(call.connection.user, call.subject, schema, call.flag("deleted"))
     return _version_entity(call, version)
@@ -475,7 +475,7 @@ async def _look_up(call: Call) -> Any:
     "/compatibility/subjects/{subject}/versions/{version}",
     needs=_readable_subject,
 )
-async def _test_compatibility(call: Call) -> Any:
+async def _test_compatibility(call: RestCall) -> Any:
     schema, version = await _new_schema(call, call.decode(_SchemaBody, 42201)), None
     await call.reader.sync()
     # Every schema is compatible with the latest version of a subject that has none.
@@ -485,7 +485,7 @@ async def _test_compatibility(call: Call) -> Any:
     return {"is_compatible": not problems} | ({"messages": problems} if call.flag("verbose") else {})
 
 
-async def _new_schema(call: Call, body: _SchemaBody) -> NewSchema:
+async def _new_schema(call: RestCall, body: _SchemaBody) -> NewSchema:
     """Returns the schema of a request. The user must be allowed to read its references."""
     if body.metadata or body.rule_set:
         raise errors.InvalidSchema("The registry supports neither metadata nor rules. Remove them from the schema.")
@@ -500,14 +500,14 @@ async def _new_schema(call: Call, body: _SchemaBody) -> NewSchema:
 
 
 @_route("DELETE", "/subjects/{subject}", needs=_allowed(Operation.DELETE))
-async def _delete_subject(call: Call) -> Any:
+async def _delete_subject(call: RestCall) -> Any:
     await call.reader.sync()
     versions = call.reader.registry.existing_versions(call.subject, deleted=True)
     return await _delete(call, versions, f"Subject {call.subject!r}", deleted_code=40404, present_code=40405)
 
 
 @_route("DELETE", "/subjects/{subject}/versions/{version}", needs=_allowed(Operation.DELETE))
-async def _delete_version(call: Call) -> Any:
+async def _delete_version(call: RestCall) -> Any:
     await call.reader.sync()
     deleted = call.flag("permanent") or call.version != LATEST_VERSION
     version = call.reader.registry.version(call.subject, call.version, deleted)
@@ -516,7 +516,7 @@ async def _delete_version(call: Call) -> Any:
 
 
 async def _delete(
-    call: Call, versions: list[SubjectVersion], name: str, deleted_code: int, present_code: int
+    call: RestCall, versions: list[SubjectVersion], name: str, deleted_code: int, present_code: int
 ) -> list[int]:
     """Deletes versions, and returns their numbers. A permanent deletion must follow an ordinary one."""
     is_permanent, present = call.flag("permanent"), [version for version in versions if not version.is_deleted]
@@ -534,14 +534,14 @@ async def _delete(
 
 
 @_route("GET", "/config", "/config/{subject}", needs=_allowed(Operation.DESCRIBE_CONFIGS))
-async def _get_compatibility(call: Call) -> Any:
+async def _get_compatibility(call: RestCall) -> Any:
     registry = call.reader.registry
     _check_is_set(call, registry.own_settings(call.subject).compatibility, 40408)
     return {"compatibilityLevel": registry.compatibility(call.subject)}
 
 
 @_route("PUT", "/config", "/config/{subject}", needs=_allowed(Operation.ALTER_CONFIGS))
-async def _set_compatibility(call: Call) -> Any:
+async def _set_compatibility(call: RestCall) -> Any:
     level = _choice(Compatibility, call.decode(_ConfigBody, 42203).compatibility, 42203)
     call.audit("SetCompatibility", f"compatibility={level}")
     await call.writer.change(rpc.SET_COMPATIBILITY, rpc.SetCompatibilityRequest(call.subject, level))
@@ -549,7 +549,7 @@ async def _set_compatibility(call: Call) -> Any:
 
 
 @_route("DELETE", "/config", "/config/{subject}", needs=_allowed(Operation.ALTER_CONFIGS))
-async def _reset_compatibility(call: Call) -> Any:
+async def _reset_compatibility(call: RestCall) -> Any:
     previous = call.reader.registry.compatibility(call.subject)
     call.audit("SetCompatibility", "compatibility=None")
     await call.writer.change(rpc.SET_COMPATIBILITY, rpc.SetCompatibilityRequest(call.subject, None))
@@ -557,14 +557,14 @@ async def _reset_compatibility(call: Call) -> Any:
 
 
 @_route("GET", "/mode", "/mode/{subject}", needs=_allowed(Operation.DESCRIBE_CONFIGS))
-async def _get_mode(call: Call) -> Any:
+async def _get_mode(call: RestCall) -> Any:
     registry = call.reader.registry
     _check_is_set(call, registry.own_settings(call.subject).mode, 40409)
     return {"mode": registry.mode(call.subject)}
 
 
 @_route("PUT", "/mode", "/mode/{subject}", needs=_allowed(Operation.ALTER_CONFIGS))
-async def _set_mode(call: Call) -> Any:
+async def _set_mode(call: RestCall) -> Any:
     mode = _choice(Mode, call.decode(_ModeBody, 42204).mode, 42204)
     call.audit("SetMode", f"mode={mode}")
     await call.writer.change(rpc.SET_MODE, rpc.SetModeRequest(call.subject, mode, call.flag("force")))
@@ -572,14 +572,14 @@ async def _set_mode(call: Call) -> Any:
 
 
 @_route("DELETE", "/mode/{subject}", needs=_allowed(Operation.ALTER_CONFIGS))
-async def _reset_mode(call: Call) -> Any:
+async def _reset_mode(call: RestCall) -> Any:
     previous = call.reader.registry.mode(call.subject)
     call.audit("SetMode", "mode=None")
     await call.writer.change(rpc.SET_MODE, rpc.SetModeRequest(call.subject, None))
     return {"mode": previous}
 
 
-def _check_is_set(call: Call, own_value: object, error_code: int) -> None:
+def _check_is_set(call: RestCall, own_value: object, error_code: int) -> None:
     if call.subject != ALL_SUBJECTS and own_value is None and not call.flag("defaultToGlobal"):
         message = f"Subject {call.subject!r} uses the default value. To get it, pass defaultToGlobal=true."
         raise HttpError(404, message, error_code)

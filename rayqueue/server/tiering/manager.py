@@ -471,7 +471,7 @@ class RemoteLogManager:
             replication_factor=factor,
             uri=directory.uri,
             generation=descriptor.generation,
-            partitions=[rpc.RestoredPartition(pointer_to(one), max(0, one.leader_epoch)) for one in manifests],
+            partitions=[rpc.RestoredPointer(pointer_to(one), max(0, one.leader_epoch)) for one in manifests],
             validate_only=validate_only,
         )
         response = await self._process.coordinator.call(rpc.ATTACH_TOPIC, attach, ATTACH_TIMEOUT_S)

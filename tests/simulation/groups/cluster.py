@@ -23,7 +23,7 @@ from rayqueue.server.coordinator_runtime.shard import (
     Unload,
 )
 from rayqueue.server.groups import coordinator as groups
-from rayqueue.server.groups.assignors import TopicMetadata
+from rayqueue.server.groups.assignors import SubscribedTopic
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
 from tests.simulation.framework import Clock, Network, Scheduler, Trace
 from tests.simulation.groups.checker import Checker, generation_of
@@ -94,7 +94,7 @@ class Coordinator:
         self.clock = Clock(cluster.scheduler, random.uniform(0.98, 1.02), random.randrange(10_000), 1_700_000_000_000)
         self._cluster = cluster
         self._metadata = cluster.leaders.metadata()
-        self._topics: dict[str, TopicMetadata] = {}
+        self._topics: dict[str, SubscribedTopic] = {}
         self.start()
 
     @property
@@ -128,7 +128,7 @@ class Coordinator:
     def post(self, event: groups.GroupEvent) -> None:
         self.process.post(self.shard.step, event)
 
-    def set_topics(self, topics: dict[str, TopicMetadata]) -> None:
+    def set_topics(self, topics: dict[str, SubscribedTopic]) -> None:
         self._topics = topics
         self.post(groups.TopicsChanged(topics))
 
@@ -265,7 +265,7 @@ class Cluster:
         self.leaders.create_topic(GROUPS_TOPIC, [self.partition])
         self.black_holes: set[tuple[str, int]] = set()
         self.metadata_delay_us = 20_000
-        self.topics: dict[str, TopicMetadata] = {}
+        self.topics: dict[str, SubscribedTopic] = {}
         self.coordinators = {broker_id: Coordinator(broker_id, self) for broker_id in BROKER_IDS}
         self._topic_numbers = count(1)
         for broker_id, coordinator in self.coordinators.items():
@@ -288,7 +288,7 @@ class Cluster:
 
     def add_partitions(self, name: str, partitions: int) -> None:
         """Adds partitions to a topic, which is created if necessary."""
-        topic = self.topics.get(name) or TopicMetadata(b"%016d" % next(self._topic_numbers), ())
+        topic = self.topics.get(name) or SubscribedTopic(b"%016d" % next(self._topic_numbers), ())
         added = tuple(tuple(self.random.sample(BROKER_IDS, 2)) for _ in range(partitions))
         self._publish_topics({**self.topics, name: topic._replace(replicas=topic.replicas + added)})
 
@@ -296,7 +296,7 @@ class Cluster:
         self.checker.deleted_topics.add(self.topics[name].topic_id)
         self._publish_topics({other: topic for other, topic in self.topics.items() if other != name})
 
-    def _publish_topics(self, topics: dict[str, TopicMetadata]) -> None:
+    def _publish_topics(self, topics: dict[str, SubscribedTopic]) -> None:
         self.topics = topics
         for coordinator in self.coordinators.values():
             self.scheduler.after(self.random.randrange(200_000), partial(self._learn_topics, coordinator))

@@ -22,13 +22,13 @@ from rayqueue.server.raft.messages import (
     Membership,
     PersistentState,
     PersistVote,
+    RaftSnapshot,
     SaveSnapshot,
-    Snapshot,
     Truncate,
     VoteResponse,
     decode_membership,
 )
-from rayqueue.server.raft.raft import Leader, RaftConfig, RaftNode
+from rayqueue.server.raft.raft import LeaderRole, RaftConfig, RaftNode
 from tests.simulation.framework import Clock, Disk, Network, Process, Scheduler, Trace
 from tests.simulation.quorum import formatting
 
@@ -39,7 +39,7 @@ class DiskState:
     def __init__(self, entries: list[Entry]) -> None:
         self.epoch = 0
         self.vote: Voter | None = None
-        self.snapshot = Snapshot()
+        self.snapshot = RaftSnapshot()
         self.base_index = self.base_epoch = 0
         self.entries = list(entries)
 
@@ -128,7 +128,7 @@ class Checker:
         """Checks that an epoch has at most one leader."""
         node.validate()
         assert node.epoch >= epoch_before, f"{node.me}: the epoch decreased from {epoch_before} to {node.epoch}"
-        if isinstance(node.role, Leader):
+        if isinstance(node.role, LeaderRole):
             other = self._leaders.setdefault(node.epoch, node.me)
             assert other == node.me, f"{node.me} and {other} both lead epoch {node.epoch}"
         elif node.leader is not None:
@@ -213,7 +213,7 @@ class Checker:
         """Returns the state after `index`, padded so that it needs several chunks."""
         return f"{index}:{self._sums[index]}:".encode().ljust(40, b".")
 
-    def restored(self, node: RaftNode, snapshot: Snapshot) -> None:
+    def restored(self, node: RaftNode, snapshot: RaftSnapshot) -> None:
         assert snapshot.index <= len(self.committed), f"{node.me} restores an uncommitted snapshot"
         assert snapshot.data == self.snapshot_of(snapshot.index), f"{node.me} restores {snapshot.data!r}"
 

@@ -171,13 +171,13 @@ class Administrator:
             self._trace.add("admin", f"asks {node.me} to {action.value}: {voter}")
             node.process.post(messages.ChangeMembership(0, action, voter))
 
-    def _wanted(self, node: Node) -> tuple[messages.Action, Voter] | None:
+    def _wanted(self, node: Node) -> tuple[messages.MembershipAction, Voter] | None:
         status = node.raft.status()
         present = {n.me for n in self._nodes.values()}
         members = (*status.membership.voters, *status.membership.learners)
         healthy = all(voter in present for voter in status.membership.voters)
         if self.churn and healthy and len(members) > 2 and self._random.random() < 0.09:
-            return messages.Action.REMOVE, self._random.choice((node.me, *status.membership.voters))
+            return messages.MembershipAction.REMOVE, self._random.choice((node.me, *status.membership.voters))
         return next_membership_change(status, self._candidates(), VOTERS_MAX)
 
     def _candidates(self) -> list[VoterCandidate]:

@@ -17,7 +17,7 @@ from rayqueue.errors import RayQueueError
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.transactions import ADD_TO_TRANSACTION
 from rayqueue.server.groups import coordinator as groups
-from rayqueue.server.groups.assignors import TopicMetadata
+from rayqueue.server.groups.assignors import SubscribedTopic
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.transactions.markers import MarkerSender
 from rayqueue.server.transactions.service import TransactionService
@@ -119,7 +119,7 @@ class CoordinatorServices:
     def _on_metadata(self, state: ClusterState) -> None:
         self.transactions.on_metadata(state, BROKER_CONFIG)
         replicas = tuple(() for _ in self._cluster.world.coordinator.partitions)
-        self.groups.shards[0].step(groups.TopicsChanged({TOPIC: TopicMetadata(TOPIC_ID, replicas)}))
+        self.groups.shards[0].step(groups.TopicsChanged({TOPIC: SubscribedTopic(TOPIC_ID, replicas)}))
 
     def _new_group_shard(self) -> groups.GroupCoordinatorShard:
         return groups.GroupCoordinatorShard(self._process.broker_id, groups.GroupCoordinatorConfig())

@@ -275,7 +275,7 @@ def test_impossible_removals_are_rejected() -> None:
 VOTERS = tuple(Voter(number, f"d{number}") for number in range(3))
 
 
-def recover_from(cluster: Cluster, log: list[bytes], brokers: set[int]) -> tuple[raft.Snapshot, QuorumRecovery]:
+def recover_from(cluster: Cluster, log: list[bytes], brokers: set[int]) -> tuple[raft.RaftSnapshot, QuorumRecovery]:
     """Recovers coordinator 1 from `log`, and starts a controller on the result."""
     entries = raft.first_entries(Membership(VOTERS))
     entries.append(raft.Entry(len(entries) + 1, 7, raft.RECORDS, raft.encode(log)))

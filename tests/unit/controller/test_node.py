@@ -33,7 +33,7 @@ from rayqueue.server.controller.node import (
 from rayqueue.server.controller.planner import UNRESPONSIVE_MS, voters_wanted
 from rayqueue.server.controller.topics import ControllerContext
 from rayqueue.server.raft import messages as raft
-from rayqueue.server.raft.messages import Action, Membership
+from rayqueue.server.raft.messages import Membership, MembershipAction
 from rayqueue.server.raft.raft import PeerStatus, QuorumStatus, RaftConfig, RaftNode, apply_membership_change
 from tests.unit.controller.harness import FakeSchemas, stored_settings
 
@@ -85,7 +85,7 @@ def test_standby_halts_at_unsupported_entry(entry: raft.Entry) -> None:
 
 
 def test_unsupported_snapshot_halts_node() -> None:
-    snapshot = raft.Snapshot(5, 1, Membership((v(1),)), raft.encode([SNAPSHOT_VERSION + 1, 0, [], [], []]))
+    snapshot = raft.RaftSnapshot(5, 1, Membership((v(1),)), raft.encode([SNAPSHOT_VERSION + 1, 0, [], [], []]))
     node = start_node(raft.PersistentState(1, None, snapshot, 5, 1))
     assert_halted(node, run(node, Tick()))
 
@@ -203,42 +203,42 @@ def test_number_of_voters_is_odd(count: int, wanted: int) -> None:
         (status("1"), coordinators(2), None),
         (status("123"), coordinators(4), None),
         (status("123"), coordinators(4, dead="3"), None),
-        (status("1"), coordinators(3), (Action.ADD_LEARNER, v(2))),
-        (status("1", "2", ready="2"), coordinators(3), (Action.ADD_LEARNER, v(3))),
+        (status("1"), coordinators(3), (MembershipAction.ADD_LEARNER, v(2))),
+        (status("1", "2", ready="2"), coordinators(3), (MembershipAction.ADD_LEARNER, v(3))),
         (status("1", "23", ready="2"), coordinators(3), None),
-        (status("1", "23", ready="23"), coordinators(3), (Action.PROMOTE, v(2))),
-        (status("12", "3", ready="3"), coordinators(3), (Action.PROMOTE, v(3))),
+        (status("1", "23", ready="23"), coordinators(3), (MembershipAction.PROMOTE, v(2))),
+        (status("12", "3", ready="3"), coordinators(3), (MembershipAction.PROMOTE, v(3))),
         (status("1", "2", ready="2"), coordinators(3, dead="3"), None),
-        (status("129"), coordinators(4), (Action.REMOVE, v(9))),
-        (status("12"), coordinators(4, dead="3"), (Action.ADD_LEARNER, v(4))),
-        (status("12", "3"), coordinators(4, dead="3"), (Action.REMOVE, v(3))),
-        (status("12", "9"), coordinators(3), (Action.REMOVE, v(9))),
+        (status("129"), coordinators(4), (MembershipAction.REMOVE, v(9))),
+        (status("12"), coordinators(4, dead="3"), (MembershipAction.ADD_LEARNER, v(4))),
+        (status("12", "3"), coordinators(4, dead="3"), (MembershipAction.REMOVE, v(3))),
+        (status("12", "9"), coordinators(3), (MembershipAction.REMOVE, v(9))),
         (status("9", me=9), coordinators(2), None),
-        (status("123", "4"), coordinators(4), (Action.REMOVE, v(4))),
-        (status("12"), coordinators(2), (Action.REMOVE, v(2))),
-        (status("12", me=2), coordinators(2), (Action.REMOVE, v(1))),
-        (status("1234"), coordinators(4, dead="2"), (Action.REMOVE, v(2))),
-        (status("123"), coordinators(4, retiring="1"), (Action.ADD_LEARNER, v(4))),
+        (status("123", "4"), coordinators(4), (MembershipAction.REMOVE, v(4))),
+        (status("12"), coordinators(2), (MembershipAction.REMOVE, v(2))),
+        (status("12", me=2), coordinators(2), (MembershipAction.REMOVE, v(1))),
+        (status("1234"), coordinators(4, dead="2"), (MembershipAction.REMOVE, v(2))),
+        (status("123"), coordinators(4, retiring="1"), (MembershipAction.ADD_LEARNER, v(4))),
         (status("123", "4"), coordinators(4, retiring="1"), None),
-        (status("123", "4", ready="4"), coordinators(4, retiring="1"), (Action.PROMOTE, v(4))),
-        (status("1234"), coordinators(4, retiring="1"), (Action.REMOVE, v(1))),
-        (status("123"), coordinators(4, dead="3", retiring="3"), (Action.REMOVE, v(3))),
+        (status("123", "4", ready="4"), coordinators(4, retiring="1"), (MembershipAction.PROMOTE, v(4))),
+        (status("1234"), coordinators(4, retiring="1"), (MembershipAction.REMOVE, v(1))),
+        (status("123"), coordinators(4, dead="3", retiring="3"), (MembershipAction.REMOVE, v(3))),
         (status("123"), coordinators(4, dead="4", retiring="3"), None),
-        (status("1", "2", ready="2"), coordinators(2, retiring="1"), (Action.PROMOTE, v(2))),
+        (status("1", "2", ready="2"), coordinators(2, retiring="1"), (MembershipAction.PROMOTE, v(2))),
         (status("1"), coordinators(1, retiring="1"), None),
-        (status("12345", "6", ready="6"), coordinators(6, retiring="2"), (Action.REMOVE, v(2))),
+        (status("12345", "6", ready="6"), coordinators(6, retiring="2"), (MembershipAction.REMOVE, v(2))),
     ],
 )
 def test_next_membership_change(
-    quorum: QuorumStatus, candidates: list[VoterCandidate], change: tuple[Action, Voter] | None
+    quorum: QuorumStatus, candidates: list[VoterCandidate], change: tuple[MembershipAction, Voter] | None
 ) -> None:
     assert next_membership_change(quorum, candidates, 5) == change
 
 
 def test_new_directory_replaces_old_voter() -> None:
     candidates = [*coordinators(2), VoterCandidate(v(3, "new"), True)]
-    assert next_membership_change(status("123"), candidates, 5) == (Action.REMOVE, v(3))
-    assert next_membership_change(status("12"), candidates, 5) == (Action.ADD_LEARNER, v(3, "new"))
+    assert next_membership_change(status("123"), candidates, 5) == (MembershipAction.REMOVE, v(3))
+    assert next_membership_change(status("12"), candidates, 5) == (MembershipAction.ADD_LEARNER, v(3, "new"))
 
 
 @pytest.mark.parametrize("count", range(1, 9))
@@ -282,21 +282,24 @@ def single_voter(*learners: Voter, unresponsive: Voter | None = None) -> QuorumS
 
 def test_changes_are_proposed_once_per_interval() -> None:
     manager, state = VoterManager(), registered()
-    assert manager.poll(single_voter(), state, 1_000) == (Action.ADD_LEARNER, SECOND)
+    assert manager.poll(single_voter(), state, 1_000) == (MembershipAction.ADD_LEARNER, SECOND)
     assert manager.next_check_ms == 1_000 + VOTER_CHECK_INTERVAL_MS
     assert manager.poll(single_voter(), state, manager.next_check_ms - 1) is None
-    assert manager.poll(single_voter(SECOND), state, manager.next_check_ms) == (Action.ADD_LEARNER, THIRD)
+    assert manager.poll(single_voter(SECOND), state, manager.next_check_ms) == (MembershipAction.ADD_LEARNER, THIRD)
 
 
 def test_removed_learner_is_readmitted_after_restart() -> None:
     manager, state = VoterManager(), registered()
-    assert manager.poll(single_voter(SECOND, THIRD, unresponsive=THIRD), state, 0) == (Action.REMOVE, THIRD)
+    assert manager.poll(single_voter(SECOND, THIRD, unresponsive=THIRD), state, 0) == (MembershipAction.REMOVE, THIRD)
     assert manager.poll(single_voter(SECOND), state, VOTER_CHECK_INTERVAL_MS) is None
     again = registered(third="its second process")
-    assert manager.poll(single_voter(SECOND), again, 2 * VOTER_CHECK_INTERVAL_MS) == (Action.ADD_LEARNER, THIRD)
+    assert manager.poll(single_voter(SECOND), again, 2 * VOTER_CHECK_INTERVAL_MS) == (
+        MembershipAction.ADD_LEARNER,
+        THIRD,
+    )
 
 
 def test_removed_learner_is_readmitted_after_delay() -> None:
     manager, state = VoterManager(), registered()
-    assert manager.poll(single_voter(SECOND, THIRD, unresponsive=THIRD), state, 0) == (Action.REMOVE, THIRD)
-    assert manager.poll(single_voter(SECOND), state, 60_000) == (Action.ADD_LEARNER, THIRD)
+    assert manager.poll(single_voter(SECOND, THIRD, unresponsive=THIRD), state, 0) == (MembershipAction.REMOVE, THIRD)
+    assert manager.poll(single_voter(SECOND), state, 60_000) == (MembershipAction.ADD_LEARNER, THIRD)

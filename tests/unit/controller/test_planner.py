@@ -21,9 +21,9 @@ from rayqueue.server.controller.planner import (
     MARKET_TYPE_LABEL,
     ZONE_LABEL,
     ClusterView,
-    Node,
     Plan,
     Planner,
+    RayNode,
     check_selector,
     coordinator_nodes,
     eligible_nodes,
@@ -42,8 +42,8 @@ SELECTED = {"rayqueue": "broker"}
 class Machine:
     """A machine with its disk. `node` is None while it is down. A broken machine fails to start processes."""
 
-    template: Node
-    node: Node | None = None
+    template: RayNode
+    node: RayNode | None = None
     is_broken: bool = False
     broker_directories: dict[int, str] = field(default_factory=dict)
     coordinator_directories: dict[int, str] = field(default_factory=dict)
@@ -62,7 +62,7 @@ class World:
             self.add(name)
 
     def add(self, name: str, labels: dict[str, str] | None = None, gpu: bool = False) -> None:
-        self.machines[name] = Machine(Node("", name, labels or {}, is_head=not self.machines, has_gpu=gpu))
+        self.machines[name] = Machine(RayNode("", name, labels or {}, is_head=not self.machines, has_gpu=gpu))
         self.boot(name)
 
     def boot(self, name: str) -> None:
@@ -131,7 +131,7 @@ class World:
     def remove(self, name: str) -> None:
         self.harness.call(RemoveBroker(max(self.machines[name].broker_directories)))
 
-    def _nodes(self) -> list[Node]:
+    def _nodes(self) -> list[RayNode]:
         return [
             replace(m.node, brokers=dict(m.broker_directories), coordinators=dict(m.coordinator_directories))
             for m in self.machines.values()
@@ -183,7 +183,7 @@ class World:
             assert not self.harness.state.replica_counts[number]
             self._stop_broker(number)
 
-    def _start_coordinator(self, number: int, node: Node) -> Voter:
+    def _start_coordinator(self, number: int, node: RayNode) -> Voter:
         machine = self.machines[node.address]
         if number in machine.coordinator_directories:
             assert self.harness.state.coordinators[number].directory_id == machine.coordinator_directories[number]
@@ -192,7 +192,7 @@ class World:
         self.harness.call(RegisterCoordinator(*voter, f"c{next(self._ids)}", "h", 1, node.node_id))
         return voter
 
-    def _start_broker(self, number: int, node: Node) -> None:
+    def _start_broker(self, number: int, node: RayNode) -> None:
         machine, incarnation = self.machines[node.address], f"b{next(self._ids)}"
         directory_id = machine.broker_directories.setdefault(number, f"d{next(self._ids)}")
         machine.brokers.add(number)
@@ -280,7 +280,7 @@ def test_voters_stay_off_selected_spot_nodes(head_labels: dict[str, str], broker
     ("condition", "matching"), [("x", "x"), ("!x", "y-"), ("in(x, y)", "xy"), ("!in(x,y)", "-"), ("z", "")]
 )
 def test_selector_conditions(condition: str, matching: str) -> None:
-    nodes = [Node("x", labels={"k": "x"}), Node("y", labels={"k": "y"}), Node("-")]
+    nodes = [RayNode("x", labels={"k": "x"}), RayNode("y", labels={"k": "y"}), RayNode("-")]
     check_selector({"k": condition})
     assert "".join(node.node_id for node in eligible_nodes(nodes, {"k": condition})) == matching
 

@@ -19,7 +19,7 @@ from rayqueue.protocol.groups import (
 )
 from rayqueue.server.coordinator_runtime.records import BARRIER, RUNTIME_KEYS, EncodedRecord
 from rayqueue.server.groups import coordinator as groups
-from rayqueue.server.groups.assignors import TopicMetadata
+from rayqueue.server.groups.assignors import SubscribedTopic
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
 from rayqueue.server.groups.group import ShardState
 from rayqueue.server.groups.records import decode_record
@@ -32,9 +32,9 @@ def topic_id(name: str) -> bytes:
     return name.encode().ljust(16, b".")
 
 
-def topic(name: str, brokers: list[int]) -> TopicMetadata:
+def topic(name: str, brokers: list[int]) -> SubscribedTopic:
     """Returns a topic that has one partition on each of `brokers`."""
-    return TopicMetadata(topic_id(name), tuple((broker,) for broker in brokers))
+    return SubscribedTopic(topic_id(name), tuple((broker,) for broker in brokers))
 
 
 def replay(log: list[EncodedRecord]) -> ShardState:

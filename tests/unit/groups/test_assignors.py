@@ -13,7 +13,7 @@ from rayqueue.server.groups.assignors import (
     Assignment,
     Members,
     MemberSubscription,
-    TopicMetadata,
+    SubscribedTopic,
     Topics,
     assign_range,
     assign_uniform,
@@ -28,7 +28,7 @@ BROKERS = st.sampled_from((1, 2, 3))
 def random_topics(draw: st.DrawFn) -> Topics:
     replicas = st.lists(BROKERS, min_size=1, max_size=2, unique=True).map(tuple)
     topics = draw(st.dictionaries(NAMES, st.lists(replicas, max_size=12), min_size=1))
-    return {name: TopicMetadata(topic_id(name), tuple(partitions)) for name, partitions in topics.items()}
+    return {name: SubscribedTopic(topic_id(name), tuple(partitions)) for name, partitions in topics.items()}
 
 
 @st.composite

@@ -16,9 +16,9 @@ from rayqueue.server.network.scheduler import (
     LONG_HANDLER_S,
     ROUND_S,
     TURN_S,
+    CpuShare,
     FairScheduler,
     Principal,
-    Share,
     map_in_steps,
 )
 
@@ -35,13 +35,13 @@ class Process:
         self.steps.append(name)
         self.now_s += seconds
 
-    def start(self, name: Any, steps: int, seconds: float, share: Share | None = None) -> asyncio.Task[None]:
+    def start(self, name: Any, steps: int, seconds: float, share: CpuShare | None = None) -> asyncio.Task[None]:
         async def handler() -> None:
             for _ in range(steps):
                 self.work(name, seconds)
                 await asyncio.sleep(0)
 
-        return asyncio.ensure_future(self.scheduler.in_turns(share or Share(Principal.CLIENT), handler()))
+        return asyncio.ensure_future(self.scheduler.in_turns(share or CpuShare(Principal.CLIENT), handler()))
 
     async def wait_for_steps(self, count: int) -> None:
         while len(self.steps) < count:
@@ -87,7 +87,7 @@ async def test_long_handlers_finish_one_after_the_other(process: Process) -> Non
 
 @on_both_loops
 async def test_handlers_of_one_connection_compute_one_after_the_other(process: Process) -> None:
-    share = Share(Principal.CLIENT)
+    share = CpuShare(Principal.CLIENT)
     await asyncio.gather(*(process.start(number, 10, LONG_HANDLER_S / 20, share) for number in range(64)))
     changes = sum(first != second for first, second in zip(process.steps, process.steps[1:], strict=False))
     assert changes < 70  # Taking turns would give more than 300.
@@ -96,7 +96,7 @@ async def test_handlers_of_one_connection_compute_one_after_the_other(process: P
 @on_both_loops
 async def test_unauthenticated_peers_share_one_lane_in_which_the_newest_is_first(process: Process) -> None:
     for number in range(1000):
-        process.scheduler.submit(Share(), partial(process.work, number, 0.002))
+        process.scheduler.submit(CpuShare(), partial(process.work, number, 0.002))
     await process.start("client", 10, 0.002)
     flood = [name for name in process.steps if name != "client"]
     assert flood[0] == 999 and len(flood) < 30
@@ -104,7 +104,7 @@ async def test_unauthenticated_peers_share_one_lane_in_which_the_newest_is_first
 
 @on_both_loops
 async def test_steps_of_one_connection_keep_their_order(process: Process) -> None:
-    share = Share(Principal.CLIENT)
+    share = CpuShare(Principal.CLIENT)
     for number in range(100):
         process.scheduler.run(share, partial(process.work, number, 0.001))
     await process.wait_for_steps(100)
@@ -134,12 +134,12 @@ async def test_handler_receives_results_errors_and_timeouts(process: Process) ->
                 await asyncio.Event().wait()
         return await asyncio.sleep(0.001, 7)
 
-    assert await process.scheduler.in_turns(Share(Principal.CLIENT), handler()) == 7
+    assert await process.scheduler.in_turns(CpuShare(Principal.CLIENT), handler()) == 7
 
 
 @on_both_loops
 async def test_concurrent_calls_end_when_their_connection_closes(process: Process) -> None:
-    share = Share(Principal.CLIENT, has_disconnected=lambda: bool(process.steps))
+    share = CpuShare(Principal.CLIENT, has_disconnected=lambda: bool(process.steps))
 
     async def call(number: int) -> None:
         process.work(number, 0.001)

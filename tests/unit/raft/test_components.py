@@ -8,8 +8,15 @@ from rayqueue.errors import ConfigError, ProtocolError
 from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft import messages
 from rayqueue.server.raft.log import RaftLog
-from rayqueue.server.raft.messages import Action, ReadReady
-from rayqueue.server.raft.raft import Mode, Progress, RaftConfig, ReadQueue, WriteTracker, apply_membership_change
+from rayqueue.server.raft.messages import MembershipAction, ReadReady
+from rayqueue.server.raft.raft import (
+    Progress,
+    RaftConfig,
+    ReadQueue,
+    ReplicationMode,
+    WriteTracker,
+    apply_membership_change,
+)
 from tests.unit.raft.harness import A, B, C, D
 
 TRIO = messages.Membership((A, B, C))
@@ -86,7 +93,7 @@ def test_membership_round_trip() -> None:
 def test_epoch_at_covers_base_to_end() -> None:
     log = log_of(1, 1, 2, 4)
     assert [log.epoch_at(i) for i in range(6)] == [0, 1, 1, 2, 4, None]
-    log.save(messages.Snapshot(2, 1))
+    log.save(messages.RaftSnapshot(2, 1))
     log.compact(2)
     assert [log.epoch_at(i) for i in range(6)] == [None, None, 1, 2, 4, None]
     log.validate()
@@ -132,7 +139,7 @@ def test_truncation_reverts_membership() -> None:
 
 
 def test_log_that_does_not_match_snapshot_is_discarded() -> None:
-    snapshot = messages.Snapshot(3, 2, TRIO, b"state")
+    snapshot = messages.RaftSnapshot(3, 2, TRIO, b"state")
     stale = RaftLog(messages.PersistentState(snapshot=snapshot, entries=[messages.Entry(i, 1) for i in range(1, 6)]))
     assert stale.is_stale and (stale.base_index, stale.base_epoch, stale.end) == (3, 2, 3)
     valid = RaftLog(
@@ -172,21 +179,21 @@ def test_deferred_messages_are_bounded() -> None:
 @pytest.mark.parametrize(
     ("before", "action", "voter", "after"),
     [
-        (messages.Membership((A,)), Action.ADD_LEARNER, B, messages.Membership((A,), (B,))),
-        (messages.Membership((A,), (B,)), Action.PROMOTE, B, messages.Membership((A, B))),
-        (messages.Membership((A, B)), Action.REMOVE, A, messages.Membership((B,))),
-        (messages.Membership((A,), (B,)), Action.REMOVE, B, messages.Membership((A,))),
-        (messages.Membership((A,), (B,)), Action.ADD_LEARNER, B, None),
-        (messages.Membership((A, B), (C, D)), Action.ADD_LEARNER, Voter(9, "x"), None),
-        (messages.Membership((A, B, C), (D,)), Action.PROMOTE, D, None),
-        (messages.Membership((A,)), Action.PROMOTE, B, None),
-        (messages.Membership((A, B), (Voter(2, "new"),)), Action.PROMOTE, Voter(2, "new"), None),
-        (messages.Membership((A,)), Action.REMOVE, B, None),
-        (messages.Membership((A,)), Action.REMOVE, A, None),
+        (messages.Membership((A,)), MembershipAction.ADD_LEARNER, B, messages.Membership((A,), (B,))),
+        (messages.Membership((A,), (B,)), MembershipAction.PROMOTE, B, messages.Membership((A, B))),
+        (messages.Membership((A, B)), MembershipAction.REMOVE, A, messages.Membership((B,))),
+        (messages.Membership((A,), (B,)), MembershipAction.REMOVE, B, messages.Membership((A,))),
+        (messages.Membership((A,), (B,)), MembershipAction.ADD_LEARNER, B, None),
+        (messages.Membership((A, B), (C, D)), MembershipAction.ADD_LEARNER, Voter(9, "x"), None),
+        (messages.Membership((A, B, C), (D,)), MembershipAction.PROMOTE, D, None),
+        (messages.Membership((A,)), MembershipAction.PROMOTE, B, None),
+        (messages.Membership((A, B), (Voter(2, "new"),)), MembershipAction.PROMOTE, Voter(2, "new"), None),
+        (messages.Membership((A,)), MembershipAction.REMOVE, B, None),
+        (messages.Membership((A,)), MembershipAction.REMOVE, A, None),
     ],
 )
 def test_membership_change_rules(
-    before: messages.Membership, action: Action, voter: Voter, after: messages.Membership | None
+    before: messages.Membership, action: MembershipAction, voter: Voter, after: messages.Membership | None
 ) -> None:
     result = apply_membership_change(before, action, voter, RaftConfig(voters_max=3, learners_max=2))
     assert isinstance(result, str) if after is None else result == after
@@ -203,14 +210,18 @@ def test_outdated_rejections_are_ignored() -> None:
     peer.on_accepted(2, base_index=0)
     peer.next = 8
     peer.inflight.append(7)
-    assert peer.mode is Mode.PIPELINE and not peer.on_rejected(reject(2), 1)
-    assert peer.on_rejected(reject(7), 5) and (peer.mode, peer.next, len(peer.inflight)) == (Mode.PROBE, 5, 0)
-    peer.start_snapshot(messages.Snapshot(6, 3))
+    assert peer.mode is ReplicationMode.PIPELINE and not peer.on_rejected(reject(2), 1)
+    assert peer.on_rejected(reject(7), 5) and (peer.mode, peer.next, len(peer.inflight)) == (
+        ReplicationMode.PROBE,
+        5,
+        0,
+    )
+    peer.start_snapshot(messages.RaftSnapshot(6, 3))
     assert not peer.on_rejected(reject(7), 5)
     peer.on_accepted(4, base_index=6)
-    assert peer.mode is Mode.SNAPSHOT
+    assert peer.mode is ReplicationMode.SNAPSHOT
     peer.on_accepted(6, base_index=6)
-    assert (peer.mode, peer.next) == (Mode.PIPELINE, 7)
+    assert (peer.mode, peer.next) == (ReplicationMode.PIPELINE, 7)
     peer.validate(6, 1)
 
 

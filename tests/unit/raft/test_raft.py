@@ -14,7 +14,7 @@ from rayqueue.server.raft.messages import (
     Entry,
     Membership,
     PersistentState,
-    Snapshot,
+    RaftSnapshot,
     SnapshotRequest,
     SnapshotResponse,
     TimeoutNowRequest,
@@ -298,7 +298,7 @@ def test_snapshot_replaces_log_and_state() -> None:
     node.step(chunk(4, b"zz"))
     assert node.sent(SnapshotResponse) == [SnapshotResponse(A, B, 3, 9, 3, 0)]
     node.step(chunk(3, b"def"), durable=False)
-    snapshot = Snapshot(9, 3, Membership((A, B)), b"abcdef")
+    snapshot = RaftSnapshot(9, 3, Membership((A, B)), b"abcdef")
     assert node.emitted(messages.Restore) == [messages.Restore(snapshot)] and not node.sent(AppendResponse)
     assert (node.raft.commit, node.raft.log.end, node.raft.log.membership) == (9, 9, snapshot.membership)
     node.persist()
@@ -347,7 +347,7 @@ def test_snapshot_chunks_of_different_leaders_are_not_mixed() -> None:
 
 
 def test_interrupted_snapshot_install_is_completed_at_start() -> None:
-    snapshot = Snapshot(9, 3, TRIO, b"state")
+    snapshot = RaftSnapshot(9, 3, TRIO, b"state")
     node = SingleNode(state=PersistentState(3, None, snapshot, entries=[*first_entries(TRIO), Entry(2, 2)]))
     node.step(messages.Tick())
     assert node.effects == [messages.Restore(snapshot), messages.InstallSnapshot(1, snapshot)]
@@ -361,7 +361,7 @@ def test_log_is_compacted_after_snapshot_is_durable() -> None:
     node.append(B, 2, (5, 2), commit=5)
     assert not node.emitted(messages.TakeSnapshot)
     node.step(messages.SnapshotTaken(4, b"state"), durable=False)
-    assert node.emitted(messages.SaveSnapshot)[0].snapshot == Snapshot(4, 2, TRIO, b"state") and not node.emitted(
+    assert node.emitted(messages.SaveSnapshot)[0].snapshot == RaftSnapshot(4, 2, TRIO, b"state") and not node.emitted(
         messages.Compact
     )
     node.persist()
@@ -391,7 +391,11 @@ def test_installed_snapshot_supersedes_pending_local_one() -> None:
 
 def test_only_active_leader_accepts_requests() -> None:
     node = SingleNode()
-    for event in (messages.Propose(1, b"x"), messages.Read(2), messages.ChangeMembership(3, messages.Action.REMOVE, C)):
+    for event in (
+        messages.Propose(1, b"x"),
+        messages.Read(2),
+        messages.ChangeMembership(3, messages.MembershipAction.REMOVE, C),
+    ):
         node.step(event)
         assert node.effects == [messages.Dropped(event.token, ANY)]
     node.wait(1_000)
@@ -465,27 +469,27 @@ def test_leader_ignores_non_members_and_unexpected_responses() -> None:
 
 def test_membership_change_requires_responsive_majority() -> None:
     node = SingleNode().elect()
-    node.step(messages.ChangeMembership(1, messages.Action.REMOVE, B))
+    node.step(messages.ChangeMembership(1, messages.MembershipAction.REMOVE, B))
     assert node.effects == [messages.Dropped(1, ANY)]
-    node.step(messages.ChangeMembership(2, messages.Action.REMOVE, C))
+    node.step(messages.ChangeMembership(2, messages.MembershipAction.REMOVE, C))
     assert node.raft.log.membership == Membership((A, B))
-    node.step(messages.ChangeMembership(3, messages.Action.ADD_LEARNER, D))
+    node.step(messages.ChangeMembership(3, messages.MembershipAction.ADD_LEARNER, D))
     assert node.effects == [messages.Dropped(3, ANY)]
     node.ack(B)
     assert node.emitted(messages.Committed) == [messages.Committed(2, 3)]
-    node.step(messages.ChangeMembership(4, messages.Action.REMOVE, C))
+    node.step(messages.ChangeMembership(4, messages.MembershipAction.REMOVE, C))
     assert node.effects == [messages.Dropped(4, ANY)]
 
 
 def test_learner_is_promoted_after_catching_up() -> None:
     node = SingleNode((A, B)).elect()
-    node.step(messages.ChangeMembership(1, messages.Action.ADD_LEARNER, D))
+    node.step(messages.ChangeMembership(1, messages.MembershipAction.ADD_LEARNER, D))
     node.ack(B)
-    node.step(messages.ChangeMembership(2, messages.Action.PROMOTE, D))
+    node.step(messages.ChangeMembership(2, messages.MembershipAction.PROMOTE, D))
     assert node.effects == [messages.Dropped(2, ANY)]
     node.ack(D)
     assert [p.caught_up for p in node.raft.status().peers] == [True, True]
-    node.step(messages.ChangeMembership(3, messages.Action.PROMOTE, D))
+    node.step(messages.ChangeMembership(3, messages.MembershipAction.PROMOTE, D))
     node.ack(B)
     node.ack(D)
     assert node.raft.log.membership == Membership((A, B, D)) and node.raft.commit == 4
@@ -507,7 +511,7 @@ def test_follower_restored_from_backup_is_replicated_again() -> None:
 
 def test_removed_leader_leads_until_removal_is_committed() -> None:
     node = SingleNode().elect(B, C)
-    node.step(messages.ChangeMembership(1, messages.Action.REMOVE, A))
+    node.step(messages.ChangeMembership(1, messages.MembershipAction.REMOVE, A))
     node.ack(B)
     assert node.raft.is_active
     node.ack(C)
@@ -566,7 +570,7 @@ def test_read_requires_responses_to_its_own_round() -> None:
 
 def with_snapshot() -> SingleNode:
     """Returns a leader whose log has been compacted up to index 2."""
-    state = PersistentState(3, A, Snapshot(2, 3, TRIO, b"0123456789"), 2, 3, [Entry(3, 3), Entry(4, 3)])
+    state = PersistentState(3, A, RaftSnapshot(2, 3, TRIO, b"0123456789"), 2, 3, [Entry(3, 3), Entry(4, 3)])
     node = SingleNode(state=state, snapshot_chunk_bytes=4)
     assert node.step(messages.Tick()) == [messages.Restore(state.snapshot)]
     return node.elect()

@@ -21,7 +21,7 @@ from rayqueue.server.raft.messages import (
     Entry,
     Membership,
     PersistentState,
-    Snapshot,
+    RaftSnapshot,
     encode,
     first_entries,
 )
@@ -50,11 +50,13 @@ def random_effects(model: DiskState, rng: random.Random, count: int) -> list[mes
                 )
             case 3 if model.end > model.snapshot.index:
                 epoch = model.epoch_at(model.end) or 1
-                effect = messages.SaveSnapshot(write, Snapshot(model.end, epoch, Membership((ME,)), rng.randbytes(100)))
+                effect = messages.SaveSnapshot(
+                    write, RaftSnapshot(model.end, epoch, Membership((ME,)), rng.randbytes(100))
+                )
             case 4:
                 index = model.end + rng.randint(1, 5)
                 effect = messages.InstallSnapshot(
-                    write, Snapshot(index, model.epoch, Membership((ME,)), rng.randbytes(50))
+                    write, RaftSnapshot(index, model.epoch, Membership((ME,)), rng.randbytes(50))
                 )
             case 5 if model.snapshot.index > model.base_index and model.end >= model.snapshot.index:
                 effect = messages.Compact(write, model.snapshot.index, model.snapshot.epoch)
@@ -120,7 +122,7 @@ def test_torn_last_frame_is_dropped(tmp_path: Path) -> None:
 
 def test_corrupt_snapshot_or_missing_journal_is_detected(tmp_path: Path) -> None:
     store, _ = five_frames(tmp_path)
-    store.write([messages.SaveSnapshot(9, Snapshot(4, 1, Membership((ME,)), b"state")), messages.Compact(10, 3, 1)])
+    store.write([messages.SaveSnapshot(9, RaftSnapshot(4, 1, Membership((ME,)), b"state")), messages.Compact(10, 3, 1)])
     snapshot, journal = (tmp_path / "snapshot").read_bytes(), (tmp_path / "journal").read_bytes()
     (tmp_path / "snapshot").write_bytes(snapshot[:-1])
     with pytest.raises(CorruptLog):
@@ -135,9 +137,11 @@ def test_corrupt_snapshot_or_missing_journal_is_detected(tmp_path: Path) -> None
 
 def test_missing_or_older_snapshot_is_detected_without_changing_journal(tmp_path: Path) -> None:
     store, _ = five_frames(tmp_path)
-    store.write([messages.SaveSnapshot(9, Snapshot(2, 1, Membership((ME,)), b"older"))])
+    store.write([messages.SaveSnapshot(9, RaftSnapshot(2, 1, Membership((ME,)), b"older"))])
     older = (tmp_path / "snapshot").read_bytes()
-    store.write([messages.SaveSnapshot(10, Snapshot(4, 1, Membership((ME,)), b"state")), messages.Compact(11, 3, 1)])
+    store.write(
+        [messages.SaveSnapshot(10, RaftSnapshot(4, 1, Membership((ME,)), b"state")), messages.Compact(11, 3, 1)]
+    )
     snapshot, journal = (tmp_path / "snapshot").read_bytes(), (tmp_path / "journal").read_bytes()
     (tmp_path / "snapshot").unlink()
     with pytest.raises(CorruptLog):
@@ -240,7 +244,7 @@ def test_flipped_bit_is_detected_or_harmless(tmp_path: Path) -> None:
 
 def test_files_are_private(tmp_path: Path) -> None:
     store, _ = five_frames(tmp_path / "metadata")
-    store.write([messages.SaveSnapshot(9, Snapshot(4, 1, Membership((ME,)), b"state"))])
+    store.write([messages.SaveSnapshot(9, RaftSnapshot(4, 1, Membership((ME,)), b"state"))])
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in tmp_path.rglob("*")}
     assert modes == {"metadata": 0o700, "journal": 0o600, "snapshot": 0o600, "voters": 0o600}
 
@@ -255,7 +259,7 @@ def voter_with_vote(directory: Path, voters: int) -> None:
     store = RaftStorage(OsFiles(), directory, first_entries(Membership((ME,))))
     membership = Membership(tuple(Voter(number, "a") for number in range(1, voters + 1)))
     store.write([messages.Append(1, (Entry(2, 1, MEMBERSHIP, encode(membership)),))])
-    store.write([messages.SaveSnapshot(2, Snapshot(1, 1, Membership((ME,)), b"state"))])
+    store.write([messages.SaveSnapshot(2, RaftSnapshot(1, 1, Membership((ME,)), b"state"))])
     store.write([messages.PersistVote(3, 7, ME)])
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from rayqueue.server.network.scheduler import FairScheduler, Principal, Share
+from rayqueue.server.network.scheduler import CpuShare, FairScheduler, Principal
 from rayqueue.server.replication.client_reads import ClientReadQueue
 
 TIMEOUT_S = 30.0
@@ -23,7 +23,7 @@ def test_connections_take_turns() -> None:
             await asyncio.gather(*(queue.submit(partial(start, name), TIMEOUT_S) for _ in range(count)))
 
         reads = read("many", 10), read("one", 1)
-        await asyncio.gather(*(scheduler.in_turns(Share(Principal.CLIENT), one) for one in reads))
+        await asyncio.gather(*(scheduler.in_turns(CpuShare(Principal.CLIENT), one) for one in reads))
         return started
 
     assert asyncio.run(run()).index("one") == 2
