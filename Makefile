@@ -1,5 +1,6 @@
 # Every target needs only make, Bash and Python 3.11 or later. Dependencies are installed into .venv.
 #
+#   make install         Install rayqueue and its development dependencies
 #   make demo            Run a pipeline on real data, with process kills
 #   make ingest-demo     Run a Ray Data pipeline that is killed and resumed
 #   make docs            Build the documentation site in build/site
@@ -7,9 +8,12 @@
 #   make test-slow       Run the slow tests, including the documentation examples
 #   make test-asyncio    Run the acceptance tests with the asyncio clients (part of test-slow)
 #   make test-multihost  Run the tests on several hosts in network namespaces (requires root)
+#   make test-as-root    Run test-multihost and the tests that mount small disks
 #   make compat          Run Kafka's tools and outside client suites (requires Java, Maven, Go and Node.js)
 #   make coverage        Measure the test coverage of the state machines
-#   make soak            Run long randomized, crash and simulation tests
+#   make soak            Run soak-tests, overload, simulate and fuzz
+#   make soak-tests      Run all tests with more examples, and those that are too long for CI
+#   make simulate        Run thousands of seeds of every simulation
 #   make fuzz            Fuzz the extension under AddressSanitizer (requires Linux and clang, part of soak)
 #   make overload        Flood a cluster on Ray with the largest requests of every API (part of soak)
 #   make chaos           Inject random faults into a cluster on Ray
@@ -44,7 +48,7 @@ FUZZ := $(VENV)/.installed-fuzz
 TUTORIAL := $(VENV)/.installed-tutorial
 
 .PHONY: help demo ingest-demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check
-.PHONY: fuzz overload bench bench-multihost lint format types wheel clean distclean
+.PHONY: install soak-tests simulate test-as-root fuzz overload bench bench-multihost lint format types wheel clean distclean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -88,6 +92,8 @@ $(TUTORIAL): $(DEV)
 	$(INSTALL) '.[tutorial]'
 	@touch $@
 
+install: $(DEV)
+
 docs: $(DOCS)
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 	@echo "Open build/site/index.html in a browser. To use the search box, run $(BIN)/mkdocs serve instead."
@@ -126,26 +132,36 @@ test-asyncio: $(DEV)
 test-multihost: $(DEV)
 	$(BIN)/python -m pytest -m multihost tests/multihost $(ARGS)
 
+test-as-root: test-multihost
+	$(BIN)/python -m pytest -m soak tests/deployment/test_small_disks.py
+
 # ARGS="-k franz_go" selects a suite. The first run installs the suites in ~/.cache/rayqueue-compat.
 compat: $(DEV)
 	$(BIN)/python -m pytest -m compat --verbose --timeout 900 tests/compat $(ARGS)
 
-CORES := client controller groups replication
+# pyproject.toml lists the packages that are measured.
+COVERAGE_TESTS := $(addprefix tests/unit/,controller groups raft replication share transactions)
+COVERAGE_TESTS += tests/unit/test_iceberg_faults.py tests/unit/test_tiering_faults.py tests/registry/test_tiering.py
+COVERAGE_TESTS += tests/scenarios tests/simulation tests/wire tests/kafka/test_share_groups.py tests/kafka/test_transactions.py
+COVERAGE_TESTS += $(patsubst %,tests/acceptance/test_%.py,iceberg queue queue_admin share_consumer tiering transactions transaction_admin)
 coverage: $(DEV)
-	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet -m "not soak" $(CORES:%=tests/unit/%) \
-	  tests/scenarios tests/simulation tests/wire $(ARGS)
+	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet -m "not soak" --timeout 600 $(COVERAGE_TESTS) $(ARGS)
 	$(BIN)/coverage report --data-file build/coverage
 
-# Runs every test except the chaos and compatibility suites, then SEEDS simulations starting at SEED, and then the
-# fuzzer. RAYQUEUE_SOAK multiplies the number of examples in randomized tests. A failed simulation prints the command
-# that reproduces it.
+# RAYQUEUE_SOAK multiplies the number of examples in randomized tests. The scheduled workflow runs the parts in parallel.
+soak: soak-tests overload simulate fuzz
+soak soak-tests: export RAYQUEUE_SOAK ?= 20
+
+# Runs every test that belongs to no suite with its own target.
+soak-tests: $(TUTORIAL)
+	$(BIN)/python -m pytest --timeout 3600 -m "not compat and not multihost" --ignore tests/chaos --ignore tests/overload $(ARGS)
+	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio ASYNCIO_TESTS="$(ASYNCIO_TESTS) $(ASYNCIO_SOAK_TESTS)")
+
+# Runs SEEDS seeds of every simulation, starting at SEED. A failed simulation prints the command that reproduces it.
 SEED ?= 1
 SEEDS ?= 5000
-soak: $(TUTORIAL)
-	RAYQUEUE_SOAK=$${RAYQUEUE_SOAK:-20} $(BIN)/python -m pytest --timeout 3600 -m "not compat" --ignore tests/chaos $(ARGS)
-	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio ASYNCIO_TESTS="$(ASYNCIO_TESTS) $(ASYNCIO_SOAK_TESTS)")
-	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS)
-	$(if $(ARGS),,$(MAKE) --no-print-directory fuzz)
+simulate: $(DEV)
+	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS) $(ARGS)
 
 # Runs for MINUTES. ARGS=FILE reproduces the finding that a run has saved in that file.
 MINUTES ?= 10

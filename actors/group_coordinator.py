@@ -285,7 +285,7 @@ class GroupCoordinator(BrokerActor):
             response = await self._transaction_coordinators.call(transactions.ADD_TO_TRANSACTION, effect.request)
             result = response.transaction_number
         except RayQueueError as error:
-            result = error
+            result = error.with_traceback(None)
         self._groups.shard_for(effect.group_id).step(groups.TransactionVerified(effect.verification, result))
 
 

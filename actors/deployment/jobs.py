@@ -21,7 +21,6 @@ from typing import Any, TypeVar
 
 import ray
 import ray.exceptions
-import ray.util.client
 
 from rayqueue.actors.deployment.nodes import is_in_runtime_env_cache
 from rayqueue.errors import ConfigError, RayQueueError

@@ -32,7 +32,8 @@ from rayqueue.protocol.controller import TokenSource
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.ray_api import named_actors
 from rayqueue.ray_api.named_actors import ActorName
-from rayqueue.ray_api.ray_client import on_cluster, uses_ray_client
+from rayqueue.ray_api.private import uses_ray_client
+from rayqueue.ray_api.ray_client import on_cluster
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.planner import coordinator_nodes, eligible_nodes, least_loaded
 from rayqueue.server.controller.recovery import QuorumRecovery

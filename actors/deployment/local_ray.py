@@ -15,12 +15,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import ray
-import ray._private.state
-import ray._private.worker
 
 from rayqueue.actors.process import ProcessId, wait_for_exits
 from rayqueue.errors import ClusterNotRunning, RayQueueError
-from rayqueue.ray_api import ray_session
+from rayqueue.ray_api import private, ray_session
 
 log = logging.getLogger("rayqueue.cluster")
 
@@ -111,33 +109,20 @@ def is_private() -> bool:
         return False
     # The name of Ray's session ends with the pid of the process that started it. That of `ray start` is not a driver.
     starter = path.parent.resolve().name.rpartition("_")[2]
-    return path.exists() or any(str(job["DriverPid"]) == starter for job in ray._private.state.jobs())
+    return path.exists() or starter in map(str, private.driver_pids())
 
 
 # A Ray instance that outlives this process
 
 
 def _head_file() -> Path | None:
-    node = ray._private.worker._global_node
-    return Path(node.get_session_dir_path(), HEAD_FILE) if node is not None else None
-
-
-def _ensure_auth_token() -> None:
-    """Creates ~/.ray/auth_token if Ray requires a token and the user has none.
-
-    Ray 2.61 enables token authentication by default. `ray.init()` creates the token for a new local instance, but
-    `ray start` does not. An existing token and the user's RAY_AUTH_* variables are left unchanged.
-    """
-    try:
-        from ray._private.authentication.authentication_token_setup import ensure_token_if_auth_enabled
-    except ImportError:
-        return  # This version of Ray has no token authentication.
-    ensure_token_if_auth_enabled(create_token_if_missing=True)
+    directory = private.session_directory()
+    return None if directory is None else directory / HEAD_FILE
 
 
 def _start_head() -> None:
     """Runs `ray start --head --block` in a new session and connects to it. SIGTERM stops it with all its processes."""
-    _ensure_auth_token()
+    private.ensure_auth_token()
     port, client_port = _free_ports(2)
     command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}"]
     command += [f"--ray-client-server-port={client_port}", "--include-dashboard=false", "--disable-usage-stats"]

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import ray
-import ray._private.state
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -31,6 +30,7 @@ from rayqueue.errors import (
     StorageError,
     UnsupportedVersion,
 )
+from rayqueue.ray_api import private
 from rayqueue.ray_api.ray_client import HEAD_RESOURCE
 from rayqueue.server.controller.planner import RayNode, eligible_nodes, least_loaded
 from rayqueue.server.options import MetadataReplica, external_options
@@ -70,7 +70,7 @@ class NodeReport(RayNode):
 
 def list_nodes() -> list[NodeReport]:
     """Returns the nodes that Ray considers alive, without probing them."""
-    draining = ray._private.state.state.get_draining_nodes()
+    draining = private.draining_node_ids()
     return [
         NodeReport(
             node_id=node["NodeID"],

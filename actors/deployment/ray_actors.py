@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any
 
 import ray
-import ray._private.state
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -26,6 +25,7 @@ from rayqueue.actors.process import set_up_process
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout, UnsupportedVersion
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.health import ProcessReport
+from rayqueue.ray_api import private
 from rayqueue.ray_api.named_actors import (
     CALL_TIMEOUT_S,
     NAMESPACE,
@@ -179,10 +179,9 @@ class GroupCoordinator(_RayActor):
 class Console(_RayActor):
     def __init__(self, options: BrokerOptions) -> None:
         from rayqueue.actors import console as actor
-        from rayqueue.ray_api import ray_session
 
         set_up_process(options.log_file, options.log_level)
-        self._server = actor.Console(options, ray_session.dashboard_url())
+        self._server = actor.Console(options, private.dashboard_url())
 
 
 def _ray_class(methods: type[_RayActor]) -> Any:

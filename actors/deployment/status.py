@@ -53,7 +53,7 @@ def collect_status(name: str) -> ClusterStatus:
     if cluster is not None:
         # The cluster does not need a coordinator that is retiring, so its state is not a problem.
         actors = {actor for actor in actors if ActorName.parse(actor).role != "coordinator"} | _expected_actors(cluster)
-    processes = _collect_reports(actors, cluster)
+    processes = _collect_reports(name, actors, cluster)
     lost_nodes = {process.node_id for process, _ in processes if process.node_id}
     lost_nodes -= {node.node_id for node in list_nodes()}
     if cluster is None:
@@ -85,11 +85,13 @@ def _expected_actors(cluster: ClusterOverview) -> set[str]:
     return actors
 
 
-def _collect_reports(actors: set[str], cluster: ClusterOverview | None) -> list[tuple[Process, ProcessReport | None]]:
+def _collect_reports(
+    name: str, actors: set[str], cluster: ClusterOverview | None
+) -> list[tuple[Process, ProcessReport | None]]:
     """Returns each actor with its report, in the order for display."""
     handles = named_actors.find_each(actors)
     reports = ray_actors.reports(handles)
-    pending = named_actors.pending_actor_names()
+    pending = named_actors.pending_actor_names(name)
     brokers = {broker.broker_id: broker for broker in cluster.brokers} if cluster else {}
     coordinators = {record.coordinator_id: record for record in cluster.coordinators} if cluster else {}
     served = {(ActorName.parse(actor).member_id, report.slot) for actor, report in reports.items()}

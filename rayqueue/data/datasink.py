@@ -30,10 +30,10 @@ from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.protocol.transactions import AddWriterRequest
-from rayqueue.ray_api.ray_client import HEAD_RESOURCE, uses_ray_client
+from rayqueue.ray_api.private import uses_ray_client
+from rayqueue.ray_api.ray_client import HEAD_RESOURCE
 
 if TYPE_CHECKING:
-    from ray.data._internal.execution.interfaces import TaskContext
     from ray.data.datasource.datasink import WriteResult
 
 log = logging.getLogger("rayqueue.data")
@@ -253,7 +253,7 @@ class TopicDatasink(Datasink[TaskResult]):
     def get_name(self) -> str:
         return f"topic {self._target.topic}"
 
-    def write(self, blocks: Iterable[Block], ctx: TaskContext) -> TaskResult:
+    def write(self, blocks: Iterable[Block], ctx: Any) -> TaskResult:
         """Writes the rows of one task."""
 
         def tables() -> Iterator[pa.Table]:

@@ -33,7 +33,6 @@ import numpy as np
 import pyarrow as pa
 import ray
 import ray.data
-from ray.data._internal.execution.execution_callback import ExecutionCallback
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
@@ -62,7 +61,8 @@ from rayqueue.format.schema.log_schema import KAFKA_COLUMNS, MetadataColumns
 from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
-from rayqueue.ray_api.ray_client import HEAD_RESOURCE, uses_ray_client
+from rayqueue.ray_api import private
+from rayqueue.ray_api.ray_client import HEAD_RESOURCE
 from rayqueue.types import Watermarks
 
 log = logging.getLogger("rayqueue.data")
@@ -196,22 +196,19 @@ def read_topic(
         for node, assigned in by_node.items()
     }
     dataset = _create_dataset(sources, override_num_blocks, concurrency, ray_options)
-    if uses_ray_client():
-        context = dataset.context
-        context.custom_execution_callback_classes = [*context.custom_execution_callback_classes, _RayClientCheck]
+    if private.uses_ray_client():
+        private.check_before_execution(dataset, _reject_ray_client)
     return dataset
 
 
-class _RayClientCheck(ExecutionCallback):
-    """Replaces Ray's `AttributeError` with a clear error. Ray Data creates this object before it executes a dataset."""
-
-    def __init__(self) -> None:
-        if uses_ray_client():
-            raise ConfigError(
-                "Ray Data cannot execute a dataset in a process that is connected through Ray Client. Pass the dataset "
-                "to a remote task, as in ray.get(ray.remote(lambda ds: ds.take_all()).remote(dataset)), or submit the "
-                "script as a Ray job."
-            )
+def _reject_ray_client() -> None:
+    """Raises a clear error where Ray Data would raise an `AttributeError`."""
+    if private.uses_ray_client():
+        raise ConfigError(
+            "Ray Data cannot execute a dataset in a process that is connected through Ray Client. Pass the dataset "
+            "to a remote task, as in ray.get(ray.remote(lambda ds: ds.take_all()).remote(dataset)), or submit the "
+            "script as a Ray job."
+        )
 
 
 def _create_dataset(
@@ -236,12 +233,10 @@ def _create_dataset(
     if len(datasets) == 1:
         return datasets[0]
     union = datasets[0].union(*datasets[1:])
-    # Ray Data does not infer the size of a union. Without these private cache entries, `count` executes the reads.
-    cache: Any = getattr(union, "_cache", None)
-    plan: Any = getattr(union, "_logical_plan", None)
-    if plan is not None and hasattr(cache, "set_num_rows") and hasattr(cache, "set_size_bytes"):
-        cache.set_num_rows(plan.dag, sum(source.records for source in sources.values()))
-        cache.set_size_bytes(plan.dag, sum(source.estimate_inmemory_data_size() for source in sources.values()))
+    # Ray Data does not infer the size of a union, so `count` would execute the reads.
+    rows = sum(source.records for source in sources.values())
+    size_bytes = sum(source.estimate_inmemory_data_size() for source in sources.values())
+    private.declare_size(union, rows, size_bytes)
     return union
 
 
@@ -518,7 +513,7 @@ class _SplitReader:
         try:
             yield from self._read_tables()
         except Exception as error:
-            if _is_first_attempt():
+            if private.is_first_attempt():
                 raise
             log.error("Failed to retry the read of %r: %s", self.offsets, error)
             raise _RetryFailed(error) from error
@@ -589,13 +584,6 @@ class _RetryFailed(BaseException):
         return operator.getitem, (self.args, 0)
 
 
-def _is_first_attempt() -> bool:
-    """Ray has no public function for this. If the private one is missing, the safe answer is False."""
-    core_worker = getattr(ray.get_runtime_context().worker, "core_worker", None)
-    attempt_number = getattr(core_worker, "get_current_task_attempt_number", None)
-    return attempt_number is not None and attempt_number() == 0
-
-
 def _get_journal() -> Any:
     """Returns the actor that compares the attempts of read tasks.
 
@@ -616,7 +604,7 @@ def _get_journal() -> Any:
 
     # The actor ends with the driver anyway, so it runs on the driver's node. For Ray Client, that is the head node.
     actor_class: Any = ray.remote(num_cpus=0)(ReadJournal)
-    if uses_ray_client():
+    if private.uses_ray_client():
         return actor_class.options(resources={HEAD_RESOURCE: 0.001}).remote()
     context = ray.get_runtime_context()
     node_id, job_id = context.get_node_id(), context.get_job_id()

@@ -12,7 +12,6 @@ from collections.abc import Container, Iterable
 from typing import Any, NamedTuple
 
 import ray
-import ray._private.state
 import ray.exceptions
 
 from rayqueue._internal.error_text import first_line
@@ -24,6 +23,7 @@ from rayqueue.errors import (
     RequestTimeout,
     UnsupportedVersion,
 )
+from rayqueue.ray_api import private
 from rayqueue.ray_api.ray_client import on_cluster
 
 NAMESPACE = "rayqueue"
@@ -83,53 +83,48 @@ def cluster_names() -> list[str]:
     return sorted({name.partition("/")[0] for name in _all_actor_names()})
 
 
-def pending_actor_names() -> set[str]:
-    """Returns the names of the actors whose first process has not started yet."""
-    actors = ray._private.state.actors().values()
-    return {actor["Name"] for actor in actors if actor["State"] in ("DEPENDENCIES_UNREADY", "PENDING_CREATION")}
+def _cluster_actors(cluster: str) -> list[private.ActorEntry]:
+    """Returns Ray's entries for the current and the former actors of a cluster."""
+    prefix = cluster + "/"
+    return [
+        actor for actor in private.actor_table() if actor.name.startswith(prefix) and _ACTOR_NAME.fullmatch(actor.name)
+    ]
+
+
+def pending_actor_names(cluster: str) -> set[str]:
+    """Returns the names of a cluster's actors whose first process has not started yet."""
+    return {
+        actor.name for actor in _cluster_actors(cluster) if actor.state in ("DEPENDENCIES_UNREADY", "PENDING_CREATION")
+    }
 
 
 def actor_pids(cluster: str) -> set[tuple[str, int]]:
     """Returns the node id and the pid of each of a cluster's actors, including those that do not respond."""
-    names = set(actor_names(cluster))
-    return {
-        (actor["Address"]["NodeID"], actor["Pid"])
-        for actor in ray._private.state.actors().values()
-        if actor["Name"] in names and actor["Pid"] and actor["State"] != "DEAD"
-    }
-
-
-def _actor_table(cluster: str) -> dict[str, dict[str, Any]]:
-    """Returns Ray's entries for the current and the former actors of a cluster, by actor id."""
-    entries = ray._private.state.actors().items()
-    prefix = cluster + "/"
-    return {key: one for key, one in entries if one["Name"].startswith(prefix) and _ACTOR_NAME.fullmatch(one["Name"])}
+    return {(actor.node_id, actor.pid) for actor in _cluster_actors(cluster) if actor.pid and actor.state != "DEAD"}
 
 
 def actor_ids(cluster: str) -> set[str]:
     """Returns Ray's ids of the current and the former actors of a cluster."""
-    return set(_actor_table(cluster))
+    return {actor.actor_id for actor in _cluster_actors(cluster)}
 
 
 def started_actor_names(cluster: str, earlier: Container[str]) -> list[str]:
     """Returns the names of the actors that have a process, except those whose ids are in `earlier`."""
-    return [one["Name"] for key, one in _actor_table(cluster).items() if key not in earlier and one["State"] == "ALIVE"]
+    return [
+        actor.name for actor in _cluster_actors(cluster) if actor.actor_id not in earlier and actor.state == "ALIVE"
+    ]
 
 
 def start_failures(cluster: str, earlier: Container[str]) -> dict[str, str]:
     """Returns the reason for each actor that Ray cannot start, by name, except those whose ids are in `earlier`."""
     failures = {}
-    for key, actor in _actor_table(cluster).items():
-        if key in earlier:
+    for actor in _cluster_actors(cluster):
+        if actor.actor_id in earlier:
             continue
-        cause = actor["DeathCause"]
-        if cause.HasField("creation_task_failure_context"):
-            traceback = cause.creation_task_failure_context.formatted_exception_string
-            failures[actor["Name"]] = traceback.strip().rpartition("\n")[2]
-        elif cause.HasField("runtime_env_failed_context"):
-            failures[actor["Name"]] = cause.runtime_env_failed_context.error_message
-        elif int(actor["NumRestarts"]) >= MAX_FAILED_STARTS:
-            failures[actor["Name"]] = "Its process keeps exiting. See its file in logs/ in the data directory."
+        if actor.start_error:
+            failures[actor.name] = actor.start_error
+        elif actor.restarts >= MAX_FAILED_STARTS:
+            failures[actor.name] = "Its process keeps exiting. See its file in logs/ in the data directory."
     return failures
 
 
@@ -140,7 +135,7 @@ def find(name: str) -> Any | None:
             handle = ray.get_actor(name, NAMESPACE)
         except ValueError:
             return None
-        if ray._private.state.actors(handle._ray_actor_id.hex()).get("State") != "DEAD":
+        if not private.is_dead(handle):
             return handle
         # The handle came from this process's cache. Killing the dead actor again removes it from there.
         kill(handle)

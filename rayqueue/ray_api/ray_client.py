@@ -12,22 +12,17 @@ from typing import Any, ParamSpec, TypeVar
 
 import ray
 import ray.exceptions
-import ray.util.client
 
 from rayqueue._internal.error_text import first_line
 from rayqueue._internal.version import __version__
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError
+from rayqueue.ray_api.private import uses_ray_client
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 # Ray gives this resource to the head node.
 HEAD_RESOURCE = "node:__internal_head__"
-
-
-def uses_ray_client() -> bool:
-    """Returns whether this process is connected through Ray Client."""
-    return ray.util.client.ray.is_connected()
 
 
 def on_cluster(function: Callable[P, T]) -> Callable[P, T]:

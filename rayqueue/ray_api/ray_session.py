@@ -13,11 +13,9 @@ import threading
 from collections.abc import Iterator
 
 import ray
-import ray._private.state
-import ray._private.worker
-from ray._private import services
 
 from rayqueue.errors import ClusterNotRunning
+from rayqueue.ray_api import private
 
 log = logging.getLogger("rayqueue.cluster")
 
@@ -67,20 +65,6 @@ def attached() -> Iterator[None]:
             ray.shutdown()
 
 
-def job_and_actor_ids() -> tuple[str, str]:
-    """Returns the ids of this process's job and actor. Each is "" if there is none, or if Ray Client is in use."""
-    worker = ray._private.worker.global_worker
-    if not worker.connected:
-        return "", ""
-    return worker.current_job_id.hex(), "" if worker.actor_id.is_nil() else worker.actor_id.hex()
-
-
-def dashboard_url() -> str:
-    """Returns the URL of Ray's dashboard, or "" if it does not run."""
-    address = ray._private.worker.get_dashboard_url()
-    return f"http://{address}" if address and "://" not in address else address or ""
-
-
 def _attach() -> bool:
     if ray.is_initialized():
         return False
@@ -107,7 +91,7 @@ def _attach() -> bool:
 def connect(address: str) -> None:
     """Connects to Ray, or raises `ConnectionError`."""
     # A killed Ray instance leaves its address behind, and `ray.init` would retry that address for minutes.
-    resolved = services.canonicalize_bootstrap_address("auto") if address == "auto" else address
+    resolved = private.default_address() if address == "auto" else address
     if resolved is not None and "://" not in resolved:
         host, _, port = resolved.rpartition(":")
         try:

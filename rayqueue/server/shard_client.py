@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 from rayqueue.config.names import TRANSACTION_STATE_TOPIC
@@ -22,6 +24,27 @@ class CoordinatorCaller(Protocol):
     """Reaches the coordinators of an internal topic. `ShardClient` implements it, and the simulator replaces it."""
 
     async def call(self, api: Api[Any, Response], request: Any) -> Response: ...
+
+
+class _MoveWatch:
+    """Makes the deadline of a request expire as soon as its shard has moved."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, has_moved: Callable[[], bool], deadline: asyncio.Timeout
+    ) -> None:
+        self._loop = loop
+        self._has_moved = has_moved
+        self._deadline = deadline
+        self._timer = loop.call_later(MOVE_CHECK_INTERVAL_S, self._check)
+
+    def cancel(self) -> None:
+        self._timer.cancel()
+
+    def _check(self) -> None:
+        if self._has_moved():
+            self._deadline.reschedule(self._loop.time())
+        else:
+            self._timer = self._loop.call_later(MOVE_CHECK_INTERVAL_S, self._check)
 
 
 class ShardClient:
@@ -49,25 +72,17 @@ class ShardClient:
 
     async def _call(self, lookup: FindGroupCoordinatorRequest, api: Api[Any, Response], request: Any) -> Response:
         address = await self._cluster.find_group_coordinator(lookup, self._topic)
-        timer: asyncio.TimerHandle
-
-        def check() -> None:
-            nonlocal timer
-            if self._has_moved(lookup, address):
-                deadline.reschedule(self._loop.time())
-            else:
-                timer = self._loop.call_later(MOVE_CHECK_INTERVAL_S, check)
-
-        timer = self._loop.call_later(MOVE_CHECK_INTERVAL_S, check)
+        deadline = asyncio.timeout(None)
+        watch = _MoveWatch(self._loop, partial(self._has_moved, lookup, address), deadline)
         try:
-            async with asyncio.timeout(None) as deadline:
+            async with deadline:
                 return await self._peers.call(address, api, request, REQUEST_TIMEOUT_S)
         except TimeoutError:
             if not deadline.expired():
                 raise
             raise NotGroupCoordinator(f"The coordinator of {self._topic}-{address.shard} has moved.") from None
         finally:
-            timer.cancel()
+            watch.cancel()
 
     def _has_moved(self, lookup: FindGroupCoordinatorRequest, address: GroupCoordinatorAddress) -> bool:
         try:

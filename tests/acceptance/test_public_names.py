@@ -53,10 +53,10 @@ def test_path_in_the_reference_of_release_0_2_can_be_imported(module, name):
     assert getattr(importlib.import_module(module), name).__name__ == name
 
 
-def test_clients_with_an_address_import_neither_the_server_nor_the_actors(cluster):
+def test_clients_with_an_address_import_neither_the_server_nor_the_actors(shared_cluster):
     program = f"""if True:
         import sys, rayqueue
-        address = {{"bootstrap_servers": {cluster.bootstrap_servers!r}}}
+        address = {{"bootstrap_servers": {shared_cluster.bootstrap_servers!r}}}
         queue = rayqueue.Queue(name="imports", **address)  # This also imports Ray.
         queue.put(1)
         assert queue.get(timeout=30) == 1

@@ -12,6 +12,7 @@ import rayqueue
 from rayqueue import errors
 from rayqueue.actors.deployment import lifecycle, ray_actors, rolling
 from rayqueue.actors.supervisor import ProcessLock
+from rayqueue.ray_api import named_actors
 from tests.acceptance.ray_processes import RAY_TIMEOUT, wait_for_status, wait_until_healthy
 
 pytestmark = pytest.mark.timeout(180)
@@ -32,7 +33,9 @@ def kill(monkeypatch) -> Mock:
         "kill": Mock(),
     }
     for name, fake in fakes.items():
-        monkeypatch.setattr(ray_actors, name, fake)
+        for module in (named_actors, ray_actors):
+            if hasattr(module, name):
+                monkeypatch.setattr(module, name, fake)
     return fakes["kill"]
 
 

@@ -106,9 +106,9 @@ def current_ray_process() -> RayProcess:
     """Returns the Ray job and actor of this process. It neither imports Ray nor blocks."""
     if sys.modules.get("ray") is None or has_inherited_ray_connection():
         return RayProcess()
-    from rayqueue.ray_api import ray_session
+    from rayqueue.ray_api import private
 
-    return RayProcess(*ray_session.job_and_actor_ids())
+    return RayProcess(*private.job_and_actor_ids())
 
 
 def remember(

@@ -521,8 +521,26 @@ class _Call:
         except BaseException:
             self._scheduler.call_soon(self.cancel)
             raise
+        return self.result()
+
+    def result(self) -> Any:
+        """Returns the result of the finished operation, or raises its error. Only one call is allowed."""
         assert self.task is not None
-        return self.task.result()
+        _drop_tracebacks(self.task.error)
+        try:
+            return self.task.result()
+        finally:
+            self.task.error = None  # The error's new traceback refers to the task.
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Removes the tracebacks of a `RayQueueError` and of those that caused it.
+
+    Their frames refer to the futures that store these errors. That cycle would keep the caller's records in memory.
+    """
+    while isinstance(error, RayQueueError) and error.__traceback__ is not None:
+        error.__traceback__ = None
+        error = error.__cause__ or error.__context__
 
 
 class _Waker:
@@ -679,8 +697,7 @@ class BlockingDriver(Driver):
             raise
         if self.scheduler.stopped:
             self.join(TIMEOUT_MARGIN_S)
-        assert call.task is not None
-        return call.task.result()
+        return call.result()
 
     async def run_async(self, operation: Operation[T]) -> T:
         """Works like `run`, but waits on the caller's event loop. Cancelling the call cancels the operation."""

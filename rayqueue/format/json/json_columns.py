@@ -236,21 +236,26 @@ class JsonRows:
             budget = _NullBudget(max_null_bytes)
             return self._row.read_fields(objects, budget), budget.remaining
 
-        for parse in self._parsers:
-            try:
-                return convert(rows, parse)
-            except InvalidJson as error:
-                failure = error
-        # The conversion works column by column, so a binary search has to find the first invalid row.
-        while find_first and len(rows) > 1:
-            first_half = rows[: len(rows) // 2]
-            try:
-                convert(first_half, _parse_with_decimals)
-                rows = rows[len(first_half) :]
-            except InvalidJson as error:
-                rows, failure = first_half, error
-        failure.index = rows.start
-        raise failure
+        failure = None
+        try:
+            for parse in self._parsers:
+                try:
+                    return convert(rows, parse)
+                except InvalidJson as error:
+                    failure = error
+            # The conversion works column by column, so a binary search has to find the first invalid row.
+            while find_first and len(rows) > 1:
+                first_half = rows[: len(rows) // 2]
+                try:
+                    convert(first_half, _parse_with_decimals)
+                    rows = rows[len(first_half) :]
+                except InvalidJson as error:
+                    rows, failure = first_half, error
+            assert failure is not None
+            failure.index = rows.start
+            raise failure
+        finally:
+            del failure  # Its traceback refers to this frame, so the rows would stay in a reference cycle.
 
 
 def _join_chunks(chunks: list[list[pa.Array]]) -> list[pa.Array]:
@@ -441,12 +446,13 @@ class _Form(ABC):
     def rescue_present(self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue) -> set[int]:
         """Is `rescue` for values other than null. A type without fields keeps or loses each value as a whole."""
 
-        def problem(start: int, stop: int) -> InvalidJson | None:
+        def problem(start: int, stop: int) -> tuple[list[str], str] | None:
+            """Returns the path and the summary of the first invalid value in a range, or None."""
             part = values[start:stop]
             try:
                 self.read_present(part, set(map(type, part)), _NullBudget(rescue.max_null_bytes))
             except InvalidJson as error:
-                return error
+                return [*path, *error.path], error.summary
             return None
 
         misfits: set[int] = set()
@@ -459,8 +465,8 @@ class _Form(ABC):
                 if rescue.single_checks < 0:
                     rescue.note(rows[position], path, "the batch has too many invalid values to check each of them")
                     misfits.add(position)
-                elif (error := problem(position, position + 1)) is not None:
-                    rescue.note(rows[position], [*path, *error.path], error.summary)
+                elif (found := problem(position, position + 1)) is not None:
+                    rescue.note(rows[position], *found)
                     misfits.add(position)
         return misfits
 

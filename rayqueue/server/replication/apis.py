@@ -327,7 +327,7 @@ class ReplicaApis:
             try:
                 return prepare(query)
             except RayQueueError as error:
-                return error
+                return error.with_traceback(None)
 
         context = self._manager.context
         timeout_s = context.config.log_io_timeout_ms / 1000

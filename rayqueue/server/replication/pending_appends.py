@@ -45,7 +45,7 @@ class DelayedProduce:
         client: The client that sent the request.
     """
 
-    __slots__ = ("acks", "client", "deadline_s", "has_errors", "on_complete", "remaining", "results")
+    __slots__ = ("_on_complete", "acks", "client", "deadline_s", "has_errors", "remaining", "results")
 
     def __init__(
         self, count: int, acks: int, deadline_s: float, on_complete: Callable[[], None], client: Origin
@@ -55,14 +55,17 @@ class DelayedProduce:
         self.has_errors = False
         self.acks = acks
         self.deadline_s = deadline_s
-        self.on_complete = on_complete
+        self._on_complete: Callable[[], None] | None = on_complete
         self.client = client
 
     def complete(self) -> None:
         """Records that one batch has succeeded."""
         self.remaining -= 1
         if not self.remaining:
-            self.on_complete()
+            # The callback reads the results from this object. Keeping it would keep the request in a reference cycle.
+            on_complete, self._on_complete = self._on_complete, None
+            assert on_complete is not None
+            on_complete()
 
     def fail(self, index: int, error: RayQueueError, appended: bool = False) -> None:
         """Records that the batch at `index` has failed. `appended` means that it may still be committed."""

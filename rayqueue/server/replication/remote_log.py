@@ -135,7 +135,7 @@ class RemoteLog:
             found = await self.query(lambda reader: reader.read(offset))
         except RayQueueError as error:
             self._context.loop.call_later(FAILURE_LIFETIME_S, self._downloads.pop, offset)
-            return error
+            return error.with_traceback(None)
         del self._downloads[offset]
         first = found.start_offset
         self._cache.row_groups.put((self, first), partial(self._row_groups.pop, first), found.size)

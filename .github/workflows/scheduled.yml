@@ -1,0 +1,96 @@
+# Runs the suites that are too long for every change. Together with ci.yml, these jobs run every test of the project.
+name: Scheduled
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}
+
+jobs:
+  suites:
+    name: ${{ matrix.name }}
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: Soak tests, make: soak-tests, packages: prometheus }
+          - { name: Overload, make: overload, soak: 20 }
+          - { name: Fuzzer, make: fuzz MINUTES=60, packages: clang libclang-rt-dev llvm }
+          - { name: Chaos with fixed seeds, make: chaos-check }
+          - { name: Chaos with a new seed, make: "chaos SEED=$GITHUB_RUN_NUMBER MINUTES=30 ARGS='--all-features --out build/chaos'" }
+          - { name: Compatibility, make: compat, packages: kcat maven }
+          - { name: Coverage, make: coverage }
+          - { name: Tests that need root, make: test-as-root, packages: iproute2 nftables, root: true }
+    runs-on: ubuntu-latest
+    timeout-minutes: 350
+    env:
+      RAYQUEUE_CODEC: compiled
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # The upgrade tests build the previous release from the history.
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+      - if: matrix.packages
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends ${{ matrix.packages }}
+      - if: matrix.make == 'compat'
+        uses: actions/setup-java@v4
+        with: { distribution: temurin, java-version: "17" }
+      - if: matrix.make == 'compat'
+        uses: actions/setup-go@v5
+        with: { go-version: stable, cache: false }
+      - if: matrix.make == 'compat'
+        uses: mamba-org/setup-micromamba@v2
+      - if: matrix.soak
+        run: echo RAYQUEUE_SOAK=${{ matrix.soak }} >> "$GITHUB_ENV"
+      - run: ${{ matrix.root && 'sudo --preserve-env env "PATH=$PATH"' || '' }} make ${{ matrix.make }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: findings-${{ strategy.job-index }}
+          path: |
+            build/chaos
+            build/fuzz/crash-*
+          if-no-files-found: ignore
+
+  # Each night runs 5,000 seeds that no earlier night has run.
+  simulation:
+    name: Simulation, part ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [0, 1, 2, 3, 4]
+    runs-on: ubuntu-latest
+    timeout-minutes: 350
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+      - run: make simulate SEED=$((GITHUB_RUN_NUMBER * 5000 + ${{ matrix.part }} * 1000)) SEEDS=1000
+
+  # This job ignores the upper bound in pyproject.toml, so it shows whether that bound can be raised.
+  newest-ray:
+    name: Newest Ray
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make install
+      - run: .venv/bin/python -m pip install --upgrade --pre 'ray[default,data,serve]'
+      - run: .venv/bin/ray --version
+      - run: make test test-slow

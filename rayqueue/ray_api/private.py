@@ -1,0 +1,224 @@
+"""Every use of Ray's private API. Any release of Ray can change or remove these functions.
+
+Each function imports what it needs when it is called. If that is missing, the function logs once what no longer works,
+and returns a safe default. `make lint` rejects Ray's private modules everywhere else.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple, ParamSpec, TypeVar
+
+import ray
+
+log = logging.getLogger("rayqueue.cluster")
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+# The errors that a missing module, attribute, key or parameter causes.
+_API_CHANGES = (ImportError, AttributeError, KeyError, TypeError)
+
+# The functions whose failure this process has logged.
+_reported: set[str] = set()
+
+
+def _if_missing(default: Any, consequence: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Makes a function return `default` if Ray lacks the private API that it uses."""
+
+    def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        @functools.wraps(function)
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+            try:
+                return function(*args, **kwargs)
+            except _API_CHANGES as error:
+                if function.__name__ not in _reported:
+                    _reported.add(function.__name__)
+                    log.warning(
+                        "Ray %s lacks a private API that rayqueue uses (%s: %s). %s Upgrade rayqueue, or use an "
+                        "earlier version of Ray.",
+                        ray.__version__,
+                        type(error).__name__,
+                        error,
+                        consequence,
+                    )
+                return default
+
+        return wrapper
+
+    return decorate
+
+
+# Actors, nodes and jobs
+
+
+class ActorEntry(NamedTuple):
+    """An actor in Ray's table, which also contains the dead actors.
+
+    Attributes:
+        state: Ray's name of the state, such as "PENDING_CREATION", "ALIVE" or "DEAD".
+        pid: The id of its process, or 0 if it has never had one.
+        start_error: The error of its constructor or of its runtime environment, or "".
+    """
+
+    actor_id: str
+    name: str
+    state: str
+    node_id: str
+    pid: int
+    restarts: int
+    start_error: str
+
+
+@_if_missing(
+    (),
+    "A shutdown does not wait until the processes have exited, the status does not show which actors are pending, and "
+    "an upgrade reports an actor that cannot start only after its timeout.",
+)
+def actor_table() -> tuple[ActorEntry, ...]:
+    """Returns the actors of all jobs."""
+    from ray._private.state import actors
+
+    entries = []
+    for actor_id, actor in actors().items():
+        entry = ActorEntry(
+            actor_id=actor_id,
+            name=actor["Name"],
+            state=actor["State"],
+            node_id=actor["Address"]["NodeID"],
+            pid=actor["Pid"],
+            restarts=int(actor["NumRestarts"]),
+            start_error=_start_error(actor["DeathCause"]),
+        )
+        entries.append(entry)
+    return tuple(entries)
+
+
+def _start_error(cause: Any) -> str:
+    if cause.HasField("creation_task_failure_context"):
+        traceback = cause.creation_task_failure_context.formatted_exception_string
+        return traceback.strip().rpartition("\n")[2]
+    if cause.HasField("runtime_env_failed_context"):
+        return cause.runtime_env_failed_context.error_message
+    return ""
+
+
+@_if_missing(False, "The first call to an actor that has been replaced can fail.")
+def is_dead(handle: Any) -> bool:
+    """Returns whether the actor of a handle has died and will not be restarted."""
+    from ray._private.state import actors
+
+    return actors(handle._ray_actor_id.hex()).get("State") == "DEAD"
+
+
+@_if_missing(frozenset(), "A broker does not move its replicas away while Ray drains its node.")
+def draining_node_ids() -> frozenset[str]:
+    """Returns the ids of the nodes that Ray is draining."""
+    from ray._private.state import state
+
+    return frozenset(state.get_draining_nodes())
+
+
+@_if_missing(frozenset(), "A cluster in a local Ray instance listens on the network and requires a token.")
+def driver_pids() -> frozenset[int]:
+    """Returns the process ids of the drivers of all jobs."""
+    from ray._private.state import jobs
+
+    return frozenset(job["DriverPid"] for job in jobs())
+
+
+# The connection of this process
+
+
+@_if_missing(False, "rayqueue does not work through Ray Client.")
+def uses_ray_client() -> bool:
+    """Returns whether this process is connected through Ray Client."""
+    from ray.util.client import ray as client
+
+    return client.is_connected()
+
+
+@_if_missing(None, "A connection to a Ray instance that has been killed fails only after several minutes.")
+def default_address() -> str | None:
+    """Returns the address to which `ray.init("auto")` connects. Raises `ConnectionError` if there is none."""
+    from ray._private.services import canonicalize_bootstrap_address
+
+    return canonicalize_bootstrap_address("auto")
+
+
+@_if_missing(None, "'rayqueue start' cannot create Ray's authentication token. Run 'ray get-auth-token --generate'.")
+def ensure_auth_token() -> None:
+    """Creates ~/.ray/auth_token if Ray requires a token and the user has none.
+
+    Ray 2.61 enables token authentication by default. `ray.init()` creates the token for a new local instance, but
+    `ray start` does not. An existing token and the user's RAY_AUTH_* variables are left unchanged.
+    """
+    from ray._private.authentication.authentication_token_setup import ensure_token_if_auth_enabled
+
+    ensure_token_if_auth_enabled(create_token_if_missing=True)
+
+
+@_if_missing(
+    None,
+    "A cluster in a local Ray instance listens on the network and requires a token, and 'rayqueue shutdown' leaves "
+    "that instance running.",
+)
+def session_directory() -> Path | None:
+    """Returns the directory of the connected Ray instance on this node, or None if this process has none."""
+    from ray._private.worker import _global_node
+
+    return None if _global_node is None else Path(_global_node.get_session_dir_path())
+
+
+@_if_missing(("", ""), "The description of a group does not show the Ray jobs and actors of its members.")
+def job_and_actor_ids() -> tuple[str, str]:
+    """Returns the ids of this process's job and actor. Each is "" if there is none, or if Ray Client is in use."""
+    from ray._private.worker import global_worker
+
+    if not global_worker.connected:
+        return "", ""
+    actor_id = "" if global_worker.actor_id.is_nil() else global_worker.actor_id.hex()
+    return global_worker.current_job_id.hex(), actor_id
+
+
+@_if_missing("", "The console has no links to Ray's dashboard.")
+def dashboard_url() -> str:
+    """Returns the URL of Ray's dashboard, or "" if it does not run."""
+    from ray._private.worker import get_dashboard_url
+
+    address = get_dashboard_url() or ""
+    return f"http://{address}" if address and "://" not in address else address
+
+
+# Ray Data
+
+
+@_if_missing(False, "An error of read_topic fails its task as a whole, so Ray Data cannot retry or skip it.")
+def is_first_attempt() -> bool:
+    """Returns whether this process is connected to Ray, and Ray runs the current task for the first time."""
+    from ray._private.worker import global_worker
+
+    return global_worker.connected and global_worker.core_worker.get_current_task_attempt_number() == 0
+
+
+@_if_missing(None, "Dataset.count() reads the whole topic.")
+def declare_size(dataset: Any, rows: int, size_bytes: int) -> None:
+    """Stores the size of a dataset whose size Ray Data would find only by executing it."""
+    dataset._cache.set_num_rows(dataset._logical_plan.dag, rows)
+    dataset._cache.set_size_bytes(dataset._logical_plan.dag, size_bytes)
+
+
+@_if_missing(None, "Executing a dataset through Ray Client fails with Ray's own error, which gives no advice.")
+def check_before_execution(dataset: Any, check: Callable[[], None]) -> None:
+    """Makes Ray Data call a function before it executes a dataset. An exception ends the execution."""
+    from ray.data._internal.execution.execution_callback import ExecutionCallback
+
+    class Check(ExecutionCallback):  # Ray Data creates an instance before each execution.
+        def __init__(self) -> None:
+            check()
+
+    context = dataset.context
+    context.custom_execution_callback_classes = [*context.custom_execution_callback_classes, Check]

@@ -1,0 +1,83 @@
+"""rayqueue keeps working with a release of Ray that lacks the private functions that it uses."""
+
+from __future__ import annotations
+
+import builtins
+import logging
+from collections.abc import Iterator
+
+import pytest
+import ray
+import ray.data
+
+import rayqueue
+from rayqueue.ray_api import private
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+
+SMALL = {"console.enable": False, "num.replica.actors": 1, "num.standby.replica.actors": 0}
+
+
+@pytest.fixture
+def warnings(monkeypatch) -> Iterator[list[logging.LogRecord]]:
+    """The warnings about missing functions, including those that an earlier test has already caused."""
+    records: list[logging.LogRecord] = []
+
+    def collect(record: logging.LogRecord) -> bool:
+        if record.pathname == private.__file__:
+            records.append(record)
+        return True
+
+    monkeypatch.setattr(private, "_reported", set())
+    private.log.addFilter(collect)
+    yield records
+    private.log.removeFilter(collect)
+
+
+def test_installed_ray_has_every_private_function(ray_connection, warnings):
+    """In the scheduled job with the newest Ray, this test shows which feature has stopped working."""
+
+    class Idle:
+        def ping(self) -> None:
+            pass
+
+    actor = ray.remote(num_cpus=0)(Idle).options(name="idle").remote()
+    ray.get(actor.ping.remote())
+    (entry,) = [entry for entry in private.actor_table() if entry.name == "idle"]
+    assert (entry.state, entry.restarts, entry.start_error) == ("ALIVE", 0, "")
+    assert not private.is_dead(actor)
+    ray.kill(actor)
+
+    assert private.job_and_actor_ids() == (ray.get_runtime_context().get_job_id(), "")
+    assert private.session_directory().is_dir()
+    assert private.driver_pids() and private.default_address()
+    assert not private.draining_node_ids() and not private.uses_ray_client()
+    private.dashboard_url()
+    private.is_first_attempt()
+    dataset = ray.data.range(1).union(ray.data.range(1))
+    private.declare_size(dataset, 7, 100)
+    assert dataset.count() == 7
+    private.check_before_execution(dataset, print)
+    assert [record.getMessage() for record in warnings] == []
+
+
+def test_cluster_starts_and_topic_is_read_without_any_private_function(ray_connection, warnings, monkeypatch, tmp_path):
+    real_import = builtins.__import__
+
+    def import_without_private_api(name, globals=None, locals=None, fromlist=(), level=0):
+        if globals is vars(private):
+            raise ModuleNotFoundError(f"No module named {name!r}")
+        return real_import(name, globals, locals, fromlist, level)
+
+    monkeypatch.setattr(builtins, "__import__", import_without_private_api)
+    with rayqueue.start("newer-ray", data_dir=tmp_path, config=SMALL | {"listen.host": "127.0.0.1"}):
+        with rayqueue.AdminClient(cluster="newer-ray") as admin:
+            admin.create_topic("t")
+        with rayqueue.Producer(cluster="newer-ray") as producer:
+            producer.produce("t", b"value").result()
+        assert rayqueue.status("newer-ray").healthy
+        assert [row["value"] for row in rayqueue.read_topic("t", cluster="newer-ray").take_all()] == [b"value"]
+
+    messages = [record.getMessage() for record in warnings]
+    assert messages and all(ray.__version__ in message for message in messages)
+    assert len(messages) == len(set(messages))

@@ -1,0 +1,1 @@
+"""Tests of how the servers and the clients free their memory."""
