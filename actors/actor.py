@@ -65,8 +65,9 @@ from rayqueue.server.data_files import (
 )
 from rayqueue.server.disk_probe import CheckRoom, DiskProbe
 from rayqueue.server.network.audit import AuditEvent
+from rayqueue.server.network.connection import allocate_lazily
 from rayqueue.server.network.listener import Listener
-from rayqueue.server.network.server import Server, allocate_lazily
+from rayqueue.server.network.server import Server
 from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions
 from rayqueue.server.permissions import PERMISSIONS
 from rayqueue.server.tunnels import accept_tunnels

@@ -40,7 +40,8 @@ from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT
 from rayqueue.server.data_files import read_json, write_json
 from rayqueue.server.health_poller import HealthService
 from rayqueue.server.kafka.handlers import serve_kafka_clients
-from rayqueue.server.network.server import ServerConnection
+from rayqueue.server.network.connection import ServerConnection
+from rayqueue.server.network.native import NativeSession
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.schema_registry.reader import RegistryReader
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX
@@ -293,12 +294,14 @@ class Broker(BrokerActor):
             self._registry_api = RestApi(self, self._registry_reader)
         self._registry_api.accept(connection, data)
 
-    async def _handle_metadata(self, caller: ServerConnection, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
+    async def _handle_metadata(self, caller: NativeSession, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         self._check_registered()
         response = await describe_or_create(request, self.options.config, self._describe, self._cluster.create_topics)
         if request.topics and len(response.topics) < len(request.topics):
-            caller.count_missing_topics([name for name in request.topics if name not in self.metadata.state.topics])
-        return await AddressBook(self.metadata.state, caller.listener).translate_metadata(response)
+            caller.connection.count_missing_topics(
+                [name for name in request.topics if name not in self.metadata.state.topics]
+            )
+        return await AddressBook(self.metadata.state, caller.connection.listener).translate_metadata(response)
 
     async def _describe(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         await self.metadata.wait_for(request.min_index, METADATA_WAIT_S)
@@ -314,9 +317,9 @@ class Broker(BrokerActor):
         return rpc.InitProducerIdResponse(await self._cluster.new_producer_id(), 0)
 
     async def _handle_find_group_coordinator(
-        self, caller: ServerConnection, request: FindGroupCoordinatorRequest
+        self, caller: NativeSession, request: FindGroupCoordinatorRequest
     ) -> GroupCoordinatorAddress:
         self._check_registered()
         topic = TRANSACTION_STATE_TOPIC if request.is_transactional_id else GROUPS_TOPIC
         address = await self._cluster.find_group_coordinator(request, topic)
-        return AddressBook(self.metadata.state, caller.listener).translate_group_coordinator(address)
+        return AddressBook(self.metadata.state, caller.connection.listener).translate_group_coordinator(address)

@@ -73,7 +73,7 @@ from rayqueue.server.controller.planner import UNRESPONSIVE_MS
 from rayqueue.server.controller.topics import ControllerContext
 from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, save_token
 from rayqueue.server.metadata_publisher import MetadataPublisher, PublishedLog
-from rayqueue.server.network.server import ServerConnection
+from rayqueue.server.network.native import NativeSession
 from rayqueue.server.options import (
     Address,
     ClusterOverview,
@@ -435,14 +435,14 @@ class Coordinator(Actor[CoordinatorOptions]):
         else:
             future.set_result(response)
 
-    async def _handle_command(self, caller: ServerConnection, request: Any) -> Any:
+    async def _handle_command(self, caller: NativeSession, request: Any) -> Any:
         if self.active:
             await check_topic_request(self._open_node().image.state, request, self._ask_brokers)
         response = await self._submit_for_client(request)
         if isinstance(response, rpc.TopicsResponse):
             for result in response.results:
                 if result.error:
-                    caller.count_rejection(result.name, from_code(result.error, result.message))
+                    caller.connection.count_rejection(result.name, from_code(result.error, result.message))
         return response
 
     async def check_tls_files(self, given: Mapping[str, str | None]) -> None:
@@ -490,12 +490,12 @@ class Coordinator(Actor[CoordinatorOptions]):
             await self.check_remote_storage(request.configs)
         return await self.submit(request)
 
-    async def _handle_metadata(self, caller: ServerConnection, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
+    async def _handle_metadata(self, caller: NativeSession, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
         response = await describe_or_create(request, self.config, self._submit_for_client, self._submit_for_client)
-        return await AddressBook(self._open_node().image.state, caller.listener).translate_metadata(response)
+        return await AddressBook(self._open_node().image.state, caller.connection.listener).translate_metadata(response)
 
     def _handle_raft_message(
-        self, connection: ServerConnection, correlation_id: int, request: rpc.RaftRequest, buffers: list[Buffer]
+        self, native: NativeSession, correlation_id: int, request: rpc.RaftRequest, buffers: list[Buffer]
     ) -> None:
         self._post(raft.decode_message(request.message))
 

@@ -38,7 +38,7 @@ from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, Request
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import SubscribedTopic, Topics
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
-from rayqueue.server.network.server import MAX_FORWARDED_WAIT_S, ServerConnection
+from rayqueue.server.network.native import MAX_FORWARDED_WAIT_S, NativeSession
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.shard_client import ShardClient
@@ -257,17 +257,18 @@ class GroupCoordinator(BrokerActor):
         return self._groups.shards[request.shard].call(request)
 
     def _handle_heartbeat(
-        self, connection: ServerConnection, correlation_id: int, request: rpc.GroupHeartbeatRequest, _: list[Buffer]
+        self, native: NativeSession, correlation_id: int, request: rpc.GroupHeartbeatRequest, _: list[Buffer]
     ) -> None:
+        connection = native.connection
         stream = self._streams.get(connection.number)
         if stream is None:
-            stream = self._streams[connection.number] = HeartbeatStream(connection, correlation_id)
+            stream = self._streams[connection.number] = HeartbeatStream(native, correlation_id)
             connection.on_close(lambda: self._streams.pop(connection.number).closed())
         try:
             shard = self._groups.shard_for(request.group_id)
         except NotGroupCoordinator as error:
             response = groups.heartbeat_error(request.group_id, request.member_id, NO_EPOCH, error)
-            connection.respond(rpc.GROUP_HEARTBEAT, correlation_id, response)
+            native.respond(rpc.GROUP_HEARTBEAT, correlation_id, response)
             return
         stream.handle(shard, request)
 
@@ -292,8 +293,9 @@ class GroupCoordinator(BrokerActor):
 class HeartbeatStream:
     """The heartbeats of one connection. All responses carry the correlation id of the first heartbeat."""
 
-    def __init__(self, connection: ServerConnection, correlation_id: int) -> None:
-        self._connection = connection
+    def __init__(self, native: NativeSession, correlation_id: int) -> None:
+        self._native = native
+        self._connection = native.connection
         self._correlation_id = correlation_id
         self._members: dict[groups.GroupMember, Shard[GroupCoordinatorShard]] = {}
         self._unread_pushes = 0
@@ -315,14 +317,14 @@ class HeartbeatStream:
 
     def _respond(self, response: rpc.GroupHeartbeatResponse) -> None:
         self._connection.request_finished()
-        self._connection.respond(rpc.GROUP_HEARTBEAT, self._correlation_id, response)
+        self._native.respond(rpc.GROUP_HEARTBEAT, self._correlation_id, response)
 
     def push(self, response: rpc.GroupHeartbeatResponse) -> None:
         """Sends an unsolicited response. Backpressure cannot limit these, so a stalled member is disconnected."""
         connection = self._connection
         self._unread_pushes = 0 if connection.writable else self._unread_pushes + 1
         if self._unread_pushes <= MAX_UNREAD_PUSHES:
-            connection.respond(rpc.GROUP_HEARTBEAT, self._correlation_id, response)
+            self._native.respond(rpc.GROUP_HEARTBEAT, self._correlation_id, response)
         elif not connection.closed:
             log.warning("Closed the connection of %r, which does not read its group assignments", connection)
             connection.close()

@@ -21,7 +21,7 @@ from rayqueue.net.framing import Buffer
 from rayqueue.protocol.controller import HEARTBEAT, NO_FETCH, NOT_ACTIVE, HeartbeatRequest, HeartbeatResponse
 from rayqueue.server.controller.controller import Applied, SessionClosed, SessionOpened, Stalled
 from rayqueue.server.controller.node import SessionEvent
-from rayqueue.server.network.server import ServerConnection
+from rayqueue.server.network.native import NativeSession
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ class MetadataPublisher:
         self._notify = notify
         self._config = config
         self._epoch = NOT_ACTIVE
-        self._subscribers: dict[ServerConnection, _Subscriber] = {}
+        self._subscribers: dict[NativeSession, _Subscriber] = {}
         self._disconnected: dict[str, float] = {}  # The time of the disconnect, by incarnation.
         self._next_responses_s = 0.0
         self._timer_due_s = float("inf")
@@ -152,15 +152,15 @@ class MetadataPublisher:
         Sessions do not outlast an epoch. Each process opens a new one with its next heartbeat.
         """
         self._epoch = epoch
-        for connection, subscriber in self._subscribers.items():
+        for native, subscriber in self._subscribers.items():
             subscriber.has_session, subscriber.applied_index = False, -1
-            self._respond(connection, subscriber)
+            self._respond(native, subscriber)
 
     def publish(self) -> None:
         """Sends the new records to the processes that are waiting for them."""
-        for connection, subscriber in self._subscribers.items():
+        for native, subscriber in self._subscribers.items():
             if self._has_records(subscriber):
-                self._respond(connection, subscriber)
+                self._respond(native, subscriber)
 
     def idle_ms(self) -> dict[str, int]:
         """Returns the time since the last heartbeat, by incarnation. A disconnected process counts as timed out.
@@ -178,7 +178,7 @@ class MetadataPublisher:
     # Heartbeats
 
     def handle_heartbeat(
-        self, connection: ServerConnection, correlation_id: int, request: HeartbeatRequest, _: list[Buffer]
+        self, native: NativeSession, correlation_id: int, request: HeartbeatRequest, _: list[Buffer]
     ) -> None:
         """Handles a heartbeat. One with correlation id 0 needs no response.
 
@@ -186,12 +186,12 @@ class MetadataPublisher:
             StorageError: The process has loaded records that this coordinator does not have.
         """
         self.detect_stall()
-        subscriber = self._subscribers.get(connection)
+        subscriber = self._subscribers.get(native)
         is_new = subscriber is None
         if subscriber is None:
-            subscriber = self._subscribers[connection] = _Subscriber(request, 0.0)
-            connection.on_close(partial(self._disconnect, connection))
-        self._respond(connection, subscriber)
+            subscriber = self._subscribers[native] = _Subscriber(request, 0.0)
+            native.connection.on_close(partial(self._disconnect, native))
+        self._respond(native, subscriber)
         subscriber.request, subscriber.pending = request, correlation_id
         subscriber.last_heartbeat_s = self._loop.time()
         if self._is_active_for(request) and request.fetch_index != NO_FETCH:
@@ -205,7 +205,7 @@ class MetadataPublisher:
             self._update_session(subscriber)
         epoch_changed = self._is_active_for(request) and request.coordinator_epoch != self._epoch
         if is_new or epoch_changed or self._has_records(subscriber):
-            self._respond(connection, subscriber)
+            self._respond(native, subscriber)
 
     def _is_active_for(self, request: HeartbeatRequest) -> bool:
         """Returns whether this coordinator is active, and the process has not seen a newer epoch."""
@@ -224,7 +224,7 @@ class MetadataPublisher:
             subscriber.applied_index = request.applied_index
             self._notify(SessionEvent(self._epoch, Applied(request.incarnation, request.applied_index)))
 
-    def _respond(self, connection: ServerConnection, subscriber: _Subscriber) -> None:
+    def _respond(self, native: NativeSession, subscriber: _Subscriber) -> None:
         correlation_id, subscriber.pending = subscriber.pending, 0
         if not correlation_id:
             return
@@ -233,11 +233,11 @@ class MetadataPublisher:
             response.start_index, response.end_index, response.records = self.log.read(subscriber.request.fetch_index)
             if subscriber.request.omits_credentials:
                 response.records = list(map(without_credentials, response.records))
-        connection.respond(HEARTBEAT, correlation_id, response)
+        native.respond(HEARTBEAT, correlation_id, response)
 
-    def _disconnect(self, connection: ServerConnection) -> None:
+    def _disconnect(self, native: NativeSession) -> None:
         self.detect_stall()
-        subscriber = self._subscribers.pop(connection)
+        subscriber = self._subscribers.pop(native)
         self._disconnected[subscriber.request.incarnation] = self._loop.time()
         if subscriber.has_session:
             self._notify(SessionEvent(self._epoch, SessionClosed(subscriber.request.incarnation)))
@@ -272,17 +272,17 @@ class MetadataPublisher:
                 key: at_s for key, at_s in self._disconnected.items() if now_s - at_s < FORGET_AFTER_S
             }
         due_s = self._next_responses_s
-        for connection, subscriber in self._subscribers.items():
+        for native, subscriber in self._subscribers.items():
             expiry_s = subscriber.last_heartbeat_s + self._timeout_s
             if now_s < expiry_s:
                 due_s = min(due_s, expiry_s)
                 if respond:
-                    self._respond(connection, subscriber)
-            elif not connection.closed:
+                    self._respond(native, subscriber)
+            elif not native.connection.closed:
                 log.warning(
-                    "Closed the connection of %r, which sent no heartbeat for %g s", connection, self._timeout_s
+                    "Closed the connection of %r, which sent no heartbeat for %g s", native.connection, self._timeout_s
                 )
-                connection.close()
+                native.connection.close()
         # uvloop's clock has a resolution of one millisecond.
         self._timer_due_s = due_s + 0.001
         self._timer = self._loop.call_at(self._timer_due_s, self._on_timer)

@@ -18,8 +18,10 @@ from rayqueue.net.framing import Buffer, set_stall_timeout
 from rayqueue.protocol import tunnels as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.server.address_book import Registration, processes_by_proxy_offset
+from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.listener import Listener, ListenerName
-from rayqueue.server.network.server import Server, ServerConnection
+from rayqueue.server.network.native import NativeSession
+from rayqueue.server.network.server import Server
 from rayqueue.server.network.slots import UserSlots
 from rayqueue.server.network.stream import ScheduledStream
 from rayqueue.server.process import ServerProcess
@@ -60,25 +62,25 @@ class TunnelService:
         brokers = [offset for offset, process in processes.items() if isinstance(process, BrokerRecord)]
         return rpc.ProxyPorts(sorted(processes), sorted(brokers))
 
-    async def _open(self, proxy: ServerConnection, request: rpc.OpenTunnelRequest) -> Empty:
-        if proxy.listener.name is ListenerName.PROXY or rpc.TUNNEL.key in proxy.callbacks:
+    async def _open(self, proxy: NativeSession, request: rpc.OpenTunnelRequest) -> Empty:
+        if proxy.connection.listener.name is ListenerName.PROXY or rpc.TUNNEL.key in proxy.callbacks:
             raise ProtocolError("The connection is already a tunnel. Connect the proxy directly to a broker.")
         if (process := self._processes().get(request.port_offset)) is None:
             raise BrokerNotAvailable(f"No process of the cluster has the port offset {request.port_offset}.")
-        self.slots.take(proxy.user)
+        self.slots.take(proxy.connection.peer.user)
         proxy.callbacks[rpc.TUNNEL.key] = _reject_frame
         try:
             async with self._opening:
                 await self._connect(proxy, process, request.proxy)
         except BaseException:
-            self.slots.release(proxy.user)
+            self.slots.release(proxy.connection.peer.user)
             raise
         return Empty()
 
-    async def _connect(self, proxy: ServerConnection, process: Registration, address: rpc.ProxyAddress) -> None:
-        if proxy.share.has_disconnected():
+    async def _connect(self, proxy: NativeSession, process: Registration, address: rpc.ProxyAddress) -> None:
+        if proxy.connection.share.has_disconnected():
             raise BrokerNotAvailable("The proxy has disconnected.")
-        host, port, *_ = proxy.transport.get_extra_info("peername") or ("", 0)
+        host, port, *_ = proxy.connection.transport.get_extra_info("peername") or ("", 0)
         connection = await self._broker.connector.connect(
             process.host, process.port, OPEN_TIMEOUT_S, incarnation=process.incarnation
         )
@@ -89,8 +91,8 @@ class TunnelService:
         except BaseException:
             connection.close()
             raise
-        tunnel = _Tunnel(proxy, partial(self.slots.release, proxy.user))
-        connection.hand_over(ScheduledStream(tunnel, proxy.scheduler, proxy.share))
+        tunnel = _Tunnel(proxy, partial(self.slots.release, proxy.connection.peer.user))
+        connection.hand_over(ScheduledStream(tunnel, proxy.connection.scheduler, proxy.connection.share))
 
 
 def _reject_frame(*_: object) -> None:
@@ -104,8 +106,9 @@ class _Tunnel(asyncio.BufferedProtocol):
     would wait behind the requests, and the process reads no requests while its responses wait.
     """
 
-    def __init__(self, proxy: ServerConnection, on_closed: Callable[[], None]) -> None:
+    def __init__(self, proxy: NativeSession, on_closed: Callable[[], None]) -> None:
         self._proxy = proxy
+        self._proxy_connection = proxy.connection
         self._on_closed = on_closed
         self._process: asyncio.Transport
         self._correlation_id = 0
@@ -118,20 +121,19 @@ class _Tunnel(asyncio.BufferedProtocol):
         self._process.set_write_buffer_limits(rpc.MAX_CHUNK_BYTES)
         set_stall_timeout(self._process.get_extra_info("socket"), STALL_TIMEOUT_S)
         self._proxy.callbacks[rpc.TUNNEL.key] = self._frame_received
-        self._proxy.on_close(self._process.close)
+        self._proxy_connection.on_close(self._process.close)
         self._update_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._proxy.charges.release(self._waiting_bytes)
+        self._proxy_connection.charges.release(self._waiting_bytes)
         self._waiting_bytes = 0
-        self._proxy.transport.close()  # This first sends the last bytes, which may contain an error for the client.
+        # This first sends the last bytes, which may contain an error for the client.
+        self._proxy_connection.transport.close()
         self._on_closed()
 
     # From the proxy to the process
 
-    def _frame_received(
-        self, _: ServerConnection, correlation_id: int, frame: rpc.TunnelFrame, __: list[Buffer]
-    ) -> None:
+    def _frame_received(self, _: NativeSession, correlation_id: int, frame: rpc.TunnelFrame, __: list[Buffer]) -> None:
         if self._process.is_closing():
             return
         if self._waiting_bytes + len(frame.data) > rpc.UPSTREAM_WINDOW_BYTES:
@@ -140,7 +142,7 @@ class _Tunnel(asyncio.BufferedProtocol):
         self._credit += frame.credit
         if frame.data:
             self._waiting_bytes += len(frame.data)
-            self._proxy.charges.hold(len(frame.data))
+            self._proxy_connection.charges.hold(len(frame.data))
             self._process.write(frame.data)
             self._return_credit()
         self._update_reading()
@@ -155,7 +157,7 @@ class _Tunnel(asyncio.BufferedProtocol):
     def _return_credit(self) -> None:
         if self._process_is_writable and self._waiting_bytes:
             size, self._waiting_bytes = self._waiting_bytes, 0
-            self._proxy.charges.release(size)
+            self._proxy_connection.charges.release(size)
             self._proxy.respond(rpc.TUNNEL, self._correlation_id, rpc.TunnelFrame(b"", size))
 
     # From the process to the proxy
@@ -171,12 +173,12 @@ class _Tunnel(asyncio.BufferedProtocol):
     def _update_reading(self) -> None:
         if self._process.is_closing():
             return
-        if self._credit and self._proxy.writable:
+        if self._credit and self._proxy_connection.writable:
             self._process.resume_reading()
             return
         self._process.pause_reading()
-        if not self._proxy.writable:
-            self._proxy.on_drain(self._update_reading)
+        if not self._proxy_connection.writable:
+            self._proxy_connection.on_drain(self._update_reading)
 
 
 def accept_tunnels(server: Server) -> None:
@@ -185,11 +187,11 @@ def accept_tunnels(server: Server) -> None:
 
 
 def _accept(
-    server: Server, broker: ServerConnection, correlation_id: int, request: rpc.AcceptTunnelRequest, _: list[Buffer]
+    server: Server, broker: NativeSession, correlation_id: int, request: rpc.AcceptTunnelRequest, _: list[Buffer]
 ) -> None:
     broker.respond(rpc.ACCEPT_TUNNEL, correlation_id, Empty())
     client = server.new_connection(Listener(ListenerName.PROXY, proxy=request.proxy))
-    broker.hand_over(_TunnelStream(client, request.peer))
+    broker.connection.hand_over(_TunnelStream(client, request.peer))
 
 
 class _TunnelStream(ScheduledStream):

@@ -14,7 +14,7 @@ from rayqueue.protocol.api import HANDSHAKE
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode
 from rayqueue.security.sasl import MECHANISMS
-from rayqueue.server.network.server import MAX_UNAUTHENTICATED_REQUESTS
+from rayqueue.server.network.connection import MAX_UNAUTHENTICATED_REQUESTS
 from rayqueue.testing import InProcessCluster
 from tests.acceptance.support import TIMEOUT
 from tests.acceptance.test_tls import tls_config

@@ -22,13 +22,16 @@ import trustme
 import uvloop
 
 from rayqueue import errors
+from rayqueue.net import framing
 from rayqueue.net.connection import Connector
 from rayqueue.protocol.api import HANDSHAKE, Api, Empty, HandshakeRequest, Identity
 from rayqueue.protocol.tunnels import ACCEPT_TUNNEL, AcceptTunnelRequest, ProxyAddress
 from rayqueue.server.network import admission, memory, scheduler
+from rayqueue.server.network import connection as connection_module
 from rayqueue.server.network import server as server_module
+from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.scheduler import CpuShare
-from rayqueue.server.network.server import Server, ServerConnection
+from rayqueue.server.network.server import Server
 from rayqueue.server.tunnels import accept_tunnels
 
 HOST = "127.0.0.1"
@@ -78,8 +81,8 @@ class EchoServer(Server):
         self.handled += 1
         return bytes(size)
 
-    def _echo_buffers(self, connection: ServerConnection, correlation_id: int, _: Empty, buffers: list[Any]) -> None:
-        connection.respond(ECHO_BUFFERS, correlation_id, Empty(), buffers)
+    def _echo_buffers(self, native: NativeSession, correlation_id: int, _: Empty, buffers: list[Any]) -> None:
+        native.respond(ECHO_BUFFERS, correlation_id, Empty(), buffers)
 
 
 @asynccontextmanager
@@ -200,7 +203,7 @@ async def test_frames_arrive_intact_however_they_are_split(run, piece_size):
 async def test_invalid_request_gets_an_error_code_and_ends_its_connection(
     run, monkeypatch, token, request_frame, error
 ):
-    monkeypatch.setattr(server_module, "LINGER_S", 0.01)
+    monkeypatch.setattr(connection_module, "LINGER_S", 0.01)
     async with serving(max_request_bytes=1 << 20) as server:
         async with raw_client(server, token) as client:
             assert (await client.call(request_frame + frame(ECHO.key, b"ignored")))[0] == error.code
@@ -214,7 +217,7 @@ async def test_response_that_exceeds_the_frame_size_becomes_an_error(run, monkey
     api = Api(20_100, "Oversized", int, bytes)
     async with serving() as server, raw_client(server) as client:
         server.register(api, (lambda size: asyncio.sleep(0, bytes(size))) if is_coroutine else bytes)
-        monkeypatch.setattr(server_module.framing, "MAX_FRAME_BYTES", 1000)
+        monkeypatch.setattr(framing, "MAX_FRAME_BYTES", 1000)
         assert (await client.call(frame(api.key, 2000)))[0] == errors.RayQueueError.code
         assert (await client.call(frame(api.key, 2)))[:2] == (0, bytes(2))
 
@@ -294,7 +297,7 @@ async def test_declared_size_of_a_frame_takes_no_memory(run):
             idle = await stack.enter_async_context(raw_client(server))
             idle.writer.write(struct.pack(">i", 100_000_000) + bytes(0 if number else 100_000))
         await wait_for(lambda: server.memory.arriving_bytes == 100_000 + 20 * 4)
-        assert sum(allocated) <= server_module.FRAME_GROWTH_FACTOR * 100_000
+        assert sum(allocated) <= connection_module.FRAME_GROWTH_FACTOR * 100_000
         async with raw_client(server) as other:
             assert len((await other.call(frame(ECHO_BUFFERS.key, [], bytes(1 << 20))))[2]) == 1 << 20
         assert not server.memory.evictions
@@ -490,8 +493,8 @@ async def test_tls_carries_small_and_large_frames(run):
 
 @on_both_loops
 async def test_connection_has_the_verified_certificate_of_its_peer(run):
-    async def common_name(caller: ServerConnection, _: Empty) -> str:
-        certificate = caller.transport.get_extra_info("peercert")
+    async def common_name(caller: NativeSession, _: Empty) -> str:
+        certificate = caller.connection.transport.get_extra_info("peercert")
         return "none" if certificate is None else dict(name for (name,) in certificate["subject"])["commonName"]
 
     api, clients = Api(20_100, "CommonName", Empty, str), trustme.CA()
@@ -509,8 +512,9 @@ async def test_connection_has_the_verified_certificate_of_its_peer(run):
 
 @on_both_loops
 async def test_tunnel_has_the_address_of_its_proxy_and_not_the_certificate_of_its_broker(run):
-    async def describe(caller: ServerConnection, _: Empty) -> str:
-        return f"{caller.listener.name} {caller.host} {bool(caller.transport.get_extra_info('peercert'))}"
+    async def describe(caller: NativeSession, _: Empty) -> str:
+        accepted = caller.connection
+        return f"{accepted.listener.name} {accepted.host} {bool(accepted.transport.get_extra_info('peercert'))}"
 
     api, nodes = Api(20_100, "DescribeCaller", Empty, str), trustme.CA()
     server_tls, client_tls = tls_contexts()

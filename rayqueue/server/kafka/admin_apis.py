@@ -284,7 +284,7 @@ class AdminApis:
         state, body = self._loader.state, request.body
         cursor = body["cursor"] or {"topic_name": "", "partition_index": 0}
         remaining = max(1, min(body["response_partition_limit"], MAX_DESCRIBED_PARTITIONS))
-        caller = request.connection.caller
+        caller = request.connection.peer.caller
         topics: list[Message] = []
         for name in sorted({topic["name"] for topic in body["topics"]} or describable_topics(state, caller)):
             if name < cursor["topic_name"]:
@@ -399,7 +399,8 @@ class AdminApis:
                 overrides = _group_overrides(state, name)
                 changes = {} if is_incremental else dict.fromkeys(overrides)
                 changes |= _changed_settings(entries, GroupConfig.find, overrides, self._config)
-                group_request = rpc.AlterGroupConfigRequest(name, changes, validate_only, request.connection.user or "")
+                user = request.connection.peer.user or ""
+                group_request = rpc.AlterGroupConfigRequest(name, changes, validate_only, user)
                 await calls.call(rpc.ALTER_GROUP_CONFIG, group_request)
                 return {}
             self._settings_of(kind, name, request.connection.listener)  # It raises an error for a missing resource.

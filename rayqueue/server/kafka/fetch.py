@@ -88,7 +88,7 @@ class FetchApi:
         self._sessions = FetchSessionCache(self._context)
         self._reader = RecordReader(self._context)
         server.register(apis.FETCH, self._fetch)
-        server.actor.server.metered[apis.FETCH.key] = QuotaType.FETCH
+        server.actor.server.quotas.metered[apis.FETCH.key] = QuotaType.FETCH
 
     async def _fetch(self, request: KafkaRequest) -> Message:
         try:
@@ -96,7 +96,7 @@ class FetchApi:
         except RayQueueError as error:
             return {"error_code": error.code}
         max_bytes = min(request.body["max_bytes"], self._context.config.fetch_max_bytes)
-        if (quotas := request.connection.quotas) is not None:
+        if (quotas := request.connection.throttle.quotas) is not None:
             max_bytes = quotas.fetch_limit(max_bytes)
         fetch = _Fetch(request, session, isolation_of(request.body), max_bytes)
         try:
@@ -146,7 +146,7 @@ class FetchApi:
     def _examine(self, fetch: _Fetch, progress: _PartitionFetch) -> Partition | None:
         """Notes the offsets of a partition and watches it. Returns it if it has records to read."""
         cached = progress.cached
-        self._partitions.authorize(fetch.request.connection.caller, Operation.READ, cached.key)
+        self._partitions.authorize(fetch.request.connection.peer.caller, Operation.READ, cached.key)
         _, partition = self._partitions.leader(cached.key, cached.index, cached.leader_epoch)
         bounds = partition.read_bounds(fetch.isolation)
         cached.watch(partition)

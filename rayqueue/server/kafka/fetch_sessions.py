@@ -24,8 +24,8 @@ from rayqueue.protocol.kafka.apis import (
 from rayqueue.protocol.kafka.codec import ELEMENTS_PER_STEP, MAX_ELEMENTS, Message
 from rayqueue.server.kafka.partitions import topic_key
 from rayqueue.server.kafka.server import KafkaRequest
+from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.scheduler import in_steps
-from rayqueue.server.network.server import ServerConnection
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH

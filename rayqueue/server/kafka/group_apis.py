@@ -230,7 +230,7 @@ class GroupApis:
                 for number in topic["partitions"]
             ]
         try:
-            response = await self._send_heartbeat(heartbeat, request.connection.caller)
+            response = await self._send_heartbeat(heartbeat, request.connection.peer.caller)
         except StaleMemberEpoch as error:
             return {**error_fields(error), "error_code": ErrorCode.FENCED_MEMBER_EPOCH}
         message: Message = {
@@ -523,7 +523,8 @@ def group_operations(request: KafkaRequest, group_id: str) -> Message:
     """Returns the field with the operations on a group, if the request asks for it."""
     if not request.body.get("include_authorized_operations"):
         return {}
-    return {"authorized_operations": authorized_operations(request.connection.caller, ResourceType.GROUP, group_id)}
+    caller = request.connection.peer.caller
+    return {"authorized_operations": authorized_operations(caller, ResourceType.GROUP, group_id)}
 
 
 def _new_member_id(prefix: str) -> str:

@@ -51,7 +51,7 @@ class MetadataApis:
         wanted = request.body["topics"]
         keys: Sequence[str | bytes]
         errors: dict[str, int] = {}
-        caller = request.connection.caller
+        caller = request.connection.peer.caller
         if wanted is None or (not wanted and request.version == 0):
             keys = sorted(describable_topics(self._loader.state, caller))
         else:
@@ -168,7 +168,8 @@ def _requested_key(topic: Message) -> str | bytes:
 def _cluster_operations(request: KafkaRequest) -> Message:
     if not request.body.get("include_cluster_authorized_operations"):
         return {}
-    return {"cluster_authorized_operations": authorized_operations(request.connection.caller, ResourceType.CLUSTER)}
+    caller = request.connection.peer.caller
+    return {"cluster_authorized_operations": authorized_operations(caller, ResourceType.CLUSTER)}
 
 
 def replica_nodes(state: ClusterState, partition: PartitionRecord, broker_ids: list[int]) -> list[int]:

@@ -87,11 +87,11 @@ class ProduceApi:
         self._partitions = partitions
         self._context = partitions.manager.context
         server.register(apis.PRODUCE, self._produce, pipelined=True)
-        server.actor.server.metered[apis.PRODUCE.key] = QuotaType.PRODUCE
+        server.actor.server.quotas.metered[apis.PRODUCE.key] = QuotaType.PRODUCE
 
     def _produce(self, request: KafkaRequest) -> Awaitable[Message | None]:
         """Starts appending the batches of a request, and returns its response."""
-        if (quotas := request.connection.quotas) is not None:
+        if (quotas := request.connection.throttle.quotas) is not None:
             quotas.record(QuotaType.PRODUCE, request.size)
         entries = []
         for topic in request.body["topic_data"]:
@@ -113,7 +113,7 @@ class ProduceApi:
         try:
             if request.body["acks"] not in (-1, 0, 1):
                 raise InvalidRequiredAcks(f"acks must be -1, 0 or 1, not {request.body['acks']}.")
-            self._partitions.authorize(request.connection.caller, Operation.WRITE, key)
+            self._partitions.authorize(request.connection.peer.caller, Operation.WRITE, key)
             batch = records.read_batch(entry["records"] or memoryview(b""))
             if batch.is_transactional:
                 _check_transactional_id(request.body["transactional_id"])

@@ -32,9 +32,10 @@ from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema,
 from rayqueue.security.sasl import MECHANISMS, SaslServer
 from rayqueue.server.kafka.permissions import BY_HANDLER, PERMISSIONS, Authorization
 from rayqueue.server.network.access import Login
+from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.quotas import to_throttle_ms
 from rayqueue.server.network.scheduler import Principal
-from rayqueue.server.network.server import HANDLER_BYTES, ServerConnection
+from rayqueue.server.network.turns import HANDLER_BYTES
 from rayqueue.server.process import ServerProcess
 
 log = logging.getLogger(__name__)
@@ -186,7 +187,7 @@ class KafkaSession:
         """
         if self._sasl is not None and self._has_bare_tokens:
             self._connection.pause_reading()
-            self._connection.start_handler(self._answer_bare_token(bytes(frame[SIZE.size :])), len(frame))
+            self._connection.turns.start_handler(self._answer_bare_token(bytes(frame[SIZE.size :])), len(frame))
             return
         if len(frame) < REQUEST_HEADER_END:
             raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
@@ -195,7 +196,7 @@ class KafkaSession:
         if api is None or not (api.min_version <= version <= api.max_version or api is apis.API_VERSIONS):
             raise UnsupportedVersion(f"Version {version} of Kafka's API {key} is not supported.")
         if not self._has_final_identity and api not in _BEFORE_AUTHENTICATION:
-            if self._connection.principal is Principal.NONE or self._sasl is not None:
+            if self._connection.peer.principal is Principal.NONE or self._sasl is not None:
                 self._actor.server.access.record_failed_login(self._connection, "", "The client did not use SASL.")
                 raise AuthenticationError("The cluster requires SASL, with a user's password or the cluster's token.")
             self._has_final_identity = True
@@ -213,13 +214,18 @@ class KafkaSession:
         self._connection.pause_reading()
         # The number of elements is not known yet. An entry for a topic or a partition has at least four bytes.
         size = len(frame) + min(len(frame) // 4, MAX_ELEMENTS) * ELEMENT_BYTES
-        self._connection.start_handler(self._dispatch_later(api, version, frame, steps), size)
+        self._connection.turns.start_handler(self._dispatch_later(api, version, frame, steps), size)
 
     def is_one_way(self, frame: memoryview) -> bool:
         """Returns whether a frame is a produce request with `acks=0`."""
         key, version, _, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
         reader = Reader(frame, REQUEST_HEADER_END + max(0, name_length))
         return key == apis.PRODUCE.key and read_acks(reader, version) == 0
+
+    def report_fatal_error(self, error: RayQueueError) -> None:
+        """Counts an error and closes the socket, because Kafka's protocol has no response for such an error."""
+        self._connection.count_rejection("", error)
+        self._connection.transport.close()
 
     async def _dispatch_later(self, api: KafkaApi, version: int, frame: memoryview, steps: Steps[None] | None) -> None:
         """Runs the remaining steps of a long request, or all steps of a request for which the server was not ready.
@@ -250,15 +256,15 @@ class KafkaSession:
         _, sent_version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
         body_at = REQUEST_HEADER_END + max(0, name_length)
         client_id = str(frame[REQUEST_HEADER_END:body_at][:MAX_CLIENT_ID_BYTES], "utf-8", "replace")
-        if client_id and not connection.client_id:
+        if client_id and not connection.peer.client_id:
             connection.set_client_id(client_id)
         reader = Reader(frame, body_at)
         body = yield from request_schema.decode_in_steps(reader, request_schema.flexible)
 
         pending = _PendingResponse(api, correlation_id, response_schema, time.perf_counter())
         self._pending.append(pending)
-        if is_checked and connection.caller is not None:
-            authorization = Authorization(api, connection.caller, body)
+        if is_checked and connection.peer.caller is not None:
+            authorization = Authorization(api, connection.peer.caller, body)
             denial = yield from authorization.check()
             if authorization.error is not None:
                 connection.count_rejection("", authorization.error)
@@ -268,7 +274,7 @@ class KafkaSession:
                 return
             pending.authorization = authorization
         if audit is not None:
-            connection.audit_change(api.name, audit(body))
+            connection.peer.audit_change(api.name, audit(body))
         size = len(frame) + reader.elements * ELEMENT_BYTES
         response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame), size))
         if pipelined and isinstance(response, asyncio.Future):
@@ -285,7 +291,7 @@ class KafkaSession:
         else:
             connection.pause_reading()
         on_done = connection.request_finished if pipelined else connection.resume_reading
-        connection.start_handler(self._respond_later(pending, response, slots, on_done), size, response)
+        connection.turns.start_handler(self._respond_later(pending, response, slots, on_done), size, response)
 
     # Responding
 
@@ -297,7 +303,7 @@ class KafkaSession:
         try:
             steps = self._respond(pending, response.result())
             if next(steps, _FINISHED) is not _FINISHED:
-                connection.start_handler(self._finish_response(pending.api, steps), size)
+                connection.turns.start_handler(self._finish_response(pending.api, steps), size)
         except Exception as error:
             self._fail(pending.api, error)
         connection.charges.release(size + HANDLER_BYTES)
@@ -336,8 +342,8 @@ class KafkaSession:
         else:
             if pending.authorization is not None:
                 response = pending.authorization.finish(response)
-            if self._connection.quotas is not None:
-                response = response | {"throttle_time": to_throttle_ms(self._connection.throttle_s(pending.api.key))}
+            if (throttle := self._connection.throttle).quotas is not None:
+                response = response | {"throttle_time": to_throttle_ms(throttle.delay_s(pending.api.key))}
             # The header of an ApiVersions response never has tagged fields, so that any client can read it.
             has_tagged_fields = pending.schema.flexible and pending.api is not apis.API_VERSIONS
             header = bytearray(_RESPONSE_HEADER.size + has_tagged_fields)

@@ -67,7 +67,7 @@ class ShareFetchApis:
         self._manager = manager
         self._large_sessions: WeakSet[ShareSession] = WeakSet()
         server.register(apis.SHARE_FETCH, self._share_fetch)
-        server.actor.server.metered[apis.SHARE_FETCH.key] = QuotaType.FETCH
+        server.actor.server.quotas.metered[apis.SHARE_FETCH.key] = QuotaType.FETCH
         server.register(apis.SHARE_ACKNOWLEDGE, self._share_acknowledge)
 
     async def _share_fetch(self, request: KafkaRequest) -> Message:
@@ -169,7 +169,7 @@ class ShareFetchApis:
     async def _find_denied(self, request: KafkaRequest, keys: list[GroupPartition]) -> dict[GroupPartition, Message]:
         """Returns the error fields for the partitions that the client may not read."""
         denied = {}
-        if (caller := request.connection.caller) is not None:
+        if (caller := request.connection.peer.caller) is not None:
             async for key in in_steps(keys):
                 if error := caller.find_denial([Action(Operation.READ, ResourceType.TOPIC, key.topic_id)]):
                     denied[key] = self._partition_error(request, key, error)
@@ -184,7 +184,7 @@ class ShareFetchApis:
 
         async def acknowledge(key: GroupPartition) -> None:
             try:
-                if (caller := request.connection.caller) is not None:
+                if (caller := request.connection.peer.caller) is not None:
                     caller.require(Operation.READ, ResourceType.TOPIC, key.topic_id)
                 (error,) = await self._manager.acknowledge(session, key, [_acknowledgements(listed[key], types)])
             except RayQueueError as raised:

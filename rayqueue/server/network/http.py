@@ -23,7 +23,9 @@ from rayqueue.net.framing import SMALL_FRAME_BYTES
 from rayqueue.protocol.api import MAX_MESSAGE_BYTES
 from rayqueue.security.sasl import PLAIN
 from rayqueue.server.network.access import Login
-from rayqueue.server.network.server import QUOTA_CHECK_INTERVAL_S, Server, ServerConnection
+from rayqueue.server.network.connection import ServerConnection
+from rayqueue.server.network.server import Server
+from rayqueue.server.network.throttle import QUOTA_CHECK_INTERVAL_S
 
 log = logging.getLogger(__name__)
 
@@ -80,8 +82,8 @@ class HttpConnection(ServerConnection):
     """
 
     def __init__(self, server: Server, accepted: ServerConnection, handler: HttpHandler) -> None:
-        super().__init__(server, accepted.number, accepted.listener)
-        self.share = accepted.share  # The TLS stream has it too.
+        # The TLS stream keeps using the share of the first connection.
+        super().__init__(server, accepted.number, accepted.listener, accepted.share)
         self._access = server.access
         self._handler = handler
         self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
@@ -111,7 +113,7 @@ class HttpConnection(ServerConnection):
         self.pause_reading()
         if not self._is_serving:
             self._is_serving = True
-            self.start_handler(self._serve(), 0)
+            self.turns.start_handler(self._serve(), 0)
         else:
             self._wake()
 
@@ -203,7 +205,7 @@ class HttpConnection(ServerConnection):
 
     async def _handle(self, request: HttpRequest) -> HttpResponse:
         size = self._received_bytes * BODY_MEMORY_FACTOR
-        while not self.closed and (delay_s := self.throttle_s(_API_KEY)):
+        while not self.closed and (delay_s := self.throttle.delay_s(_API_KEY)):
             await asyncio.sleep(min(delay_s, QUOTA_CHECK_INTERVAL_S))
             if self.share.has_disconnected():
                 self.close()
@@ -240,7 +242,7 @@ class HttpConnection(ServerConnection):
         try:
             login = await self._log_in(credentials)
             self._check_open()
-            self.caller = None
+            self.peer.caller = None
             self.authenticated(login)
         except AuthenticationError as error:
             self.count_rejection("", error)

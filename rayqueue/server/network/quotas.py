@@ -31,11 +31,13 @@ class ClientQuotaManager:
 
     Attributes:
         quotas: The configured quotas.
+        metered: The quota for which each API waits in addition to that for request time, by API key.
         throttled_s: For each type, the time by which clients have exceeded their quotas, in seconds.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.quotas: Quotas = {}
+        self.metered: dict[int, QuotaType] = {}
         self.throttled_s: defaultdict[QuotaType, float] = defaultdict(float)
         self._clock = clock
         self._paid_at: dict[_Account, float] = {}  # The time at which each debt will have been paid off.

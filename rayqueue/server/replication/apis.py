@@ -35,9 +35,10 @@ from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.protocol.transactions import WRITE_MARKERS, WriteMarkersRequest
 from rayqueue.security.quotas import QuotaType
+from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.quotas import to_throttle_ms
 from rayqueue.server.network.scheduler import CONCURRENT_CALLS, Principal, in_steps, map_in_steps
-from rayqueue.server.network.server import Server, ServerConnection
+from rayqueue.server.network.server import Server
 from rayqueue.server.replication.fetch_session import ConsumerSession, ReplicationSession
 from rayqueue.server.replication.log_queries import offset_for_timestamp, search_both
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition
@@ -64,29 +65,30 @@ class ProduceSession:
     """The produce requests of one connection, which are answered in their order."""
 
     def __init__(
-        self, manager: ReplicaManager, server: Server, connection: ServerConnection, shared_memory: ServerMemory | None
+        self, manager: ReplicaManager, server: Server, native: NativeSession, shared_memory: ServerMemory | None
     ) -> None:
         self._shared_memory = shared_memory
         self._manager = manager
-        self._connection = connection
-        self._origin = AppendOrigin.MEMBER if connection.principal is Principal.MEMBER else AppendOrigin.CLIENT
+        self._native = native
+        self._connection = connection = native.connection
+        self._origin = AppendOrigin.MEMBER if connection.peer.principal is Principal.MEMBER else AppendOrigin.CLIENT
         self._in_flight: deque[tuple[int, DelayedProduce, float, rpc.ProduceRequest]] = deque()
         self._durations = server.request_durations[rpc.PRODUCE.name]
         self._on_complete = partial(manager.context.defer, manager.context.responses, self._respond)
 
     def handle(
-        self, connection: ServerConnection, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
+        self, native: NativeSession, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
     ) -> None:
         """Appends the batches of a request.
 
         Raises:
             ProtocolError: The request is malformed.
         """
-        started_s = perf_counter()
+        connection, started_s = self._connection, perf_counter()
         if len(buffers) != len(request.batches) and self._shared_memory is not None and request.acks != 0:
             size = sum(batch.size for batch in request.batches)
             if not connection.charges.may_use(size):
-                connection.postpone(size, partial(self._handle_postponed, correlation_id, request, buffers))
+                connection.turns.postpone(size, partial(self._handle_postponed, correlation_id, request, buffers))
                 return
             # The producer reuses the memory when it gets the response, which a request with acks=0 never does.
             buffers = self._shared_memory.copy_batches(request.batches, buffers)
@@ -95,8 +97,8 @@ class ProduceSession:
                 "A produce request needs at least one batch, a buffer for each, and acks of -1, 0 or 1."
             )
         on_written, size = None, sum(map(len, buffers))
-        if connection.quotas is not None:
-            connection.quotas.record(QuotaType.PRODUCE, size)
+        if connection.throttle.quotas is not None:
+            connection.throttle.quotas.record(QuotaType.PRODUCE, size)
         if size > MIN_CHARGED_BYTES and self._origin is AppendOrigin.CLIENT:
             connection.charges.hold(size)
             on_written = partial(connection.charges.release, size)
@@ -114,7 +116,7 @@ class ProduceSession:
         self._in_flight.append((correlation_id, delayed, started_s, request))
 
     def _handle_postponed(self, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]) -> None:
-        self.handle(self._connection, correlation_id, request, buffers)
+        self.handle(self._native, correlation_id, request, buffers)
         self._connection.charges.request_dispatched()
 
     def _respond(self) -> None:
@@ -130,9 +132,9 @@ class ProduceSession:
                 self._count_rejections(request, delayed.results)
             if delayed.acks != 0:
                 response = rpc.ProduceResponse(delayed.results)
-                if self._connection.quotas is not None:
-                    response.throttle_ms = to_throttle_ms(self._connection.throttle_s(rpc.PRODUCE.key))
-                frames += self._connection.response_frame(rpc.PRODUCE, correlation_id, response)
+                if self._connection.throttle.quotas is not None:
+                    response.throttle_ms = to_throttle_ms(self._connection.throttle.delay_s(rpc.PRODUCE.key))
+                frames += self._native.response_frame(rpc.PRODUCE, correlation_id, response)
         if frames:
             self._connection.write([b"".join(frames)])
 
@@ -157,7 +159,7 @@ class ReplicaApis:
         self._server = server
         self._data_directory = data_directory
         server.register_callback(rpc.PRODUCE, self._start_producing)
-        server.metered[rpc.PRODUCE.key] = QuotaType.PRODUCE
+        server.quotas.metered[rpc.PRODUCE.key] = QuotaType.PRODUCE
         server.register_callback(rpc.SHARE_MEMORY, self._share_memory)
         server.register_callback(rpc.FETCH, self._start_fetching)
         server.register_callback(rpc.REPLICATE, self._start_replicating)
@@ -177,54 +179,56 @@ class ReplicaApis:
     # The first request of a stream creates its session, which handles the further requests directly.
 
     def _start_producing(
-        self, connection: ServerConnection, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
+        self, native: NativeSession, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
     ) -> None:
-        session = ProduceSession(self._manager, self._server, connection, None)
-        connection.callbacks[rpc.PRODUCE.key] = session.handle
-        session.handle(connection, correlation_id, request, buffers)
+        session = ProduceSession(self._manager, self._server, native, None)
+        native.callbacks[rpc.PRODUCE.key] = session.handle
+        session.handle(native, correlation_id, request, buffers)
 
-    def _share_memory(self, connection: ServerConnection, correlation_id: int, _: Empty, __: list[Buffer]) -> None:
-        if rpc.PRODUCE.key in connection.callbacks:
+    def _share_memory(self, native: NativeSession, correlation_id: int, _: Empty, __: list[Buffer]) -> None:
+        connection = native.connection
+        if rpc.PRODUCE.key in native.callbacks:
             raise ProtocolError("Shared memory can be requested only once, before the first produce request.")
-        if connection.caller is not None:  # The producer uses the socket. An error would appear in the status.
-            connection.respond(rpc.SHARE_MEMORY, correlation_id, rpc.SharedMemory(0, 0, 0, ""))
+        if connection.peer.caller is not None:  # The producer uses the socket. An error would appear in the status.
+            native.respond(rpc.SHARE_MEMORY, correlation_id, rpc.SharedMemory(0, 0, 0, ""))
             return
         if not connection.is_local:
-            connection.fail(correlation_id, StorageError("Only a producer on the same host can share memory."))
+            native.fail(correlation_id, StorageError("Only a producer on the same host can share memory."))
             return
         try:
             memory = ServerMemory()
         except OSError as error:
-            connection.fail(correlation_id, StorageError(f"Failed to create the shared memory: {error}"))
+            native.fail(correlation_id, StorageError(f"Failed to create the shared memory: {error}"))
             return
         connection.on_close(memory.close)
-        connection.callbacks[rpc.PRODUCE.key] = ProduceSession(self._manager, self._server, connection, memory).handle
-        connection.respond(rpc.SHARE_MEMORY, correlation_id, memory.offer)
+        native.callbacks[rpc.PRODUCE.key] = ProduceSession(self._manager, self._server, native, memory).handle
+        native.respond(rpc.SHARE_MEMORY, correlation_id, memory.offer)
 
     def _start_fetching(
-        self, connection: ServerConnection, correlation_id: int, request: rpc.FetchRequest, buffers: list[Buffer]
+        self, native: NativeSession, correlation_id: int, request: rpc.FetchRequest, buffers: list[Buffer]
     ) -> None:
-        session = ConsumerSession(self._manager, connection, correlation_id)
-        connection.callbacks[rpc.FETCH.key] = session.handle
-        session.handle(connection, correlation_id, request, buffers)
+        session = ConsumerSession(self._manager, native, correlation_id)
+        native.callbacks[rpc.FETCH.key] = session.handle
+        session.handle(native, correlation_id, request, buffers)
 
     def _start_replicating(
-        self, connection: ServerConnection, correlation_id: int, request: rpc.ReplicateRequest, buffers: list[Buffer]
+        self, native: NativeSession, correlation_id: int, request: rpc.ReplicateRequest, buffers: list[Buffer]
     ) -> None:
         if request.follower is None:
             raise ProtocolError("The first replicate request must identify the follower.")
-        session = ReplicationSession(self._manager, connection, correlation_id, request.follower)
-        connection.callbacks[rpc.REPLICATE.key] = session.handle
-        session.handle(connection, correlation_id, request, buffers)
+        session = ReplicationSession(self._manager, native, correlation_id, request.follower)
+        native.callbacks[rpc.REPLICATE.key] = session.handle
+        session.handle(native, correlation_id, request, buffers)
 
     async def _write_markers(self, request: WriteMarkersRequest) -> rpc.ProduceResponse:
         return rpc.ProduceResponse(await self._manager.write_markers(request.markers, request.timeout_ms))
 
     # Queries
 
-    async def _locate_data(self, connection: ServerConnection, _: Empty) -> rpc.DataDirectory:
+    async def _locate_data(self, native: NativeSession, _: Empty) -> rpc.DataDirectory:
         """Returns the directory for mapped reads. A user gets none, because a mapped file bypasses the ACLs."""
-        may_map_files = connection.listener.is_internal and connection.caller is None
+        connection = native.connection
+        may_map_files = connection.listener.is_internal and connection.peer.caller is None
         return self._data_directory if may_map_files else rpc.DataDirectory("", "")
 
     async def _verify_batch(self, request: rpc.VerifyBatchRequest) -> Empty:

@@ -36,8 +36,9 @@ from rayqueue.protocol.replica import (
 )
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.quotas import QuotaType
+from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.scheduler import ITEMS_PER_STEP, Principal, in_steps
-from rayqueue.server.network.server import QUOTA_CHECK_INTERVAL_S, ServerConnection
+from rayqueue.server.network.throttle import QUOTA_CHECK_INTERVAL_S
 from rayqueue.server.replication.context import TICK_INTERVAL_S
 from rayqueue.server.replication.isr import FollowerState
 from rayqueue.server.replication.leader import MAX_INLINE_BYTES, Leader
@@ -133,15 +134,14 @@ class FetchSession(Generic[S]):
         last_request_s: The loop's time of the reader's last request.
     """
 
-    def __init__(
-        self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int, api: Api[Any, Any]
-    ) -> None:
+    def __init__(self, manager: ReplicaManager, native: NativeSession, correlation_id: int, api: Api[Any, Any]) -> None:
         self.manager = manager
         self.context = manager.context
         self.subscriptions: dict[int, S] = {}
         self.ready: dict[PartitionSubscription, None] = {}
         self.last_request_s = self.context.loop.time()
-        self._connection = connection
+        self._native = native
+        self._connection = connection = native.connection
         self._correlation_id = correlation_id
         self._api = api
         self.credit = 0
@@ -150,7 +150,7 @@ class FetchSession(Generic[S]):
         self._behind: dict[PartitionSubscription, None] = {}
         self._over_quota: dict[PartitionSubscription, None] = {}
         self._reading: PartitionSubscription | None = None
-        self._is_client = connection.principal is not Principal.MEMBER
+        self._is_client = connection.peer.principal is not Principal.MEMBER
         self._waits_for_turn = False
         self._charged_bytes = 0  # For the batches that are being read from disk, until they are sent.
         connection.on_close(self._close)
@@ -217,8 +217,8 @@ class FetchSession(Generic[S]):
                 subscription.offset = batches.next_offset
                 self.credit -= batches.decompressed_size
                 size += batches.decompressed_size
-                if connection.quotas is not None:
-                    connection.quotas.record(QuotaType.FETCH, len(batches.data))
+                if connection.throttle.quotas is not None:
+                    connection.throttle.quotas.record(QuotaType.FETCH, len(batches.data))
                 data_parts.append(subscription.part(batches))
                 buffers.append(batches.data)
                 if size >= max_bytes:
@@ -230,7 +230,7 @@ class FetchSession(Generic[S]):
             other_parts += self._final_parts
             self._final_parts = []
         if data_parts or other_parts:
-            connection.respond(self._api, self._correlation_id, self._api.response(data_parts + other_parts), buffers)
+            self._native.respond(self._api, self._correlation_id, self._api.response(data_parts + other_parts), buffers)
         if self._is_client:
             scheduler.remaining_s -= scheduler.clock() - started_s
         if self._charged_bytes and self._reading is None:
@@ -255,7 +255,7 @@ class FetchSession(Generic[S]):
 
     def _take_batches(self, subscription: PartitionSubscription, limit: int) -> LogSlice | None:
         """Returns the subscription's next batches if they are in memory. Otherwise queues it for a read from disk."""
-        if self._connection.quotas is not None and self._waits_for_quota(subscription):
+        if self._connection.throttle.quotas is not None and self._waits_for_quota(subscription):
             return None
         batches, subscription.from_disk = subscription.from_disk, None
         if batches is not None:
@@ -280,8 +280,8 @@ class FetchSession(Generic[S]):
 
         The session holds back only the batches, because a consumer gives up a connection that does not respond.
         """
-        assert self._connection.quotas is not None
-        if not (delay_s := self._connection.quotas.delay_s(QuotaType.FETCH)):
+        assert self._connection.throttle.quotas is not None
+        if not (delay_s := self._connection.throttle.quotas.delay_s(QuotaType.FETCH)):
             return False
         if not self._over_quota:
             self.context.loop.call_later(min(delay_s, QUOTA_CHECK_INTERVAL_S), self._wake_over_quota)
@@ -306,7 +306,7 @@ class FetchSession(Generic[S]):
             charges.add_response(self._charged_bytes)
         throttle = self.context.throttle if self.is_throttled(subscription) else None
         max_bytes = min(self.credit, max_bytes)
-        if (quotas := self._connection.quotas) is not None:
+        if (quotas := self._connection.throttle.quotas) is not None:
             max_bytes = quotas.fetch_limit(max_bytes)
         if throttle is not None:
             max_bytes = min(max_bytes, throttle.available())
@@ -458,19 +458,18 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
         subscription_counts: The number of subscriptions of each partition.
     """
 
-    def __init__(self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int) -> None:
-        super().__init__(manager, connection, correlation_id, FETCH)
+    def __init__(self, manager: ReplicaManager, native: NativeSession, correlation_id: int) -> None:
+        super().__init__(manager, native, correlation_id, FETCH)
         self.subscription_counts: Counter[Partition] = Counter()
 
-    def handle(
-        self, connection: ServerConnection, correlation_id: int, request: FetchRequest, buffers: list[Buffer]
-    ) -> None:
+    def handle(self, native: NativeSession, correlation_id: int, request: FetchRequest, buffers: list[Buffer]) -> None:
         """Applies a request of the consumer."""
-        for reads in request.mapped_reads if connection.caller is None else ():
+        connection = self._connection
+        for reads in request.mapped_reads if connection.peer.caller is None else ():
             self.manager.count_mapped_reads(reads)
         if len(request.add) > ITEMS_PER_STEP or len(request.remove) > ITEMS_PER_STEP:
             connection.pause_reading()  # Later requests must not overtake this one.
-            connection.start_handler(self._handle_in_steps(request), connection.request_bytes)
+            connection.turns.start_handler(self._handle_in_steps(request), connection.request_bytes)
             return
         if not (request.add or request.remove or request.credit or request.mapped_reads):
             self.send_final_part(FetchPart(PING, -1, -1, -1))
@@ -501,7 +500,7 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
 
     def _subscribe(self, request: FetchPartition) -> None:
         self.check_new_id(request.subscription)
-        if (caller := self._connection.caller) is not None:
+        if (caller := self._connection.peer.caller) is not None:
             caller.require(Operation.READ, ResourceType.TOPIC, request.topic_id)
             request.mapped = False
         partition = self.manager.get_partition(request.topic_id, request.partition)
@@ -562,13 +561,13 @@ class ReplicationSession(FetchSession[ReplicaSubscription]):
     """The fetch session of another replica actor."""
 
     def __init__(
-        self, manager: ReplicaManager, connection: ServerConnection, correlation_id: int, identity: FollowerIdentity
+        self, manager: ReplicaManager, native: NativeSession, correlation_id: int, identity: FollowerIdentity
     ) -> None:
-        super().__init__(manager, connection, correlation_id, REPLICATE)
+        super().__init__(manager, native, correlation_id, REPLICATE)
         self._identity = identity
 
     def handle(
-        self, connection: ServerConnection, correlation_id: int, request: ReplicateRequest, buffers: list[Buffer]
+        self, native: NativeSession, correlation_id: int, request: ReplicateRequest, buffers: list[Buffer]
     ) -> None:
         """Applies a request of the follower."""
         self.last_request_s = self.context.loop.time()

@@ -58,7 +58,7 @@ from rayqueue.protocol.replica import (
 from rayqueue.protocol.transactions import PartitionMarker
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Caller
-from rayqueue.server.network.server import ServerConnection
+from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.replication.context import ReplicaContext, TokenBucket
 from rayqueue.server.replication.controller_channel import CallController, ControllerChannel, PartitionKey
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
@@ -224,12 +224,12 @@ class ReplicaManager:
         context = self.context
         deadline_s = context.loop.time() + timeout_ms / 1000
         request = DelayedProduce(len(batches), acks, deadline_s, on_complete, (connection.host, connection.number))
-        steps = self._queue_batches(request, batches, data, origin, connection.caller, on_written)
+        steps = self._queue_batches(request, batches, data, origin, connection.peer.caller, on_written)
         if len(batches) <= BATCHES_PER_STEP:
             next(steps, None)
         else:
             connection.pause_reading()  # The next request must not overtake this one.
-            connection.start_handler(_run_steps(steps, connection), connection.request_bytes)
+            connection.turns.start_handler(_run_steps(steps, connection), connection.request_bytes)
         return request
 
     def _queue_batches(

@@ -12,8 +12,8 @@ from rayqueue.protocol.api import Empty
 from rayqueue.schema_registry.subjects import Registry, SubjectVersion
 from rayqueue.security.caller import Caller
 from rayqueue.server.cluster_service import METADATA_WAIT_S
+from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.scheduler import in_steps
-from rayqueue.server.network.server import ServerConnection
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.schema_registry import access
 
@@ -94,27 +94,27 @@ class RegistryReader:
 
     # The requests of native clients
 
-    async def _get_schema(self, connection: ServerConnection, request: rpc.GetSchemaRequest) -> rpc.GetSchemaResponse:
+    async def _get_schema(self, native: NativeSession, request: rpc.GetSchemaRequest) -> rpc.GetSchemaResponse:
         await self.find(lambda registry: registry.schema(request.schema_id))
-        await access.require_schema(connection.caller, self.registry, request.schema_id)
-        await connection.charges.wait_to_respond()
+        await access.require_schema(native.connection.peer.caller, self.registry, request.schema_id)
+        await native.connection.charges.wait_to_respond()
         return rpc.GetSchemaResponse(self.registry.link([request.schema_id], request.as_source))
 
-    async def _list_subjects(self, connection: ServerConnection, _: Empty) -> rpc.ListSubjectsResponse:
+    async def _list_subjects(self, native: NativeSession, _: Empty) -> rpc.ListSubjectsResponse:
         async with self.list_slots:
             subjects = [
                 _describe(self.registry, versions)
-                async for subject in in_steps(await self.subjects(connection.caller))
+                async for subject in in_steps(await self.subjects(native.connection.peer.caller))
                 if (versions := self.registry.versions(subject))
             ]
-            await connection.charges.wait_to_respond()
+            await native.connection.charges.wait_to_respond()
         return rpc.ListSubjectsResponse(subjects)
 
     async def _describe_subject(
-        self, connection: ServerConnection, request: rpc.DescribeSubjectRequest
+        self, native: NativeSession, request: rpc.DescribeSubjectRequest
     ) -> rpc.DescribeSubjectResponse:
-        access.require_subject(connection.caller, request.subject)
-        await connection.charges.wait_to_respond()
+        access.require_subject(native.connection.peer.caller, request.subject)
+        await native.connection.charges.wait_to_respond()
         versions = await self.find(lambda registry: registry.existing_versions(request.subject, request.deleted))
         registry = self.registry
         typed = [(version, registry.schemas[version.schema_id].schema_type) for version in versions]

@@ -37,9 +37,9 @@ from rayqueue.schema_registry.subjects import (
 )
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Caller
+from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.http import HttpConnection, HttpError, HttpRequest, HttpResponse
 from rayqueue.server.network.scheduler import in_steps
-from rayqueue.server.network.server import ServerConnection
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.schema_registry import access
 from rayqueue.server.schema_registry.reader import RegistryReader
@@ -137,7 +137,7 @@ class RestCall:
     @property
     def caller(self) -> Caller | None:
         """The user, or None for the superuser."""
-        return self.connection.caller
+        return self.connection.peer.caller
 
     @property
     def subject(self) -> str:
@@ -194,7 +194,7 @@ class RestCall:
 
     def audit(self, name: str, details: str) -> None:
         """Adds a change of the route's subject to the audit log."""
-        self.connection.audit_change(name, f"subject={self.subject!r} {details}")
+        self.connection.peer.audit_change(name, f"subject={self.subject!r} {details}")
 
 
 Handler = Callable[[RestCall], Awaitable[Any]]
@@ -456,7 +456,7 @@ async def _register(call: RestCall) -> Any:
         number = body.version if body.version is not None and body.version > 0 else None
         imported = Import(body.id, number, None if body.guid is None else str(body.guid))
     schema = await _new_schema(call, body)
-    version, is_new = await call.writer.register(call.connection.user, call.subject, schema, imported)
+    version, is_new = await call.writer.register(call.connection.peer.user, call.subject, schema, imported)
     if is_new:
         call.audit("RegisterSchema", f"version={version.version} id={version.schema_id}")
     return _version_entity(call, version)
@@ -465,7 +465,7 @@ async def _register(call: RestCall) -> Any:
 @_route("POST", "/subjects/{subject}", needs=_readable_subject)
 async def _look_up(call: RestCall) -> Any:
     schema = await _new_schema(call, call.decode(_SchemaBody, 42201))
-    version = await call.writer.look_up(call.connection.user, call.subject, schema, call.flag("deleted"))
+    version = await call.writer.look_up(call.connection.peer.user, call.subject, schema, call.flag("deleted"))
     return _version_entity(call, version)
 
 
@@ -481,7 +481,7 @@ async def _test_compatibility(call: RestCall) -> Any:
     # Every schema is compatible with the latest version of a subject that has none.
     if "version" in call.path and (call.version != LATEST_VERSION or call.reader.registry.versions(call.subject)):
         version = await call.find_version()
-    problems = await call.writer.find_problems(call.connection.user, call.subject, schema, version)
+    problems = await call.writer.find_problems(call.connection.peer.user, call.subject, schema, version)
     return {"is_compatible": not problems} | ({"messages": problems} if call.flag("verbose") else {})
 
 

@@ -9,8 +9,9 @@ from rayqueue.format.log.segment import LogSlice
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol import share as rpc
 from rayqueue.security.quotas import QuotaType
+from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.quotas import to_throttle_ms
-from rayqueue.server.network.server import Server, ServerConnection
+from rayqueue.server.network.server import Server
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.share.manager import MAX_WAIT_S, Encoded, FetchParams, SharePartitionManager, ShareSession
 
@@ -27,23 +28,27 @@ class ShareApis:
         server.register(rpc.QUEUE_SIZE, self._queue_size)
 
     def _start_fetch(
-        self, connection: ServerConnection, correlation_id: int, request: rpc.ShareFetchRequest, _: list[Buffer]
+        self, native: NativeSession, correlation_id: int, request: rpc.ShareFetchRequest, _: list[Buffer]
     ) -> None:
         if request.min_records < 1 or (request.min_records > 1 and not request.provisional):
             raise ProtocolError("min_records must be 1, or more for a provisional fetch.")
         if 0 < request.max_records < request.min_records:
             raise ProtocolError("min_records must not exceed max_records.")
-        if request.max_records and connection.quotas and (delay_s := connection.quotas.delay_s(QuotaType.FETCH)):
+        connection = native.connection
+        quotas = connection.throttle.quotas
+        if request.max_records and quotas and (delay_s := quotas.delay_s(QuotaType.FETCH)):
             # The member waits instead of the connection, which must keep reading its acknowledgements and renewals.
             lock_duration_ms = self._manager.lock_duration_ms(request.group_id)
             response = rpc.ShareFetchResponse([], [], False, lock_duration_ms, to_throttle_ms(delay_s))
-            connection.respond(rpc.SHARE_FETCH, correlation_id, response)
+            native.respond(rpc.SHARE_FETCH, correlation_id, response)
             return
         session = self._manager.open_session(connection, request.group_id, request.member_id)
         connection.request_started()
-        connection.start_handler(self._fetch(session, correlation_id, request), connection.request_bytes)
+        connection.turns.start_handler(self._fetch(native, session, correlation_id, request), connection.request_bytes)
 
-    async def _fetch(self, session: ShareSession, correlation_id: int, request: rpc.ShareFetchRequest) -> None:
+    async def _fetch(
+        self, native: NativeSession, session: ShareSession, correlation_id: int, request: rpc.ShareFetchRequest
+    ) -> None:
         connection, started_s = session.connection, perf_counter()
         params = FetchParams(
             max_records=request.max_records,
@@ -66,22 +71,22 @@ class ShareApis:
         errors = [rpc.PartitionError(key, error.code, str(error)) for key, error in result.errors.items()]
         lock_duration_ms = self._manager.lock_duration_ms(request.group_id)
         response = rpc.ShareFetchResponse(parts, errors, result.has_records, lock_duration_ms)
-        connection.respond(rpc.SHARE_FETCH, correlation_id, response, [one.data.data for one in result.deliveries])
+        native.respond(rpc.SHARE_FETCH, correlation_id, response, [one.data.data for one in result.deliveries])
         self._fetch_durations.observe(perf_counter() - started_s)
 
     def _cancel_fetch(
-        self, connection: ServerConnection, _: int, request: rpc.CancelShareFetchRequest, __: list[Buffer]
+        self, native: NativeSession, _: int, request: rpc.CancelShareFetchRequest, __: list[Buffer]
     ) -> None:
         session = self._manager.find_session(request.group_id, request.member_id)
-        if session is not None and session.connection is connection and request.number in session.waiting:
+        if session is not None and session.connection is native.connection and request.number in session.waiting:
             session.waiting[request.number].cancel()
 
     async def _acknowledge(
-        self, connection: ServerConnection, request: rpc.ShareAcknowledgeRequest
+        self, native: NativeSession, request: rpc.ShareAcknowledgeRequest
     ) -> rpc.ShareAcknowledgeResponse:
         if sum(map(len, request.calls)) > rpc.MAX_ACKNOWLEDGEMENTS:
             raise ProtocolError(f"One request can acknowledge at most {rpc.MAX_ACKNOWLEDGEMENTS} ranges.")
-        session = self._manager.open_session(connection, request.group_id, request.member_id)
+        session = self._manager.open_session(native.connection, request.group_id, request.member_id)
         errors = await self._manager.acknowledge(session, request.partition, request.calls, request.sequence)
         return rpc.ShareAcknowledgeResponse(
             [0 if error is None else error.code for error in errors],

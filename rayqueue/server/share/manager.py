@@ -39,8 +39,8 @@ from rayqueue.protocol.share import (
 )
 from rayqueue.security.quotas import QuotaType
 from rayqueue.server.groups.group import check_id
+from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.scheduler import ITEMS_PER_STEP
-from rayqueue.server.network.server import ServerConnection
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSharePartition, ShareServices
@@ -452,7 +452,7 @@ class SharePartitionManager:
         loop, charges = self._context.loop, session.connection.charges
         deadline_s = loop.time() + min(params.max_wait_s, MAX_WAIT_S)
         shares = await self._prepare(session, keys, params, result)
-        if (quotas := session.connection.quotas) is not None:
+        if (quotas := session.connection.throttle.quotas) is not None:
             params = dataclasses.replace(params, max_bytes=quotas.fetch_limit(params.max_bytes))
         if charges.account.fetches_must_wait:
             await charges.wait_to_respond()

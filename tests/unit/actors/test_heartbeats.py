@@ -51,12 +51,13 @@ class ManualLoop:
 
 
 class Peer:
-    """Stands for the connection of one process, and records the responses."""
+    """Stands for the session and the connection of one process, and records the responses."""
 
     def __init__(self, publisher: MetadataPublisher, incarnation: str) -> None:
         self.publisher, self.incarnation = publisher, incarnation
         self.responses: list[rpc.HeartbeatResponse] = []
         self.closed = False
+        self.connection = self
 
     def heartbeat(self, fetch_index: int = 0, epoch: int = 1, applied: int = 0) -> None:
         self.publisher.handle_heartbeat(
