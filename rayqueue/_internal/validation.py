@@ -1,5 +1,7 @@
 """Checks the invariants of state machines after each event, if `RAYQUEUE_VALIDATE` is set.
 
+The variable also enables the check of the field names in the responses to Kafka clients.
+
 The checks are slow. The test suite enables them, and production does not.
 """
 
@@ -8,7 +10,7 @@ from __future__ import annotations
 import os
 from typing import Protocol
 
-_ENABLED = bool(os.environ.get("RAYQUEUE_VALIDATE"))
+IS_ENABLED = bool(os.environ.get("RAYQUEUE_VALIDATE"))
 
 
 class StateMachine(Protocol):
@@ -20,5 +22,5 @@ class StateMachine(Protocol):
 
 def validate(state_machine: StateMachine) -> None:
     """Checks the invariants if validation is enabled. Only the thread that drives the state machine may call it."""
-    if _ENABLED:
+    if IS_ENABLED:
         state_machine.validate()

@@ -18,7 +18,7 @@ from rayqueue import errors
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, UnknownTopicId
 from rayqueue.protocol.kafka.json_records import MAX_VALUE_BYTES
-from rayqueue.server.kafka import produce
+from rayqueue.server.kafka import metadata_apis, produce
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import (
@@ -55,6 +55,14 @@ def test_api_versions_request_that_is_too_new_gets_an_error_in_version_0(env):
     response = connection.receive(apis.API_VERSIONS, 0, 7)
     assert response["error_code"] == errors.UnsupportedVersion.code
     assert response["api_keys"] == connection.call(apis.API_VERSIONS, {})["api_keys"]
+
+
+def test_misspelled_response_field_is_an_error_in_the_tests(env, monkeypatch, caplog):
+    monkeypatch.setattr(metadata_apis, "_cluster_operations", lambda request: {"cluster_operations": 0})
+    with pytest.raises(ConnectionError):
+        env.connect().call(apis.DESCRIBE_CLUSTER, {})
+    assert AssertionError in [record.exc_info[0] for record in caplog.records if record.exc_info]
+    caplog.clear()  # The error would otherwise fail this test.
 
 
 def test_only_supported_features_are_advertised(env):

@@ -4,6 +4,7 @@ A message is a dict whose keys are kio's field names, so that one handler can se
 
 * A decoded message lacks the keys of the fields that its version lacks.
 * A message that is encoded may omit keys, which get their defaults. Keys that the version lacks are ignored.
+  `response_fields` finds those that no version has.
 * Durations and times are integers in milliseconds, UUIDs are 16 bytes, and arrays are lists.
 * Bytes that are encoded can be a list of pieces, which saves a copy.
 

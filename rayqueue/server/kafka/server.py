@@ -24,11 +24,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
 
+from rayqueue._internal import validation
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
 from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas, read_acks
+from rayqueue.protocol.kafka.response_fields import check_fields, load_response_fields
 from rayqueue.security.sasl import MECHANISMS, SaslServer
 from rayqueue.server.kafka.permissions import BY_HANDLER, PERMISSIONS, Authorization
 from rayqueue.server.network.access import Login
@@ -150,6 +152,13 @@ class _PendingResponse:
     authorization: Authorization | None = None
 
 
+def _load_schemas(api: KafkaApi, version: int) -> tuple[Schema, Schema]:
+    """Returns the schemas of a request and its response, and imports what the check of the response needs."""
+    if validation.IS_ENABLED:
+        load_response_fields(api)
+    return load_schemas(api.key, version)
+
+
 @types.coroutine
 def _run_steps(steps: Steps[T]) -> Steps[T]:
     """Makes the steps of the codec awaitable. Each `yield` has the effect of `asyncio.sleep(0)`."""
@@ -235,7 +244,7 @@ class KafkaSession:
         actor = self._actor
         try:
             if (api.key, version) not in self._server.schemas:
-                self._server.schemas[api.key, version] = await actor.run_blocking(load_schemas, api.key, version)
+                self._server.schemas[api.key, version] = await actor.run_blocking(_load_schemas, api, version)
             # Before the registration, the metadata is incomplete and existing topics would appear to be missing.
             if not await actor.wait_until_registered(START_WAIT_S):
                 raise BrokerNotAvailable("This process is starting.")
@@ -270,7 +279,7 @@ class KafkaSession:
                 connection.count_rejection("", authorization.error)
                 audit = audit if authorization.has_allowed_item else None
             if denial is not None:
-                yield from self._respond(pending, denial)
+                yield from self._respond(pending, denial, is_denial=True)
                 return
             pending.authorization = authorization
         if audit is not None:
@@ -335,11 +344,14 @@ class KafkaSession:
             self._fail(pending.api, error)
         on_done()
 
-    def _respond(self, pending: _PendingResponse, response: Message | None) -> Steps[None]:
+    def _respond(self, pending: _PendingResponse, response: Message | None, is_denial: bool = False) -> Steps[None]:
         """Encodes a response, and sends it as soon as the responses to all earlier requests have been sent."""
         if response is None or self._connection.closed:
             pending.frame = b""
         else:
+            # A denial, and the entries that `finish` adds for denied items, contain the fields of all APIs.
+            if validation.IS_ENABLED and not is_denial:
+                check_fields(response, load_response_fields(pending.api), pending.api.name)
             if pending.authorization is not None:
                 response = pending.authorization.finish(response)
             if (throttle := self._connection.throttle).quotas is not None:

@@ -20,6 +20,7 @@ from kio.serial import entity_writer
 from rayqueue.errors import ProtocolError
 from rayqueue.protocol.kafka import apis, codec
 from rayqueue.protocol.kafka.codec import Schema, load_schemas
+from rayqueue.protocol.kafka.response_fields import check_fields, load_response_fields
 
 INTEGER_BITS = {"int8": 7, "int16": 15, "uint16": 16, "int32": 31, "int64": 63}
 EPOCH = datetime.datetime.fromtimestamp(0, datetime.UTC)
@@ -133,3 +134,22 @@ def test_large_message_is_encoded_and_decoded_in_steps():
     assert len(list(schema.encode_in_steps(message, bytearray()))) == 3
     assert len(list(schema.decode_in_steps(codec.Reader(memoryview(data), 0), False))) == 3
     assert schema.decode(data)["responses"][0]["partitions"][0]["records"] == b"ab"
+
+
+def test_fields_of_different_versions_are_accepted_together():
+    old, new = {"node_id": 1, "host": "h"}, {"coordinators": [{"key": "k", "node_id": 1}]}
+    check_fields(old | new, load_response_fields(apis.FIND_COORDINATOR), "FindCoordinator")
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        {"throttle_time_ms": 0},
+        {"partitions": []},  # The field exists, but at another place.
+        {"responses": [{"partitions": [{}, {"highwatermark": 1}]}]},
+        {"responses": [{"partitions": [{"current_leader": {"leader": 1}}]}]},
+    ],
+)
+def test_field_that_no_version_has_is_an_error(response):
+    with pytest.raises(AssertionError):
+        check_fields(response, load_response_fields(apis.FETCH), "Fetch")
