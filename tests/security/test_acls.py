@@ -19,10 +19,12 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.data.connection import connect as connect_connector
 from rayqueue.protocol import controller, replica
 from rayqueue.protocol.api import Empty
+from rayqueue.protocol.kafka import apis
 from rayqueue.server.network import server
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, take, unique_name
+from tests.kafka.support import RawKafkaConnection
 from tests.raw_connection import RawConnection
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
 
@@ -311,6 +313,24 @@ def test_lists_have_only_what_the_user_may_describe(env: SecureEnv):
     assert [group.group_id for group in kafka.list_consumer_groups().result(TIMEOUT).valid] == [own_group]
     offsets = kafka.list_consumer_group_offsets([confluent_kafka.ConsumerGroupTopicPartitions(own_group)])
     assert [one.topic for one in offsets[own_group].result(TIMEOUT).topic_partitions] == [visible]
+
+
+def test_classic_description_of_a_group_has_only_the_topics_that_the_user_may_describe(env: SecureEnv):
+    visible, hidden, group = env.topic(1), env.topic(1), unique_name("g")
+    take(env.open(rayqueue.Consumer(visible, hidden, group_id=group, **env.superuser, **EARLIEST)), 2)
+    user = env.user(f"describe topic {visible}", f"describe group {group}")
+
+    members = []
+    for process in env.admin.describe_health().processes:
+        if process.role == "replica":  # One of these is the group's coordinator.
+            host, port = process.endpoint.split(":")
+            with closing(RawKafkaConnection(host, int(port))) as connection:
+                connection.call(apis.SASL_HANDSHAKE, {"mechanism": "PLAIN"})
+                connection.call(apis.SASL_AUTHENTICATE, {"auth_bytes": f"\0{user}\0{PASSWORD}".encode()})
+                members += connection.call(apis.DESCRIBE_GROUPS, {"groups": [group]})["groups"][0]["members"]
+    for field in ("member_metadata", "member_assignment"):
+        assert visible.encode() in members[0][field]
+        assert hidden.encode() not in members[0][field]
 
 
 def test_error_does_not_show_whether_a_topic_exists(env: SecureEnv):

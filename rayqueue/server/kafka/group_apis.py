@@ -259,7 +259,7 @@ class GroupApis:
         if not regex:
             return []
         names = await self._matcher.match(regex, list(self._loader.state.topics))
-        return [name for name in names if caller is None or caller.may(Operation.DESCRIBE, ResourceType.TOPIC, name)]
+        return [name for name in names if _may_see(caller, name)]
 
     # Offsets
 
@@ -460,6 +460,7 @@ class GroupApis:
 
     async def _describe_groups(self, request: KafkaRequest) -> Message:
         """Describes consumer groups of both types, so that tools without ConsumerGroupDescribe can show all of them."""
+        caller = request.connection.peer.caller
 
         async def describe(group_id: str) -> Message:
             try:
@@ -474,7 +475,7 @@ class GroupApis:
                 "group_state": CLASSIC_STATES.get(group.state, group.state),
                 "protocol_type": group.protocol_type,
                 "protocol_data": group.assignor if group.state == classic_group.STABLE else "",
-                "members": [_describe_classic_member(member, group.group_type) for member in group.members],
+                "members": [_describe_classic_member(member, group.group_type, caller) for member in group.members],
             }
 
         return {"groups": await for_each_group(request, request.body["groups"], describe)}
@@ -525,6 +526,10 @@ def group_operations(request: KafkaRequest, group_id: str) -> Message:
         return {}
     caller = request.connection.peer.caller
     return {"authorized_operations": authorized_operations(caller, ResourceType.GROUP, group_id)}
+
+
+def _may_see(caller: Caller | None, topic: str) -> bool:
+    return caller is None or caller.may(Operation.DESCRIBE, ResourceType.TOPIC, topic)
 
 
 def _new_member_id(prefix: str) -> str:
@@ -578,11 +583,13 @@ def describe_member(member: rpc.MemberDescription) -> Message:
     return {"member_id": member.member_id, "client_id": member.client_id, "client_host": f"/{member.host}"}
 
 
-def _describe_classic_member(member: rpc.MemberDescription, group_type: str) -> Message:
+def _describe_classic_member(member: rpc.MemberDescription, group_type: str, caller: Caller | None) -> Message:
+    """Describes a member. The bytes of a classic member are opaque, so they cannot be restricted for the caller."""
     metadata, assignment = member.classic_metadata, member.classic_assignment
     if group_type == CONSUMER_GROUP:
-        metadata = consumer_protocol.encode_subscription(member.topics)
-        assignment = consumer_protocol.encode_assignment({topic.topic: topic.partitions for topic in member.assigned})
+        metadata = consumer_protocol.encode_subscription([name for name in member.topics if _may_see(caller, name)])
+        assigned = {topic.topic: topic.partitions for topic in member.assigned if _may_see(caller, topic.topic)}
+        assignment = consumer_protocol.encode_assignment(assigned)
     return {
         **describe_member(member),
         "group_instance_id": member.instance_id or None,
