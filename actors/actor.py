@@ -65,7 +65,7 @@ from rayqueue.server.data_files import (
 )
 from rayqueue.server.disk_probe import CheckRoom, DiskProbe
 from rayqueue.server.network.audit import AuditEvent
-from rayqueue.server.network.connection import allocate_lazily
+from rayqueue.server.network.connection import AcceptHttp, OpenSession, allocate_lazily
 from rayqueue.server.network.listener import Listener
 from rayqueue.server.network.server import Server
 from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions
@@ -118,6 +118,8 @@ class Actor(ABC, Generic[Options]):
         connector_factory: Creates `connector`.
         disk_threads: The maximum number of threads in `disk_pool`.
         allocate: Allocates the memory for large requests.
+        open_kafka_session: Serves the connection of a Kafka client. See `Server`.
+        accept_http: Takes over the connection of an HTTP client. See `Server`.
 
     Attributes:
         config: The settings that are in effect in this process. `options.config` is the same object.
@@ -136,6 +138,8 @@ class Actor(ABC, Generic[Options]):
         connector_factory: ConnectorFactory = Connector,
         disk_threads: int = 1,
         allocate: Allocator = allocate_lazily,
+        open_kafka_session: OpenSession | None = None,
+        accept_http: AcceptHttp | None = None,
     ) -> None:
         config = self.config = LiveConfig(options.config)
         self.role = role
@@ -162,6 +166,8 @@ class Actor(ABC, Generic[Options]):
             max_in_flight=config.max_in_flight_requests,
             queued_max_bytes=config.queued_max_bytes,
             allocate=allocate,
+            open_kafka_session=open_kafka_session,
+            accept_http=accept_http,
         )
         accept_tunnels(self.server)
         self.server.register(METRICS, self._handle_metrics)

@@ -40,6 +40,7 @@ from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT
 from rayqueue.server.data_files import read_json, write_json
 from rayqueue.server.health_poller import HealthService
 from rayqueue.server.kafka.handlers import serve_kafka_clients
+from rayqueue.server.kafka.server import KafkaServer
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.options import BrokerOptions
@@ -88,7 +89,10 @@ class Broker(BrokerActor):
         stop_console: Callable[[], None] = lambda: None,
         **keywords: Any,
     ) -> None:
-        super().__init__("broker", options, **keywords)
+        kafka = KafkaServer(self)
+        super().__init__(
+            "broker", options, open_kafka_session=kafka.open_session, accept_http=self._accept_http, **keywords
+        )
         self._start_replica = start_replica
         self._start_groups = start_groups
         self._start_console = start_console
@@ -103,13 +107,12 @@ class Broker(BrokerActor):
         self._tunnels = TunnelService(self)
         self._registry_reader = RegistryReader(self)
         self._registry_api: RestApi | None = None
-        self.server.accept_http = self._accept_http
         self._tiering: RemoteLogManager | None = None
         self.server.register(DESCRIBE_HEALTH, self._handle_describe_health)
         self.server.register_with_caller(rpc.METADATA, self._handle_metadata)
         self.server.register(rpc.INIT_PRODUCER_ID, self._handle_init_producer_id)
         self.server.register_with_caller(FIND_GROUP_COORDINATOR, self._handle_find_group_coordinator)
-        serve_kafka_clients(self, self._cluster)
+        serve_kafka_clients(kafka, self._cluster)
         self.start()
 
     # Starting and stopping

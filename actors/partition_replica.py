@@ -38,6 +38,7 @@ from rayqueue.server.kafka.log_apis import LogApis
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.produce import ProduceApi
 from rayqueue.server.kafka.producer_apis import ProducerApis
+from rayqueue.server.kafka.server import KafkaServer
 from rayqueue.server.kafka.share_fetch import ShareFetchApis
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.peers import PeerConnections
@@ -107,7 +108,15 @@ class PartitionReplica(BrokerActor):
     """
 
     def __init__(self, options: BrokerOptions, number: int, files: FileSystem | None = None, **keywords: Any) -> None:
-        super().__init__("replica", options, applies_in_background=True, allocate=pa.allocate_buffer, **keywords)
+        self._kafka = KafkaServer(self)
+        super().__init__(
+            "replica",
+            options,
+            applies_in_background=True,
+            allocate=pa.allocate_buffer,
+            open_kafka_session=self._kafka.open_session,
+            **keywords,
+        )
         self.slot = -1
         self.manager: ReplicaManager | None = None
         self.share_manager: SharePartitionManager | None = None
@@ -127,6 +136,8 @@ class PartitionReplica(BrokerActor):
         self.slot = locks[await self.acquire_lock(list(locks))]
         state = self._shutdown_state = await self.retry(lambda: self.run_blocking(self._record_start))
 
+        cluster, peers = ClusterService(self), PeerConnections(self)
+        transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
         context = ReplicaContext(
             options.broker_id,
             self.incarnation,
@@ -134,6 +145,10 @@ class PartitionReplica(BrokerActor):
             self._files,
             str(options.directory),
             on_write_failure=self.disk_probe.write_failed,
+            verify_transaction=TransactionVerifier(self.metadata, transaction_coordinators).queue,
+            # The manager of the share groups needs the context, so it is created below. No request arrives before that.
+            check_queue_room=lambda topic_id, offset, count: shares.queue(topic_id).check_room(offset, count),
+            on_queue_leadership=lambda topic_id: shares.schedule_queue(topic_id),
         )
         manager = self.manager = ReplicaManager(
             context, self.slot, self.connector, self.coordinator.call, self._on_log_failure
@@ -143,11 +158,8 @@ class PartitionReplica(BrokerActor):
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
         UploadApis(manager).register(self.server)
-        cluster, peers = ClusterService(self), PeerConnections(self)
-        transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
-        TransactionVerifier(context, self.metadata, transaction_coordinators)
-        self.share_manager = self._serve_share_groups(manager, cluster, peers)
-        self._serve_kafka_clients(manager, self.share_manager, cluster, transaction_coordinators)
+        shares = self.share_manager = self._serve_share_groups(manager, cluster, peers)
+        self._serve_kafka_clients(manager, shares, cluster, transaction_coordinators)
         await self.listen(f"replica-{self.slot}", options.replica_port_offset(self.slot))
 
         logs = await self.retry(lambda: self.run_blocking(partial(stored_logs, self._files, str(options.directory))))
@@ -188,7 +200,8 @@ class PartitionReplica(BrokerActor):
         cluster: ClusterService,
         transaction_coordinators: ShardClient,
     ) -> None:
-        server, partitions = serve_kafka_clients(self, cluster), LocalPartitions(manager, self.metadata)
+        server, partitions = self._kafka, LocalPartitions(manager, self.metadata)
+        serve_kafka_clients(server, cluster)
         ProduceApi(server, partitions)
         FetchApi(server, partitions)
         LogApis(server, partitions)

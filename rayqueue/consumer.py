@@ -41,6 +41,7 @@ from rayqueue.client.consumer.core import (
     parse_times,
 )
 from rayqueue.client.consumer.message import Message
+from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
 from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.network.drivers import BlockingDriver, CallbackThread
 from rayqueue.client.network.scheduler import Operation
@@ -78,9 +79,12 @@ class Consumer:
         UnknownTopicOrPartition: A topic does not exist.
     """
 
-    _watermarks_only = False
-
     def __init__(self, *topics: Any, stop_at: Literal["latest"] | None = None, **settings: Any) -> None:
+        self._open(topics, stop_at, settings, DEFAULT_OPTIONS)
+
+    def _open(
+        self, topics: Sequence[Any], stop_at: str | None, settings: Mapping[str, Any], options: ConsumerOptions
+    ) -> None:
         names, given = split_arguments(topics, settings)
         self._stop_at = parse_stop_at(stop_at, allow_offsets=False)
         self._config = ConsumerConfig.parse(given)
@@ -92,7 +96,7 @@ class Consumer:
         self._driver = driver = BlockingDriver(self._config, "rayqueue-consumer")
         try:
             self._core = ConsumerCore(
-                driver.metadata, self._config, driver.notify_foreground, driver.callbacks.run, self._watermarks_only
+                driver.metadata, self._config, driver.notify_foreground, driver.callbacks.run, options
             )
             driver.manage(self, self._core.close_abandoned)
             if names:
@@ -773,6 +777,31 @@ class Consumer:
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("A Consumer cannot be pickled. Create it in the process that uses it.")
+
+
+class InternalConsumer(Consumer):
+    """The base class of the consumers in rayqueue's own tools. It is not part of the public API.
+
+    A subclass uses the public methods of `Consumer` and the members that this class declares, but no private ones.
+
+    Args:
+        options: Changes of the behaviour that no setting offers.
+        config: Consumer settings in a dict.
+        **settings: Further settings as keyword arguments.
+
+    Attributes:
+        core: The state and the operations of the consumer.
+        driver: Runs the operations of the core.
+    """
+
+    def __init__(self, options: ConsumerOptions, config: Mapping[str, Any], /, **settings: Any) -> None:
+        self._open([config], None, settings, options)
+        self.core = self._core
+        self.driver = self._driver
+
+    run_within = Consumer._run
+    wait_for_result = Consumer._read
+    stopping_at = Consumer._stopping_at
 
 
 class _CommitFuture(concurrent.futures.Future[None]):

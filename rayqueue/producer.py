@@ -32,6 +32,7 @@ from rayqueue.types import ConsumerGroupMetadata
 
 log = logging.getLogger("rayqueue.producer")
 
+T = TypeVar("T")
 DriverT = TypeVar("DriverT", bound=Driver)
 
 # The time that a `with` block waits for the flush after Ctrl-C or a cancellation.
@@ -327,6 +328,7 @@ class Producer(BaseProducer[BlockingDriver]):
         )
 
     def _append_table(self, topic: str, batches: list[TopicBatch]) -> BatchFuture:
+        """Queues the parts of a table that the core has prepared."""
         for batch in batches:
             batch.partition()
             if batch is batches[0]:
@@ -528,6 +530,36 @@ class Producer(BaseProducer[BlockingDriver]):
     def __del__(self) -> None:
         if hasattr(self, "_driver") and self._core.sender.error is None and (undelivered := len(self)):
             warn_not_closed(undelivered)
+
+
+class InternalProducer(Producer):
+    """The base class of the producers in rayqueue's own tools. It is not part of the public API.
+
+    A subclass uses the public methods of `Producer` and the members that this class declares, but no private ones.
+
+    Args:
+        config: The producer's settings.
+        identity: A fixed producer id with its sequence numbers, or None to request an id from the cluster.
+    """
+
+    def __init__(self, config: Mapping[str, Any], identity: FixedIdentity | None = None) -> None:
+        self._identity = identity
+        super().__init__(config)
+
+    @property
+    def core(self) -> ProducerCore:
+        """The state and the operations of the producer. A forked child gets a new core."""
+        return self._core
+
+    def run_transactional(self, start: Callable[[TransactionManager], Operation[T]]) -> T:
+        """Runs the operation that `start` returns for the producer's transactions, and returns its result."""
+        return self._driver.run(start(self._transactions()))
+
+    def call_core(self, call: Callable[..., T], *arguments: Any) -> T:
+        """Calls a method of `core`. While it would block, waits for at most `max.block.ms` in total."""
+        return self._call(partial(call, *arguments))
+
+    append_table = Producer._append_table
 
 
 def warn_not_closed(undelivered: int) -> None:

@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.queues import DeadLetterBacklog
+from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.network.metadata import PartitionQuery, unknown_partition
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.records import StorageLayout
@@ -60,10 +61,10 @@ class TopicReader(RangeReader):
     """
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
-        # A read from the store cannot be interrupted, so a slow store would hold the console's threads.
-        super().__init__(settings, on_missing="earliest", reads_store=False)
-        self._core.subscriptions.create_layout = self._create_layout
         self._layouts: deque[StorageLayout] = deque(maxlen=_REMEMBERED_LAYOUTS)
+        options = ConsumerOptions(create_layout=self._create_layout)
+        # A read from the store cannot be interrupted, so a slow store would hold the console's threads.
+        super().__init__(settings, on_missing="earliest", reads_store=False, options=options)
 
     def _create_layout(self, topic: TopicInfo, **options: Any) -> StorageLayout:
         self._layouts.append(layout := StorageLayout(topic, **options))
@@ -125,13 +126,13 @@ class TopicReader(RangeReader):
     def _start_decoding(self, info: TopicInfo, selection: RecordSelection) -> bool:
         """Returns whether the values are to be decoded. Those that are undecodable are then rescued."""
         if (value_format := self._value_format(info, selection)) is not None:
-            self._core.fetcher.decode_values(replace(self._config, value_format=value_format, on_bad_value="rescue"))
+            self.core.fetcher.decode_values(replace(self.core.config, value_format=value_format, on_bad_value="rescue"))
         return value_format is not None
 
     @property
     def decoding_settings(self) -> dict[str, Any]:
         """The settings with which another reader returns the columns that `select` has returned."""
-        if (decoders := self._core.fetcher.decoders) is None:
+        if (decoders := self.core.fetcher.decoders) is None:
             return {}
         return {name: getattr(decoders.config, name) for name in ("value_format", "value_schema", "on_bad_value")}
 
@@ -140,9 +141,9 @@ class TopicReader(RangeReader):
             return None
         if selection.value_format != "auto":
             return selection.value_format
-        describe = AdminCore(self._core.metadata).describe_subject
+        describe = AdminCore(self.core.metadata).describe_subject
         try:
-            self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, describe, f"{info.name}-value"))
+            self.driver.run(self.core.within(LOOKUP_TIMEOUT_S, describe, f"{info.name}-value"))
         except (SubjectNotFound, AuthorizationError):
             return None
         return "registry"
@@ -150,7 +151,7 @@ class TopicReader(RangeReader):
     def _look_up(self, topic: str, partition: int | None) -> tuple[Sequence[int], TopicInfo]:
         """Returns the selected partitions and the metadata of a topic."""
         # Unlike an assignment, this lookup never creates the topic.
-        info = self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, self._core.metadata.topic, topic))
+        info = self.driver.run(self.core.within(LOOKUP_TIMEOUT_S, self.core.metadata.topic, topic))
         if partition is not None and partition >= len(info.partitions):
             raise unknown_partition(info, partition)
         return range(len(info.partitions)) if partition is None else [partition], info
@@ -158,19 +159,19 @@ class TopicReader(RangeReader):
     def offsets_at(self, topic: str, partitions: Sequence[int], timestamp: int) -> list[int]:
         """Returns the offset of each partition for a time, `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`."""
         queries = [PartitionQuery(topic, partition, timestamp) for partition in partitions]
-        list_offsets, read_committed = self._core.metadata.list_offsets, self._core.config.read_committed
-        results = self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, list_offsets, queries, read_committed))
+        list_offsets, read_committed = self.core.metadata.list_offsets, self.core.config.read_committed
+        results = self.driver.run(self.core.within(LOOKUP_TIMEOUT_S, list_offsets, queries, read_committed))
         return [result.offset for result in results]
 
     def locate_dead_letters(self, group_id: str) -> DeadLetterBacklog:
         """Returns the offsets of the dead letters of a queue or a share group that have not been resent."""
-        locate = AdminCore(self._core.metadata).locate_dead_letters
-        return self._driver.run(self._core.within(LOOKUP_TIMEOUT_S, locate, group_id))
+        locate = AdminCore(self.core.metadata).locate_dead_letters
+        return self.driver.run(self.core.within(LOOKUP_TIMEOUT_S, locate, group_id))
 
-    def _refresh_metadata(self, offsets: TopicRange, partition: int) -> None:
+    def refresh_metadata(self, offsets: TopicRange, partition: int) -> None:
         # A search reads every partition with a separate call, and the metadata of many partitions is large.
-        if offsets.topic not in self._core.metadata.topics:
-            super()._refresh_metadata(offsets, partition)
+        if offsets.topic not in self.core.metadata.topics:
+            super().refresh_metadata(offsets, partition)
 
     def batches(self, offsets: TopicRange, columns: Sequence[str] | None = None) -> Generator[pa.RecordBatch]:
         """Yields the records of a range in batches of about 8 MB, sorted by partition and offset."""

@@ -23,11 +23,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names
+from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
 from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.config.clients import ConsumerConfig
-from rayqueue.consumer import Consumer
+from rayqueue.consumer import InternalConsumer
 from rayqueue.data.history import HistoryReader
 from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, check_available, check_topic_id
 from rayqueue.errors import (
@@ -75,7 +76,7 @@ def warn_about_pickles(topic: str, schema: pa.Schema) -> None:
         )
 
 
-class RangeReader(Consumer):
+class RangeReader(InternalConsumer):
     """A consumer that reads ranges. Unlike `iter_batches`, it does not wait forever for records that were lost.
 
     One thread at a time may read, and any thread may call `stop`.
@@ -84,11 +85,18 @@ class RangeReader(Consumer):
         settings: The consumer's settings.
         on_missing: What to do if retention has deleted part of a range.
         reads_store: Whether to read the history of a tiered topic directly from the object store.
+        options: The internal arguments of the consumer.
     """
 
-    def __init__(self, settings: Mapping[str, Any], on_missing: OnMissing = "error", reads_store: bool = True) -> None:
+    def __init__(
+        self,
+        settings: Mapping[str, Any],
+        on_missing: OnMissing = "error",
+        reads_store: bool = True,
+        options: ConsumerOptions = DEFAULT_OPTIONS,
+    ) -> None:
         # An automatic reset could move the position out of the range, or into a new topic with the same name.
-        super().__init__(dict(settings), auto_offset_reset="none")
+        super().__init__(options, settings, auto_offset_reset="none")
         self._on_missing = on_missing
         self._reads_store = reads_store
         self._is_stopped = False
@@ -117,20 +125,20 @@ class RangeReader(Consumer):
         """
         names = column_names(columns)
         if offsets.topic_id:
-            self._core.subscriptions.fix_schema_version(bytes.fromhex(offsets.topic_id), offsets.schema_version)
-        refresh_metadata = True
+            self.core.subscriptions.fix_schema_version(bytes.fromhex(offsets.topic_id), offsets.schema_version)
+        needs_metadata = True
         for partition, start, end in offsets:
             while start < end:
-                if refresh_metadata:
-                    self._refresh_metadata(offsets, partition)
-                    refresh_metadata = False  # The metadata of a topic with many partitions is large.
+                if needs_metadata:
+                    self.refresh_metadata(offsets, partition)
+                    needs_metadata = False  # The metadata of a topic with many partitions is large.
                 if self._reads_store:
                     start = yield from self._read_history(offsets, Slice(partition, start, end), names, max_records)
                     if start == end:
                         break
                 position = TopicPartition(offsets.topic, partition, start)
                 with _reporting_deletion(offsets):
-                    self._driver.run(self._core.assign([position]))
+                    self.driver.run(self.core.assign([position]))
                 self._check_topic_id(offsets)
                 try:
                     yield from self._read_until(offsets, position, end, names, max_records)
@@ -143,10 +151,11 @@ class RangeReader(Consumer):
         self._is_stopped = True
         self.wakeup()
 
-    def _refresh_metadata(self, offsets: TopicRange, partition: int) -> None:
-        self._core.check_open()
+    def refresh_metadata(self, offsets: TopicRange, partition: int) -> None:
+        """Fetches the metadata of a range's topic, and checks that the partition exists. A subclass may skip that."""
+        self.core.check_open()
         with _reporting_deletion(offsets):
-            self._driver.run(self._core.check_assignable([TopicPartition(offsets.topic, partition)]))
+            self.driver.run(self.core.check_assignable([TopicPartition(offsets.topic, partition)]))
 
     # Decoding values
 
@@ -176,8 +185,8 @@ class RangeReader(Consumer):
 
     @property
     def _decoders(self) -> ValueDecoders:
-        assert self._core.fetcher.decoders is not None
-        return self._core.fetcher.decoders
+        assert self.core.fetcher.decoders is not None
+        return self.core.fetcher.decoders
 
     def _with_schemas(self, function: Callable[..., T], *arguments: Any) -> T:
         """Calls a method of a `TopicDecoder`, and looks up the schemas that it needs."""
@@ -189,7 +198,7 @@ class RangeReader(Consumer):
             try:
                 return function(*arguments)
             except SchemasNeeded as needed:
-                self._driver.run(look_up(needed))
+                self.driver.run(look_up(needed))
 
     # Reading from the object store
 
@@ -204,7 +213,7 @@ class RangeReader(Consumer):
             if history_end <= start:
                 break
             try:
-                layout, decoders = self._layout(info, offsets), self._core.fetcher.decoders
+                layout, decoders = self._layout(info, offsets), self.core.fetcher.decoders
                 decoder = None if decoders is None else decoders.of(layout)
                 decode = None if decoder is None else partial(self._with_schemas, decoder.decode)
                 history = HistoryReader(info.remote_uri, partition, pointer.sequence, layout, decode)
@@ -216,7 +225,7 @@ class RangeReader(Consumer):
                         yield from (table.slice(row, step) for row in range(0, table.num_rows, step))
                     start = next_offset
             except (StorageError, OffsetOutOfRange, UnsupportedVersion) as error:
-                self._refresh_metadata(offsets, partition)
+                self.refresh_metadata(offsets, partition)
                 if (current := self._find_manifest(offsets, partition)) is not None and current[1] == pointer:
                     log.warning("Reading the history of topic %s through the brokers: %s", offsets.topic, error)
                     _store_retry_times[info.remote_uri] = time.monotonic() + _STORE_RETRY_INTERVAL_S
@@ -224,7 +233,7 @@ class RangeReader(Consumer):
 
     def _find_manifest(self, offsets: TopicRange, partition: int) -> tuple[TopicInfo, RemotePointer] | None:
         """Returns the cached metadata of a tiered partition, or None if this process must use the brokers."""
-        info = self._core.metadata.topics.get(offsets.topic)
+        info = self.core.metadata.topics.get(offsets.topic)
         if info is None or not info.remote_uri or time.monotonic() < _store_retry_times.get(info.remote_uri, 0.0):
             return None
         check_topic_id(offsets, info.topic_id)
@@ -240,7 +249,7 @@ class RangeReader(Consumer):
             for timestamp in (EARLIEST_TIMESTAMP, EARLIEST_LOCAL_TIMESTAMP)
         ]
         try:
-            log_start, local_start = self._run(_IDLE_TIMEOUT_S, self._core.metadata.list_offsets, queries)
+            log_start, local_start = self.run_within(_IDLE_TIMEOUT_S, self.core.metadata.list_offsets, queries)
         except RayQueueError as error:
             if not error.retriable:
                 raise
@@ -251,14 +260,14 @@ class RangeReader(Consumer):
     def _layout(self, info: TopicInfo, offsets: TopicRange) -> TopicLayout:
         key = info.topic_id, info.schema.version, offsets.schema_version
         if key not in self._history_layouts:
-            create = self._core.subscriptions.create_layout
+            create = self.core.subscriptions.create_layout
             self._history_layouts = {key: create(info, schema_version=offsets.schema_version)}
         return self._history_layouts[key]
 
     # Reading through the brokers
 
     def _check_topic_id(self, offsets: TopicRange) -> None:
-        check_topic_id(offsets, self._core.subscriptions.select(None)[0].topic_id)
+        check_topic_id(offsets, self.core.subscriptions.select(None)[0].topic_id)
 
     def _read_until(
         self,
@@ -268,12 +277,12 @@ class RangeReader(Consumer):
         columns: tuple[str, ...] | None,
         max_records: int | None,
     ) -> Generator[pa.Table, None, None]:
-        take = self._core.table_taker(max_records, columns)
-        with self._stopping_at({(partition.topic, partition.partition): end}):
+        take = self.core.table_taker(max_records, columns)
+        with self.stopping_at({(partition.topic, partition.partition): end}):
             while True:
-                if (table := self._read(take, _IDLE_TIMEOUT_S, True)) is not None:
+                if (table := self.wait_for_result(take, _IDLE_TIMEOUT_S, True)) is not None:
                     yield table
-                elif self._core.all_partitions_at_end():
+                elif self.core.all_partitions_at_end():
                     return
                 else:
                     self._next_available_offset(offsets, partition, end)

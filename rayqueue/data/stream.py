@@ -22,10 +22,11 @@ from functools import partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from rayqueue.client.arguments import column_names, positive_int
+from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.subscription_state import TopicPartitionState
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
-from rayqueue.consumer import Consumer
+from rayqueue.consumer import InternalConsumer
 from rayqueue.data.connection import connect
 from rayqueue.data.reader import check_selection
 from rayqueue.data.topic_range import (
@@ -427,7 +428,7 @@ def _limit_evenly(pending: Mapping[int, Interval], max_records: int) -> dict[int
 # Group membership
 
 
-class RangeConsumer(Consumer):
+class RangeConsumer(InternalConsumer):
     """Returns consecutive ranges of one topic, and commits each range after it has been processed.
 
     The consumer follows the high watermarks of its partitions, but fetches no records. While the application processes
@@ -441,13 +442,12 @@ class RangeConsumer(Consumer):
         settings: The consumer's settings. `auto_offset_reset` applies to partitions without a committed offset.
     """
 
-    _watermarks_only = True
-
     def __init__(
         self, topic: str, trigger: Trigger, max_records: int, on_missing: OnMissing, settings: Mapping[str, Any]
     ) -> None:
         defaults = {"max_poll_interval_ms": INT32_MAX}
-        super().__init__(defaults | ConsumerConfig.normalize(settings) | {"enable_auto_commit": False})
+        config = defaults | ConsumerConfig.normalize(settings) | {"enable_auto_commit": False}
+        super().__init__(ConsumerOptions(watermarks_only=True), config)
         self._topic = topic
         self._on_missing = on_missing
         self._planner = StreamPlanner(trigger, max_records, _now_ms())
@@ -458,9 +458,9 @@ class RangeConsumer(Consumer):
         self._member: ConsumerGroupMetadata | None = None  # Its place in the group when the last range began.
         try:
             self.subscribe(topic, on_assign=RangeConsumer._on_assign)
-            self._topic_id = self._run(None, self._core.metadata.topic, topic).topic_id
+            self._topic_id = self.run_within(None, self.core.metadata.topic, topic).topic_id
             if self._has_end:
-                self._driver.run(self._core.set_ends("latest", self._planner))
+                self.driver.run(self.core.set_ends("latest", self._planner))
         except BaseException:
             self.close()
             raise
@@ -483,7 +483,7 @@ class RangeConsumer(Consumer):
             self._wait_for_change(timeout)
             timeout = 0.0
             # The group would continue with a new topic of the same name, and omit the unread records of the old one.
-            info = self._core.metadata.topics.get(self._topic)
+            info = self.core.metadata.topics.get(self._topic)
             if info is None or info.topic_id != self._topic_id:
                 raise UnknownTopicOrPartition(f"Topic {self._topic!r} was deleted.")
             if self._starting:
@@ -495,7 +495,7 @@ class RangeConsumer(Consumer):
             if self._planner.next_dataset(pending, now_ms):
                 if (dataset := self._begin_range()) is not None:
                     return dataset
-            elif self._has_end and self._driver.run(self._core.iteration_finished()):
+            elif self._has_end and self.driver.run(self.core.iteration_finished()):
                 return None
             else:
                 wait_ms = self._planner.wait_ms(pending, now_ms)
@@ -528,9 +528,9 @@ class RangeConsumer(Consumer):
 
     def _wait_for_change(self, timeout: float | None) -> None:
         """Handles rebalances and watermarks. Returns after the timeout, or soon after something has changed."""
-        self._core.fetcher.ready.clear()  # The partitions never have records, so the call must not skip its wait.
+        self.core.fetcher.ready.clear()  # The partitions never have records, so the call must not skip its wait.
         with suppress(Wakeup):
-            self._read(lambda: True, timeout)
+            self.wait_for_result(lambda: True, timeout)
 
     # Partitions
 
@@ -554,7 +554,7 @@ class RangeConsumer(Consumer):
             self._starting.clear()
 
     def _positions(self) -> dict[TopicPartitionState, int]:
-        states = list(self._core.subscriptions.assignment.values())
+        states = list(self.core.subscriptions.assignment.values())
         return {state: state.position for state in states if state.position is not None}
 
     def _pending(self) -> dict[int, tuple[int, int]]:
@@ -579,7 +579,7 @@ class RangeConsumer(Consumer):
             self._topic, {partition: [pair] for partition, pair in intervals.items()}, self._topic_id.hex()
         )
         try:
-            results = self._run(None, measure, self._core.metadata, dataset, 1, self._config.read_committed)
+            results = self.run_within(None, measure, self.core.metadata, dataset, 1, self.core.config.read_committed)
         except RayQueueError as error:
             _log_or_raise(error, f"Failed to count the records of {self._topic}")
             return None
@@ -614,14 +614,14 @@ class RangeConsumer(Consumer):
         positions = self._positions()
         try:
             numbers = [state.partition for state in positions]
-            watermarks = self._run(
-                None, fetch_watermarks, self._core.metadata, self._topic, numbers, self._config.read_committed
+            watermarks = self.run_within(
+                None, fetch_watermarks, self.core.metadata, self._topic, numbers, self.core.config.read_committed
             )
             # A position within an open transaction is valid, so only the high watermark can prove that it is not.
             ahead = [
                 state.partition for state, offset in positions.items() if offset > watermarks[state.partition].high
             ]
-            limits = watermarks | self._run(None, fetch_watermarks, self._core.metadata, self._topic, ahead)
+            limits = watermarks | self.run_within(None, fetch_watermarks, self.core.metadata, self._topic, ahead)
         except RayQueueError as error:
             _log_or_raise(error, f"Failed to look up the end offsets of {self._topic}")
             return
@@ -630,8 +630,8 @@ class RangeConsumer(Consumer):
             low, high = limits[state.partition]
             if not low <= position <= high:
                 problem = (
-                    f"Group {self._config.group_id!r} cannot resume at offset {position} of {state}, whose log starts "
-                    f"at {low} and ends at {high}"
+                    f"Group {self.core.config.group_id!r} cannot resume at offset {position} of {state}, whose "
+                    f"log starts at {low} and ends at {high}"
                 )
                 if self._on_missing == "error":
                     raise OffsetOutOfRange(f"{problem}. Pass on_missing='earliest' to read the remaining records.")
@@ -650,7 +650,7 @@ class RangeConsumer(Consumer):
                 if self._stopped:
                     raise
                 _log_or_raise(error, f"Failed to commit the offsets of {self._topic}")
-                if self._core.require_group("commit").commit_epoch != JOIN_EPOCH:
+                if self.core.require_group("commit").commit_epoch != JOIN_EPOCH:
                     continue
                 cause = error
             log.warning(

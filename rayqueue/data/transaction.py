@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from rayqueue.data.writer import WriteTarget, producer_id_range
 from rayqueue.errors import CommitOutcomeUnknown, RayQueueError
-from rayqueue.producer import Producer
+from rayqueue.producer import InternalProducer
 from rayqueue.protocol.transactions import AddWriterRequest
 from rayqueue.types import ConsumerGroupMetadata
 
@@ -58,7 +58,7 @@ class TransactionPlan(NamedTuple):
         return cls(f"stream-{group_id[:_MAX_NAME_PREFIX]}-{digest}-{first.partition}", progress)
 
 
-class WriteTransaction(Producer):
+class WriteTransaction(InternalProducer):
     """The owner of a write's transaction. It sends no records itself. Closing it aborts an open transaction."""
 
     def __init__(self, target: WriteTarget, plan: TransactionPlan, write_id: int) -> None:
@@ -71,8 +71,8 @@ class WriteTransaction(Producer):
     def begin(self) -> AddWriterRequest:
         """Opens the transaction, keeps it alive, and returns the argument of `RowWriter.join`."""
         first_writer_id, _ = producer_id_range(self._write_id)
-        self._driver.run(self._transactions().initialize_and_begin())
-        return self._driver.run(self._transactions().admit_writers(first_writer_id))
+        self.run_transactional(lambda manager: manager.initialize_and_begin())
+        return self.run_transactional(lambda manager: manager.admit_writers(first_writer_id))
 
     def commit(self, writers: Sequence[int]) -> None:
         """Commits the records of the given writers and the group's progress, and waits for all markers.
@@ -84,7 +84,7 @@ class WriteTransaction(Producer):
         if self._plan.progress is not None:
             self.send_offsets_to_transaction(None, self._plan.progress)
         try:
-            self._driver.run(self._transactions().commit(None, writers, until_visible=True))
+            self.run_transactional(lambda manager: manager.commit(None, writers, until_visible=True))
         except Exception as error:
             # An error of another type comes from a signal handler, which does not stop the commit.
             if isinstance(error, RayQueueError) and not isinstance(error, CommitOutcomeUnknown):

@@ -23,7 +23,6 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -51,7 +50,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format.batch_header import SEQUENCE_MODULUS
 from rayqueue.format.codec import partition_of
-from rayqueue.producer import Producer
+from rayqueue.producer import InternalProducer
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.replica import (
     DESCRIBE_PRODUCERS,
@@ -365,17 +364,15 @@ class RowWriter:
         self._driver.close()
 
 
-class _Attempt(Producer):
+class _Attempt(InternalProducer):
     """A producer with a fixed identity that makes one pass over the rows."""
-
-    _identity: FixedIdentity
 
     def __init__(self, target: WriteTarget, identity: FixedIdentity) -> None:
         self._target = target
-        self._identity = identity
+        self._fixed_identity = identity
         self._futures: deque[BatchFuture] = deque()
         self._topic: ProducerTopic | None = None
-        super().__init__(target.connection)
+        super().__init__(target.connection, identity)
 
     def write(self, rows: Rows) -> int | RayQueueError:
         """Returns the number of rows, or the error that ended the attempt.
@@ -384,12 +381,12 @@ class _Attempt(Producer):
         """
         target, count = self._target, 0
         try:
-            topic, _ = self._call(partial(self._core.find_topic, target.topic, target.partitions - 1))
+            topic, _ = self.call_core(self.core.find_topic, target.topic, target.partitions - 1)
             target.check(topic.info)
         except RayQueueError as error:
             return error
         self._topic = topic
-        router = RowRouter(topic, target.partitions, self._identity)
+        router = RowRouter(topic, target.partitions, self._fixed_identity)
         for table in rows():
             try:
                 count += self._send(topic, router, table)
@@ -406,7 +403,7 @@ class _Attempt(Producer):
         table, partitions = self._target.split_partitions(topic, table)
         batch = topic.convert_table(table, self._target.key_column)
         for rows, destination in router.route(batch, partitions):
-            self._futures.append(self._append_table(topic.name, self._core.split_table(topic, rows, destination)))
+            self._futures.append(self.append_table(topic.name, self.core.split_table(topic, rows, destination)))
             while self._futures and self._futures[0].done():
                 self._futures.popleft().result()
         return int(batch.num_rows)

@@ -22,11 +22,13 @@ import pyarrow as pa
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.client.admin.stages import StageProgress
+from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns
 from rayqueue.client.conversion.tables import TopicLayout, to_dataframe
 from rayqueue.client.producer.accumulator import TopicBatch
 from rayqueue.client.share.core import error_text
-from rayqueue.consumer import Consumer
+from rayqueue.config.clients import ConsumerConfig
+from rayqueue.consumer import Consumer, InternalConsumer
 from rayqueue.data.connection import connect
 from rayqueue.data.record_consumer import RecordConsumer
 from rayqueue.errors import (
@@ -43,6 +45,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format.json.json_columns import encode_json
 from rayqueue.protocol import share
+from rayqueue.protocol.controller import TopicInfo
 from rayqueue.record_text.printed_records import table_records
 from rayqueue.stage.output import OutputProducer
 from rayqueue.stage.spec import StageSpec
@@ -109,17 +112,21 @@ class _RecordFailed(Exception):
         self.error = error
 
 
-class _SourceConsumer(Consumer):
-    """A consumer whose `auto_offset_reset` applies only to partitions without a committed offset."""
+class _SourceLayouts:
+    """Creates the layouts of the source topic.
 
-    def __init__(self, spec: StageSpec) -> None:
-        settings = {"auto_offset_reset": "earliest", "client_id": "rayqueue-stage", **spec.consumer_settings}
-        super().__init__(**spec.connection, **settings, group_id=spec.group_id, enable_auto_commit=False)
-        self._core.fetcher.out_of_range_reset = "none" if spec.on_missing == "error" else "earliest"
+    Attributes:
+        has_all_columns: Whether the default columns of the tables include all metadata columns.
+    """
 
-    def return_all_columns(self) -> None:
-        """Makes the default columns of the tables include all metadata columns."""
-        self._core.subscriptions.create_layout = _CompleteLayout
+    def __init__(self, allow_pickle: bool) -> None:
+        self.has_all_columns = False
+        self._allow_pickle = allow_pickle
+
+    def create(self, topic: TopicInfo, **options: Any) -> TopicLayout:
+        if self.has_all_columns:
+            return _CompleteLayout(topic, **options)
+        return TopicLayout(topic, allow_pickle=self._allow_pickle, **options)
 
 
 class _CompleteLayout(TopicLayout):
@@ -148,9 +155,15 @@ class StageWorker:
         self._convert = _CONVERTERS[spec.batch_format]
         self._stopping = threading.Event()
         self._function: Any = spec.fn
-        self._consumer = _SourceConsumer(spec)
+        settings = {"auto_offset_reset": "earliest", "client_id": "rayqueue-stage", **spec.consumer_settings}
+        config = dict(**spec.connection, **settings, group_id=spec.group_id, enable_auto_commit=False)
+        self._layouts = _SourceLayouts(ConsumerConfig.parse(config).allow_pickle)
+        # `auto_offset_reset` applies only to partitions without a committed offset.
+        out_of_range_reset = "none" if spec.on_missing == "error" else "earliest"
+        self._consumer = InternalConsumer(ConsumerOptions(self._layouts.create, out_of_range_reset), config)
         settings = {"transaction_timeout_ms": TRANSACTION_TIMEOUT_MS, **spec.producer_settings}
-        self._producer = OutputProducer(**spec.connection, **settings, transactional_id=spec.transactional_id(slot))
+        config = dict(**spec.connection, **settings, transactional_id=spec.transactional_id(slot))
+        self._producer = OutputProducer(config)
         self._columns: list[str] | None = None
         self._ready_at_s: float | None = None
         self._idle_s = 0.0
@@ -224,7 +237,7 @@ class StageWorker:
                 names = TopicLayout(info).metadata_columns
                 self._columns = list(dict.fromkeys([names.topic, names.partition, names.offset, *self._spec.columns]))
             else:  # The names of the position columns depend on the decoded ones, which can still change.
-                self._consumer.return_all_columns()
+                self._layouts.has_all_columns = True
         self._consumer.subscribe(self._spec.source, on_revoke=self._on_revoke, on_lost=self._on_lost)
 
     def _process_until_stopped(self) -> None:
@@ -304,7 +317,7 @@ class StageWorker:
         result = self._call_with_retries(batch, retries)
         if not isinstance(result, Exception):
             self._begin()
-            self._producer.append(self._spec.target, result)
+            self._producer.append_table(self._spec.target, result)
             self._count(batch, records_out=sum(one.count for one in result))
         elif count == 1:
             self._give_up(batch, result, self._spec.max_retries + 1)

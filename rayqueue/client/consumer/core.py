@@ -41,6 +41,7 @@ from rayqueue.client.consumer.commits import CommitManager
 from rayqueue.client.consumer.fetcher import Fetcher
 from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.client.consumer.message import Message, topic_id_of
+from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
 from rayqueue.client.consumer.subscription_state import (
     COMMITTED,
     PartitionKey,
@@ -48,7 +49,7 @@ from rayqueue.client.consumer.subscription_state import (
     SubscriptionState,
     TopicPartitionState,
 )
-from rayqueue.client.conversion.tables import to_dataframe, untyped_table_schema
+from rayqueue.client.conversion.tables import TopicLayout, to_dataframe, untyped_table_schema
 from rayqueue.client.metrics import CommitCounters, Metrics, latency_metrics
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import SLOW_RESPONSE_S, ClusterMetadata, PartitionQuery, unknown_partition
@@ -118,7 +119,7 @@ class ConsumerCore:
         config: The consumer's settings.
         notify: Wakes the caller that waits for records. It must be safe in any thread and in signal handlers.
         run_in_background: Runs a function on another thread, for `Fetcher`.
-        watermarks_only: Whether to follow the high watermarks without fetching records.
+        options: The internal arguments of rayqueue's own tools.
 
     Attributes:
         needs_attention: Whether a poll must call `next_rebalance` before it takes records.
@@ -133,12 +134,14 @@ class ConsumerCore:
         config: ConsumerConfig,
         notify: Callable[[], None],
         run_in_background: Callable[[Callable[[], None]], None] | None = None,
-        watermarks_only: bool = False,
+        options: ConsumerOptions = DEFAULT_OPTIONS,
     ) -> None:
         self.config = config
         self.metadata = metadata
         self.scheduler = metadata.scheduler
-        self.subscriptions = SubscriptionState(config.allow_pickle)
+        self.subscriptions = SubscriptionState(
+            options.create_layout or partial(TopicLayout, allow_pickle=config.allow_pickle)
+        )
         self.fetcher = Fetcher(
             metadata,
             config,
@@ -146,7 +149,7 @@ class ConsumerCore:
             self._on_progress,
             self._request_attention,
             run_in_background,
-            watermarks_only,
+            options,
         )
         self.membership: GroupMembership | None = None
         self._commits: CommitManager | None = None

@@ -29,6 +29,7 @@ import pyarrow as pa
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches, Deserializers, resolve_deserializer
 from rayqueue.client.consumer.message import Message
+from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
 from rayqueue.client.consumer.subscription_state import COMMITTED, SubscriptionState, TopicPartitionState
 from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.client.decoding import SchemasNeeded
@@ -137,7 +138,7 @@ class Fetcher:
         on_error: Called when `next_error` has a new error.
         run_in_background: Runs a function on another thread. With it, the fetcher verifies the checksums of mapped
             batches while the application works on the previous table.
-        watermarks_only: Whether to follow the high watermarks without fetching records.
+        options: The consumer's internal arguments.
 
     Attributes:
         ready: The partitions that may have records to return, in round-robin order.
@@ -145,7 +146,6 @@ class Fetcher:
         taken_records: The number of records that have been returned, plus `prepared_count`.
         has_lost_results: Whether a partition was removed while its `has_new_results` was set.
         taken_bytes: The stored size of the batches from which records have been taken.
-        out_of_range_reset: The value of `auto.offset.reset` for a position that is outside its log.
         decoders: The decoders for `value.format`, or None if values remain bytes.
     """
 
@@ -157,18 +157,18 @@ class Fetcher:
         on_change: Callable[[], None],
         on_error: Callable[[], None],
         run_in_background: Callable[[Callable[[], None]], None] | None = None,
-        watermarks_only: bool = False,
+        options: ConsumerOptions = DEFAULT_OPTIONS,
     ) -> None:
         self._metadata = metadata
         self._network = metadata.network
         self._scheduler = metadata.scheduler
         self._config = config
-        self.out_of_range_reset: str = config.auto_offset_reset
+        self._out_of_range_reset = options.out_of_range_reset or config.auto_offset_reset
         self._subscriptions = subscriptions
         self._on_change = on_change
         self._on_error = on_error
         self._run_in_background = run_in_background if config.check_crcs and CRC_RELEASES_GIL else None
-        self._watermarks_only = watermarks_only
+        self._watermarks_only = options.watermarks_only
         self._deserializers = Deserializers(
             resolve_deserializer(config.key_deserializer, "key.deserializer"),
             resolve_deserializer(config.value_deserializer, "value.deserializer"),
@@ -652,10 +652,10 @@ class Fetcher:
             self._on_corrupt_batch(state, error, None)
         elif not isinstance(error, OffsetOutOfRange):
             self.fail(state, error)
-        elif self.out_of_range_reset == "none":
+        elif self._out_of_range_reset == "none":
             self.fail(state, OffsetOutOfRange(f"Offset {state.position} is outside {_range_of(state)}. {_SEEK_ADVICE}"))
         else:
-            strategy = self.out_of_range_reset
+            strategy = self._out_of_range_reset
             self._warn(f"Offset {state.position} is outside {_range_of(state)}. Resetting to {strategy}.")
             self.seek(state, strategy)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
 from typing import Any
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch
@@ -183,11 +182,11 @@ class SubscriptionState:
         assignment: The assigned partitions.
         returned: For each partition in the result of the latest poll, the offset of its first record. Every poll
             starts with a new, empty dict.
-        create_layout: Returns the columns of a topic. The console replaces it to read only storage types.
+        create_layout: Returns the columns of a topic. See `ConsumerOptions`.
     """
 
-    def __init__(self, allow_pickle: bool = False) -> None:
-        self.create_layout: Callable[..., TopicLayout] = partial(TopicLayout, allow_pickle=allow_pickle)
+    def __init__(self, create_layout: Callable[..., TopicLayout]) -> None:
+        self.create_layout = create_layout
         self.subscription: Subscription | None = None
         self.assignment: dict[PartitionKey, TopicPartitionState] = {}
         self.returned: dict[TopicPartitionState, int] = {}

@@ -117,9 +117,11 @@ class ProducerCore:
         identity: FixedIdentity | None = None,
     ) -> None:
         self.accumulator = RecordAccumulator(config, context.callbacks)
+        on_failure = None
         if config.transactional_id is not None:
+            on_failure = self._fail_transaction
             identity = FixedIdentity(NO_PRODUCER, {})  # The transaction coordinator assigns the real one.
-        self.sender = Sender(config, metadata, self.accumulator, identity)
+        self.sender = Sender(config, metadata, self.accumulator, identity, on_failure)
         self._transactions: TransactionManager | None = None
         if config.transactional_id is not None:
             self._transactions = TransactionManager(config, metadata, self.sender, partial(self.flush, None, False))
@@ -134,6 +136,10 @@ class ProducerCore:
         self._topic_lookups: dict[str, ScheduledTask[None]] = {}
         self._aborted_records = 0
         self._scheduler.call_soon(self._watch_scheduler)
+
+    def _fail_transaction(self, error: RayQueueError) -> None:
+        assert self._transactions is not None
+        self._transactions.fail(error)
 
     @property
     def transactions(self) -> TransactionManager:

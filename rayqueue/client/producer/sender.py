@@ -96,13 +96,13 @@ class Sender:
         metadata: The client's metadata cache.
         accumulator: The records.
         identity: A fixed identity, or None to request a producer id from the cluster.
+        on_failure: Called with the error of a failed record if the producer has a fixed identity. It must fail all
+            other records. The default is `abort`.
 
     Attributes:
         topics: The topics that the producer has used, by name.
         error: The reason why the producer accepts no more records, or None.
         pause_error: The reason why the producer accepts no records at the moment, or None.
-        on_failure: Called with the error of a failed record if the producer has a fixed identity. It must fail all
-            other records. The default is `abort`.
     """
 
     def __init__(
@@ -111,11 +111,12 @@ class Sender:
         metadata: ClusterMetadata,
         accumulator: RecordAccumulator,
         identity: FixedIdentity | None = None,
+        on_failure: Callable[[RayQueueError], None] | None = None,
     ) -> None:
         self.topics: dict[str, ProducerTopic] = {}
         self.error: RayQueueError | None = None
         self.pause_error: RayQueueError | None = None
-        self.on_failure: Callable[[RayQueueError], None] = self.abort
+        self._on_failure = on_failure or self.abort
         self._counters = ProducerCounters()
         self._config = config
         self._metadata = metadata
@@ -607,7 +608,7 @@ class Sender:
         self._accumulator.complete(batch.slices, -1, -1, batch.final_error(error))
         state.fail(batch, fenced=isinstance(error, ProducerFenced))
         if self._identity is not None:
-            self.on_failure(error)
+            self._on_failure(error)
 
     @property
     def sent_batches(self) -> int:
@@ -643,7 +644,7 @@ class Sender:
     def _fail(self, batch: TopicBatch, error: RayQueueError) -> None:
         self._accumulator.fail(batch, error)
         if self._identity is not None:
-            self.on_failure(error)
+            self._on_failure(error)
 
     def _fail_without_access(self, error: RayQueueError) -> None:
         """Fails the records of a client that can no longer log in or write. Later records are attempted again."""

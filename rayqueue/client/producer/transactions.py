@@ -88,7 +88,7 @@ class TransactionManager:
     Args:
         config: The producer's settings, which have a transactional id.
         metadata: The client's metadata cache.
-        sender: The producer's sender.
+        sender: The producer's sender. Its `on_failure` must call `fail`.
         flush: Returns the operation that waits until all records have an outcome.
     """
 
@@ -118,7 +118,6 @@ class TransactionManager:
         self._offsets: tuple[str, NamedOffsets] | None = None
         self._unfinished_calls = 0
         self._has_writers = False
-        sender.on_failure = self.fail
         self._enter(State.UNINITIALIZED)
 
     # States

@@ -16,12 +16,11 @@ from rayqueue.server.kafka.server import KafkaServer
 from rayqueue.server.kafka.share_group_apis import ShareGroupApis
 from rayqueue.server.kafka.transaction_apis import TransactionApis
 from rayqueue.server.peers import PeerConnections
-from rayqueue.server.process import ServerProcess
 
 
-def serve_kafka_clients(actor: ServerProcess, cluster: ClusterService) -> KafkaServer:
-    """Makes a broker or a replica actor accept Kafka clients, and returns the server."""
-    server = KafkaServer(actor)
+def serve_kafka_clients(server: KafkaServer, cluster: ClusterService) -> None:
+    """Registers the handlers with the Kafka server of a broker or a replica actor."""
+    actor = server.actor
     MetadataApis(server, cluster)
     AdminApis(server)
     SecurityApis(server)
@@ -30,4 +29,3 @@ def serve_kafka_clients(actor: ServerProcess, cluster: ClusterService) -> KafkaS
     GroupApis(server, coordinator)
     ShareGroupApis(server, coordinator, peers)
     TransactionApis(server, cluster, LocalCoordinator(actor, peers, TRANSACTION_STATE_TOPIC))
-    return server

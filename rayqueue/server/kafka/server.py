@@ -114,7 +114,10 @@ class KafkaServer:
         self.actor = actor
         self.handlers: dict[int, _Route] = {}
         self.schemas: dict[tuple[int, int], tuple[Schema, Schema]] = {}
-        actor.server.open_kafka_session = partial(KafkaSession, self)
+
+    def open_session(self, connection: ServerConnection) -> KafkaSession:
+        """Returns the session for a Kafka client. The actor's `Server` takes this method as `open_kafka_session`."""
+        return KafkaSession(self, connection)
 
     def register(
         self, api: KafkaApi, handler: Handler, *, pipelined: bool = False, large_response: bool = False

@@ -61,6 +61,10 @@ class ProtocolSession(Protocol):
         """Reports the error that ends the connection, as far as the protocol can."""
 
 
+OpenSession = Callable[["ServerConnection"], ProtocolSession]
+AcceptHttp = Callable[["ServerConnection", bytes], None]
+
+
 class ConnectionOwner(Protocol):
     """What the connections of a process share. `Server` describes the members."""
 
@@ -74,8 +78,8 @@ class ConnectionOwner(Protocol):
     requires_token: bool
     max_client_frame_bytes: int
     max_in_flight: int
-    open_kafka_session: Callable[[ServerConnection], ProtocolSession] | None
-    accept_http: Callable[[ServerConnection, bytes], None] | None
+    open_kafka_session: OpenSession | None
+    accept_http: AcceptHttp | None
 
     def open_native_session(self, connection: ServerConnection) -> ProtocolSession: ...
 

@@ -24,7 +24,7 @@ from rayqueue.security.caller import Caller, SecurityMetadata
 from rayqueue.security.quotas import Quotas
 from rayqueue.server.network.access import AccessControl, Permission
 from rayqueue.server.network.admission import UnauthenticatedConnections
-from rayqueue.server.network.connection import ProtocolSession, ServerConnection, allocate_lazily
+from rayqueue.server.network.connection import AcceptHttp, OpenSession, ServerConnection, allocate_lazily
 from rayqueue.server.network.listener import Listener, ListenerName
 from rayqueue.server.network.memory import MemoryAccount
 from rayqueue.server.network.native import Callback, NativeSession
@@ -57,6 +57,10 @@ class Server:
         queued_max_bytes: The limit for `memory`.
         allocate: Allocates the memory for large requests, for example from a pool. See `Charges.reserve_frame`.
         scheduler: Replaces the scheduler that uses the real clocks.
+        open_kafka_session: Returns the session for a connection whose first request is one of Kafka's.
+            It is None if this process serves no Kafka clients.
+        accept_http: Takes over a connection whose first bytes are an HTTP request, and receives those bytes. It is
+            None if this process serves no HTTP clients.
 
     Attributes:
         internal: The internal listener.
@@ -70,10 +74,6 @@ class Server:
         memory: The account for their requests and responses.
         unauthenticated: The connections that have not authenticated yet.
         requires_token: Whether clients must present a token.
-        open_kafka_session: Returns the session for a connection whose first request is one of Kafka's.
-            It is None if this process serves no Kafka clients.
-        accept_http: Takes over a connection whose first bytes are an HTTP request, and receives those bytes. It is
-            None if this process serves no HTTP clients.
         request_durations: The time from the arrival of a request to its response, by the name of the API.
         kafka_request_durations: The same for the requests of Kafka clients.
         http_request_durations: The same for HTTP requests, by their route.
@@ -94,6 +94,8 @@ class Server:
         queued_max_bytes: int = 256 << 20,
         allocate: Allocator = allocate_lazily,
         scheduler: FairScheduler | None = None,
+        open_kafka_session: OpenSession | None = None,
+        accept_http: AcceptHttp | None = None,
     ) -> None:
         if not member_token or member_token == client_token:
             raise ConfigError("The member token must be set and must differ from the client token.")
@@ -119,8 +121,8 @@ class Server:
         }
         self.register_callback(AUTHENTICATE, NativeSession.authenticate)
         self.requires_token = bool(client_token)
-        self.open_kafka_session: Callable[[ServerConnection], ProtocolSession] | None = None
-        self.accept_http: Callable[[ServerConnection, bytes], None] | None = None
+        self.open_kafka_session = open_kafka_session
+        self.accept_http = accept_http
         self.request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
         self.kafka_request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)
         self.http_request_durations: defaultdict[str, Histogram] = defaultdict(Histogram)

@@ -24,6 +24,7 @@ T = TypeVar("T")
 # A set of callbacks that keeps their order.
 Callbacks = dict[Callable[[], None], None]
 OnVerified = Callable[[int | RayQueueError], None]
+VerifyTransaction = Callable[["ReplicaContext", ProduceBatch, OnVerified], None]
 
 TICK_INTERVAL_S = 0.05
 WRITE_SLICE_S = 0.02
@@ -93,17 +94,17 @@ class ReplicaContext:
         wall_clock: Returns the time since the epoch, in seconds.
         on_write_failure: Called with the size in bytes and the error message of each append that the disk rejects.
         clock: Returns the elapsed time in seconds. Unlike the loop's time, it advances during an iteration.
+        verify_transaction: Starts the verification of a transactional batch in a task of this context. Its callback
+            later receives the number of the transaction or an error.
+        check_queue_room: Raises an error if a queue must reject a batch. It receives the topic id, the offset of the
+            batch and its number of records.
+        on_queue_leadership: Called with the topic id of a queue when this process becomes its leader.
 
     Attributes:
         disk_space: The free space of the broker's disk.
         throttle: The limit for replicas that a reassignment is adding, or None.
         cached_bytes: The size of the recent batches that the partitions keep in memory.
         counters: The metrics that all partitions share.
-        check_queue_room: Raises an error if a queue must reject a batch. It receives the topic id, the offset of the
-            batch and its number of records. The manager of the share partitions sets it.
-        verify_transaction: Starts the verification of a transactional batch. Its callback later receives the number of
-            the transaction or an error. `TransactionVerifier` sets it.
-        on_queue_leadership: Called with the topic id of a queue when this process becomes its leader.
     """
 
     def __init__(
@@ -116,6 +117,9 @@ class ReplicaContext:
         wall_clock: Callable[[], float] = time.time,
         on_write_failure: Callable[[int, str], None] = lambda size, reason: None,
         clock: Callable[[], float] = time.perf_counter,
+        verify_transaction: VerifyTransaction | None = None,
+        check_queue_room: Callable[[bytes, int, int], None] = lambda topic_id, offset, count: None,
+        on_queue_leadership: Callable[[bytes], None] = lambda topic_id: None,
     ) -> None:
         self.broker_id = broker_id
         self.incarnation = incarnation
@@ -129,9 +133,9 @@ class ReplicaContext:
         self.throttle: TokenBucket | None = None
         self.cached_bytes = 0
         self.counters = ReplicationCounters()
-        self.check_queue_room: Callable[[bytes, int, int], None] = lambda topic_id, offset, count: None
-        self.on_queue_leadership: Callable[[bytes], None] = lambda topic_id: None
-        self.verify_transaction: Callable[[ProduceBatch, OnVerified], None] = _reject_transaction
+        self.check_queue_room = check_queue_room
+        self.on_queue_leadership = on_queue_leadership
+        self.verify_transaction = verify_transaction or _reject_transaction
         self.writes: Callbacks = {}
         self.sends: Callbacks = {}
         self.responses: Callbacks = {}
@@ -224,8 +228,8 @@ class ReplicaContext:
             pool.shutdown(wait=False, cancel_futures=True)
 
 
-def _reject_transaction(batch: ProduceBatch, on_verified: OnVerified) -> None:
-    raise NotLeaderOrFollower("This replica actor is starting, and cannot verify transactions yet.")
+def _reject_transaction(context: ReplicaContext, batch: ProduceBatch, on_verified: OnVerified) -> None:
+    raise NotLeaderOrFollower("This replica actor cannot verify transactions.")
 
 
 def lower_thread_priority() -> None:

@@ -202,7 +202,7 @@ class Leader:
         if producers.is_in_transaction(producer_id, batch.producer_epoch):
             return True
         if pending.transaction_number is None:
-            self._context.verify_transaction(batch, partial(self._verified, producer_id))
+            self._context.verify_transaction(self._context, batch, partial(self._verified, producer_id))
             self._unverified[producer_id] = [pending]
             return False
         producers.check_transaction_start(producer_id, pending.transaction_number)

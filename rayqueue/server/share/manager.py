@@ -255,8 +255,6 @@ class SharePartitionManager:
         self._queues: dict[bytes, QueueLeader] = {}  # By topic id.
         self._sessions: dict[tuple[str, str], ShareSession] = {}
         self._sessions_of: dict[ServerConnection, dict[ShareSession, None]] = {}
-        self._context.check_queue_room = self._check_queue_room
-        self._context.on_queue_leadership = self._schedule_queue
 
     def apply_metadata(self, state: ClusterState, records: Iterable[Record], is_snapshot: bool) -> None:
         """Adopts the settings of the groups. The arguments are those of `ReplicaManager.apply_metadata`."""
@@ -402,10 +400,8 @@ class SharePartitionManager:
             self._activate(topic.name, GroupPartition(topic_id, 0))
         return self._queues[topic_id]
 
-    def _check_queue_room(self, topic_id: bytes, log_end: int, count: int) -> None:
-        self.queue(topic_id).check_room(log_end, count)
-
-    def _schedule_queue(self, topic_id: bytes) -> None:
+    def schedule_queue(self, topic_id: bytes) -> None:
+        """Loads a queue that this process has begun to lead. It is the `on_queue_leadership` of `ReplicaContext`."""
         self._context.loop.call_soon(self._start_queue, topic_id)
 
     def _start_queue(self, topic_id: bytes) -> None:

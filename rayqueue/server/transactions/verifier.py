@@ -26,24 +26,22 @@ class TransactionVerifier:
     """Sends one request for all partitions to which a producer has started to write in one loop iteration.
 
     Args:
-        context: The services of the replica actor. The verifier becomes its `verify_transaction`.
         metadata: The process's metadata.
         coordinators: Reaches the transaction coordinators.
     """
 
-    def __init__(self, context: ReplicaContext, metadata: Metadata, coordinators: CoordinatorCaller) -> None:
-        self._context = context
+    def __init__(self, metadata: Metadata, coordinators: CoordinatorCaller) -> None:
         self._metadata = metadata
         self._coordinators = coordinators
         self._unsent: dict[_Transaction, list[tuple[GroupPartition, OnVerified]]] = {}
-        context.verify_transaction = self._queue
 
-    def _queue(self, batch: ProduceBatch, on_verified: OnVerified) -> None:
+    def queue(self, context: ReplicaContext, batch: ProduceBatch, on_verified: OnVerified) -> None:
+        """Starts the verification of a batch. It is the `verify_transaction` of `ReplicaContext`."""
         producer = ProducerIdAndEpoch(batch.producer_id, batch.producer_epoch)
         transaction = _Transaction(batch.transactional_id, producer, batch.adds_partition)
         if transaction not in self._unsent:
             self._unsent[transaction] = []
-            self._context.spawn(self._verify(transaction))
+            context.spawn(self._verify(transaction))
         self._unsent[transaction].append((GroupPartition(batch.topic_id, batch.partition), on_verified))
 
     async def _verify(self, transaction: _Transaction) -> None:

@@ -24,7 +24,7 @@ from rayqueue.protocol.replica import DataDirectory
 from rayqueue.server.network import scheduler as net_scheduler
 from rayqueue.server.network.server import Server
 from rayqueue.server.replication.apis import ReplicaApis
-from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.context import ReplicaContext, VerifyTransaction
 from rayqueue.server.replication.replica_manager import ReplicaManager, partition_directory, stored_logs
 from rayqueue.server.replication.upload_apis import UploadApis
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX, Log
@@ -71,7 +71,7 @@ class Broker:
         starts: The number of processes that have been started.
         disk_latency_us: The maximum duration of an operation on the write pool, or None while the disk hangs.
         loops: The event loops of all its processes. The last one is the current one.
-        on_context: Adds services to the context of a new process.
+        create_verifier: Returns the `verify_transaction` for the context of a new process.
     """
 
     process: ReplicaProcess
@@ -94,7 +94,7 @@ class Broker:
         self.normal_disk_latency_us = self.random.choice((2_000, 2_000, 20_000))
         self.disk_latency_us: int | None = self.normal_disk_latency_us
         self.loops: list[EventLoop] = []
-        self.on_context: Callable[[ReplicaContext, EventLoop], None] = lambda context, loop: None
+        self.create_verifier: Callable[[EventLoop], VerifyTransaction | None] = lambda loop: None
         network.attach(broker_id, lambda message: self.process.receive(message))
 
     def __str__(self) -> str:
@@ -242,8 +242,8 @@ class ReplicaProcess:
             DIRECTORY,
             lambda: broker.clock.wall_ms() / 1000,
             clock=self.loop.time,
+            verify_transaction=broker.create_verifier(self.loop),
         )
-        broker.on_context(context, self.loop)
         connector = SimulatedConnector(broker.network, broker_id, self.loop, MEMBER_TOKEN)
         manager = self.manager = ReplicaManager(context, 0, connector, self._call, self._on_log_failure)
         manager.unclean_start = state.unclean

@@ -18,7 +18,7 @@ from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.transactions import ADD_TO_TRANSACTION
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import SubscribedTopic
-from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.context import VerifyTransaction
 from rayqueue.server.transactions.markers import MarkerSender
 from rayqueue.server.transactions.service import TransactionService
 from rayqueue.server.transactions.verifier import TransactionVerifier
@@ -51,7 +51,7 @@ class Cluster:
         leaders = Leaders(world.scheduler, world.random, world.brokers)
         self.coordinators = Coordinators(leaders, (TRANSACTION_STATE_TOPIC, GROUPS_TOPIC), clocks, self._add_services)
         for broker in world.brokers.values():
-            broker.on_context = self._add_verifier
+            broker.create_verifier = self._create_verifier
 
     @property
     def state(self) -> ClusterState:
@@ -67,8 +67,8 @@ class Cluster:
     def _add_services(self, process: CoordinatorProcess) -> None:
         self.services[process] = CoordinatorServices(self, process)
 
-    def _add_verifier(self, context: ReplicaContext, loop: EventLoop) -> None:
-        TransactionVerifier(context, self, Caller(self, loop, TRANSACTION_STATE_TOPIC))
+    def _create_verifier(self, loop: EventLoop) -> VerifyTransaction:
+        return TransactionVerifier(self, Caller(self, loop, TRANSACTION_STATE_TOPIC)).queue
 
     def unfinished_transactions(self) -> list[Any]:
         """Returns the transactions that the current coordinator has not completed, or a problem of its shard."""

@@ -1,0 +1,27 @@
+"""`ConsumerOptions`, with which rayqueue's own tools change a consumer in ways that no setting offers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from rayqueue.client.conversion.tables import TopicLayout
+
+
+@dataclass(frozen=True)
+class ConsumerOptions:
+    """The internal arguments of a `ConsumerCore`. The public consumers use the defaults.
+
+    Attributes:
+        create_layout: Returns the columns of a topic. It receives the `TopicInfo`, and `schema_version` or
+            `shows_rescued` as a keyword argument. The default is a `TopicLayout` that follows `allow.pickle`.
+        out_of_range_reset: Replaces `auto.offset.reset` for a position that is outside its log.
+        watermarks_only: Whether to follow the high watermarks without fetching records.
+    """
+
+    create_layout: Callable[..., TopicLayout] | None = None
+    out_of_range_reset: str | None = None
+    watermarks_only: bool = False
+
+
+DEFAULT_OPTIONS = ConsumerOptions()
