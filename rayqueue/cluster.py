@@ -294,7 +294,7 @@ def _deadline(timeout_s: float | None) -> float:
 
 def _time_left(deadline: float) -> float:
     """Returns how long to wait for the active coordinator. The minimum lets a healthy one respond."""
-    return min(lifecycle.START_TIMEOUT_S, max(lifecycle.OVERVIEW_ATTEMPT_S, deadline - time.monotonic()))
+    return min(lifecycle.START_TIMEOUT_S, max(named_actors.OVERVIEW_ATTEMPT_S, deadline - time.monotonic()))
 
 
 def start(

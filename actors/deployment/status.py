@@ -86,12 +86,12 @@ def _expected_actors(cluster: ClusterOverview) -> set[str]:
 
 
 def _collect_reports(
-    name: str, actors: set[str], cluster: ClusterOverview | None
+    cluster_name: str, actors: set[str], cluster: ClusterOverview | None
 ) -> list[tuple[Process, ProcessReport | None]]:
     """Returns each actor with its report, in the order for display."""
     handles = named_actors.find_each(actors)
     reports = ray_actors.reports(handles)
-    pending = named_actors.pending_actor_names(name)
+    pending = named_actors.pending_actor_names(cluster_name)
     brokers = {broker.broker_id: broker for broker in cluster.brokers} if cluster else {}
     coordinators = {record.coordinator_id: record for record in cluster.coordinators} if cluster else {}
     served = {(ActorName.parse(actor).member_id, report.slot) for actor, report in reports.items()}

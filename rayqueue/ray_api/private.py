@@ -201,7 +201,8 @@ def is_first_attempt() -> bool:
     """Returns whether this process is connected to Ray, and Ray runs the current task for the first time."""
     from ray._private.worker import global_worker
 
-    return global_worker.connected and global_worker.core_worker.get_current_task_attempt_number() == 0
+    worker: Any = global_worker
+    return worker.connected and worker.core_worker.get_current_task_attempt_number() == 0
 
 
 @_if_missing(None, "Dataset.count() reads the whole topic.")
