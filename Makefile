@@ -38,6 +38,7 @@ SHELL := bash
 PYTHON ?= python3
 VENV ?= .venv
 ARGS ?=
+PIP_OPTIONS ?=
 BIN := $(VENV)/bin
 
 # Each stamp file records that an extra is installed. It is rebuilt when pyproject.toml changes.
@@ -48,7 +49,7 @@ FUZZ := $(VENV)/.installed-fuzz
 TUTORIAL := $(VENV)/.installed-tutorial
 
 .PHONY: help demo ingest-demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check
-.PHONY: install soak-tests simulate test-as-root fuzz overload bench bench-multihost lint format types wheel clean distclean
+.PHONY: compile-tests install soak-tests simulate test-as-root fuzz overload bench bench-multihost lint format types wheel clean distclean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -64,32 +65,36 @@ $(BIN)/python:
 
 # The installation also builds the optional extension, if there is a C++ compiler. It ignores RAYQUEUE_CODEC=plain,
 # because later commands use the same installation.
-INSTALL := RAYQUEUE_CODEC=$(filter compiled,$(RAYQUEUE_CODEC)) \
-  $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_OPTIONS)
 EXTENSION_SOURCES := $(wildcard $(addprefix rayqueue/format/codec/*.,pyx pxi h))
 $(DEV): pyproject.toml setup.py $(EXTENSION_SOURCES) | $(BIN)/python
 	@echo "Installing rayqueue and its development dependencies. This takes a few minutes."
-	$(INSTALL) '.[demo,dev,iceberg,serve]'
+	RAYQUEUE_CODEC=$(filter compiled,$(RAYQUEUE_CODEC)) $(PIP_INSTALL) --editable '.[demo,dev,iceberg,serve]'
 	@touch $@
+
+# Installs only the requirements of an extra. Installing the project with that extra would compile the extension again.
+PRINT_EXTRA := import sys, tomllib; project = tomllib.load(sys.stdin.buffer)["project"]; \
+  print(*project["optional-dependencies"][sys.argv[1]], sep="\n")
+install_extra = $(PIP_INSTALL) --requirement <($(BIN)/python -c '$(PRINT_EXTRA)' $(1) < pyproject.toml)
 
 $(BENCH): $(DEV)
 	@echo "Installing the benchmark dependencies"
-	$(INSTALL) '.[bench]'
+	@$(call install_extra,bench)
 	@touch $@
 
 $(DOCS): $(DEV)
 	@echo "Installing the documentation tools"
-	$(INSTALL) '.[docs]'
+	@$(call install_extra,docs)
 	@touch $@
 
 $(FUZZ): $(DEV)
 	@echo "Installing the fuzzer"
-	$(INSTALL) '.[fuzz]'
+	@$(call install_extra,fuzz)
 	@touch $@
 
 $(TUTORIAL): $(DEV)
 	@echo "Installing the dependencies of the tutorial"
-	$(INSTALL) '.[tutorial]'
+	@$(call install_extra,tutorial)
 	@touch $@
 
 install: $(DEV)
@@ -110,6 +115,10 @@ unexport PYTHONDONTWRITEBYTECODE
 # Test files run in parallel. Three processes keep two cores busy, because many tests wait for timeouts.
 JOBS ?= 3
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
+
+# Imports the tests once, so that the parallel workers of the next run find the bytecode instead of each compiling it.
+compile-tests: $(DEV)
+	$(BIN)/python -m pytest --collect-only --quiet --quiet --disable-warnings | tail -n 1
 
 test: $(DEV)
 	$(PYTEST) -n $(JOBS) $(ARGS)
@@ -180,12 +189,13 @@ chaos: $(DEV)
 chaos-check: $(DEV)
 	$(BIN)/python -m pytest -m soak tests/chaos $(ARGS)
 
-# import-linter needs the installed layout, in which the directory actors/ is the package rayqueue.actors.
+# import-linter and mypy need the installed layout, in which the directory actors/ is the package rayqueue.actors.
+copy_installed_layout = rm -rf $(1) && mkdir -p $(1) && cp -Rp rayqueue $(1)/ && cp -Rp actors $(1)/rayqueue/
+
 lint: $(DEV)
 	$(BIN)/ruff check --no-cache .
 	$(BIN)/ruff format --no-cache --check .
-	rm -rf build/imports && mkdir -p build/imports
-	cp -R rayqueue tests build/imports/ && cp -R actors build/imports/rayqueue/
+	$(call copy_installed_layout,build/imports) && cp -R tests build/imports/
 	cd build/imports && $(abspath $(BIN))/lint-imports --no-cache --no-logo ../../pyproject.toml
 
 format: $(DEV)
@@ -197,10 +207,8 @@ wheel: $(DEV)
 	$(BIN)/python -m build --outdir dist . > /dev/null
 	@ls -l dist
 
-# mypy checks the installed wheel, because it cannot find rayqueue.actors in an editable install.
-types: wheel
-	rm -rf build/types
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --target build/types dist/*.whl
+types: $(DEV)
+	$(call copy_installed_layout,build/types)
 	cd build/types && for what in "-p rayqueue" ../../tests/typed_program.py; do \
 	  $(abspath $(BIN))/mypy --config-file ../../pyproject.toml --cache-dir ../mypy $$what; done
 

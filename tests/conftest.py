@@ -12,6 +12,7 @@ import importlib.metadata
 import os
 import re
 import signal
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -19,10 +20,14 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.local_ray import local_ray
+from rayqueue.actors.process import GC_THRESHOLDS
+from tests.local_ray import QUIET_RAY, local_ray
 
 # Makes the state machines in servers and clients check their invariants after every event. Subprocesses inherit it.
 os.environ.setdefault("RAYQUEUE_VALIDATE", "1")
+
+for _name, _value in QUIET_RAY.items():
+    os.environ.setdefault(_name, _value)
 
 # Ray 2.60 requires a token for the local instance that the tests share, but its clients do not send one by default.
 if importlib.metadata.version("ray").startswith("2.60."):
@@ -50,15 +55,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Orders the tests so that unit tests fail early and parallel workers finish at about the same time.
 
-    The files that need Ray take longest and share one worker, so they start first in a parallel run. Unit tests follow,
-    then the files that set their own timeout.
+    The files that need Ray take longest and share one worker, so they start first in a parallel run. Those that share a
+    connection follow each other. Unit tests are next, and then the files that set their own timeout.
     """
     with_timeout = {item.path for item in items if item.get_closest_marker("timeout")}
     on_ray = {path for path in {item.path for item in items} if "PYTEST_XDIST_WORKER" in os.environ and needs_ray(path)}
 
     def cost(item: pytest.Item) -> int:
         if item.path in on_ray:
-            return -1
+            return -2 if uses_ray_connection(item.path) else -1
         if "unit" in item.path.parts:
             return 0
         return 1 if item.path in with_timeout else 2
@@ -72,10 +77,21 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_configure() -> None:
+    """Runs the garbage collector as rarely as the actors do. A test that depends on a collection calls it."""
+    gc.set_threshold(*GC_THRESHOLDS)
+
+
 @functools.cache
 def needs_ray(path: Path) -> bool:
     """Returns whether a test file uses the shared Ray instance."""
     return re.search(r"\b(ray_connection|ray_address)\b", path.read_text()) is not None
+
+
+@functools.cache
+def uses_ray_connection(path: Path) -> bool:
+    """Returns whether a test file connects this process to the shared Ray instance."""
+    return "ray_connection" in path.read_text()
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -110,16 +126,32 @@ def ray_address() -> Iterator[str]:
     """The address of a Ray instance that all tests in this process share. Tests must shut their clusters down."""
     with local_ray() as address:
         yield address
+        disconnect_from_ray()
 
 
 @pytest.fixture(scope="module")
-def ray_connection(ray_address: str) -> Iterator[None]:
-    """Connects this process to the Ray instance that the test session shares."""
+def ray_connection(ray_address: str) -> None:
+    """Connects this process to the Ray instance that the test session shares.
+
+    Consecutive files share the connection. Each connection is a job, for which Ray starts new workers, and a worker
+    needs three seconds to import Ray Data.
+    """
     import ray  # Importing Ray takes a second, and most tests do not need it.
 
-    ray.init(address=ray_address, log_to_driver=False, logging_level="ERROR")
-    yield
-    ray.shutdown()
+    if not ray.is_initialized():
+        ray.init(address=ray_address, log_to_driver=False, logging_level="ERROR")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def end_unneeded_ray_connection(request: pytest.FixtureRequest) -> None:
+    """Ends the connection of earlier files if this file does not use it."""
+    if not uses_ray_connection(request.path):
+        disconnect_from_ray()
+
+
+def disconnect_from_ray() -> None:
+    if (ray := sys.modules.get("ray")) is not None and ray.is_initialized():
+        ray.shutdown()
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -18,8 +18,18 @@ print(ray.get_runtime_context().gcs_address, flush=True)
 sys.stdin.read()
 ray.shutdown()
 """
-# Ray's log monitor would list all files ten times a second, which costs a twentieth of a core.
-_QUIET_LOG_MONITOR = {"RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0", "LOG_NAME_UPDATE_INTERVAL_S": "60"}
+# These variables turn off the background work of Ray that no test looks at. It takes CPU time in every process.
+QUIET_RAY = {
+    "RAY_enable_metrics_collection": "0",
+    "RAY_event_stats": "0",
+    "RAY_task_events_report_interval_ms": "0",
+    "RAY_USAGE_STATS_ENABLED": "0",
+    # The log monitor would list all files ten times a second.
+    "RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0",
+    "LOG_NAME_UPDATE_INTERVAL_S": "60",
+}
+# Ray would stop all but two idle workers after a second, and the next dataset would have to start new ones.
+_KEEP_IDLE_WORKERS = {"RAY_num_workers_soft_limit": "4"}
 EXIT_TIMEOUT_S = 60.0
 
 
@@ -33,7 +43,7 @@ def local_ray() -> Iterator[str]:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env={**os.environ, **_QUIET_LOG_MONITOR},
+            env={**os.environ, **QUIET_RAY, **_KEEP_IDLE_WORKERS},
             start_new_session=True,
             cwd=directory,
         )

@@ -1,6 +1,7 @@
 """Runs the examples in the README and in the documentation.
 
-The examples of one page run in order, in a temporary directory, against a three-broker cluster without topics.
+The examples of one page run in order, in a temporary directory, against a three-broker cluster without topics. The
+README starts without a cluster, as its reader does.
 
 | code block | check |
 |---|---|
@@ -38,7 +39,10 @@ ROOT = Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 # These pages find the cluster through Ray, as a new user does. The others use its address, which is faster.
-PAGES_WITHOUT_ADDRESS = {"README.md", "quickstart.md", "deployment.md", "operations.md", "troubleshooting.md"}
+PAGES_WITHOUT_ADDRESS = {"quickstart.md", "deployment.md", "operations.md", "troubleshooting.md"}
+# These pages end by shutting the cluster down, so they run last. The README then starts its own cluster.
+LAST_PAGES = ["quickstart.md", "README.md"]
+SMALL_BROKERS = {"num.standby.replica.actors": 0}
 
 
 def run_python(example: Example) -> None:
@@ -92,7 +96,9 @@ NOT_RUNNABLE = Sybil([CodeBlockParser("sh", validate_commands), CodeBlockParser(
 
 
 def pages_with(examples: Sybil) -> list:
-    return [pytest.param(p, id=str(p.relative_to(ROOT))) for p in PAGES if list(examples.parse(p).examples())]
+    pages = [page for page in PAGES if list(examples.parse(page).examples())]
+    pages.sort(key=lambda page: LAST_PAGES.index(page.name) if page.name in LAST_PAGES else -1)
+    return [pytest.param(page, id=str(page.relative_to(ROOT))) for page in pages]
 
 
 @pytest.fixture(scope="module")
@@ -108,10 +114,9 @@ def default_cluster_environment(ray_address: str, tmp_path_factory: pytest.TempP
     ray.shutdown()
 
 
-@pytest.fixture
-def empty_cluster(default_cluster_environment: None) -> str:
+def empty_cluster() -> str:
     """Returns the address of the default cluster, after deleting what earlier pages have left in it."""
-    cluster = rayqueue.start(brokers=3)
+    cluster = rayqueue.start(brokers=3, config=SMALL_BROKERS)
     with rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
         for queue in admin.list_queues():
             admin.delete_queue(queue)
@@ -124,10 +129,16 @@ def empty_cluster(default_cluster_environment: None) -> str:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", pages_with(RUNNABLE))
-def test_examples_run(page: Path, empty_cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("default_cluster_environment")
+def test_examples_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if page.name == "README.md":
+        rayqueue.shutdown()
+        monkeypatch.setenv("RAYQUEUE_DATA_DIR", str(tmp_path / "data"))
+    else:
+        address = empty_cluster()
+        if page.name not in PAGES_WITHOUT_ADDRESS:
+            monkeypatch.setenv("RAYQUEUE_BOOTSTRAP", address)
     monkeypatch.chdir(tmp_path)
-    if page.name not in PAGES_WITHOUT_ADDRESS:
-        monkeypatch.setenv("RAYQUEUE_BOOTSTRAP", empty_cluster)
     document = RUNNABLE.parse(page)
     document.namespace["__name__"] = "__main__"  # Ray then pickles the page's functions by value.
     for example in document.examples():

@@ -9,6 +9,8 @@ from typing import TypeVar
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.02
+# The interval grows with the wait, so that the checks leave the CPU to the processes that they wait for.
+LONGEST_POLL_INTERVAL_S = 0.25
 
 
 def wait_until(condition: Callable[[], T], timeout: float = 30.0, description: str = "the condition") -> T:
@@ -27,9 +29,10 @@ def wait_until(condition: Callable[[], T], timeout: float = 30.0, description: s
     Raises:
         AssertionError: The condition was still false after `timeout` seconds.
     """
-    deadline = time.monotonic() + timeout
+    started = time.monotonic()
     while not (result := condition()):
-        if time.monotonic() >= deadline:
+        waited = time.monotonic() - started
+        if waited >= timeout:
             raise AssertionError(f"Timed out after {timeout:g} s waiting for {description}.")
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(min(max(POLL_INTERVAL_S, waited / 10), LONGEST_POLL_INTERVAL_S))
     return result

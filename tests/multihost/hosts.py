@@ -24,6 +24,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
 
+from tests.local_ray import QUIET_RAY
+
 T = TypeVar("T")
 
 DISK = Path("/run/disk")
@@ -111,6 +113,7 @@ class Network:
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(16),
             "RAY_worker_niceness": "0",
+            **QUIET_RAY,
         }
         self._hosts: list[Host] = []
         names = "".join(f"{_ip_address(number)} host{number}\n" for number in range(1, MAX_HOSTS + 1))

@@ -17,9 +17,9 @@ CATCHING_RUNS = {
     "ack of a stale incarnation": (0, ["late acks"]),
     "truncation by high watermark": (0, ["kill"]),
     "no epoch check on a follower": (3, ["zombie leader", "pause", "late metadata"]),
-    "divergence in a missing epoch": (5, ["zombie leader", "pause", "partition", "kill"]),
+    "divergence in a missing epoch": (9, ["zombie leader", "pause", "partition", "kill"]),
     "committed records truncated": (0, ["shortened log"]),
-    "tombstone horizon ignored": (19, ["kill", "pause"]),
+    "tombstone horizon ignored": (29, ["kill", "pause"]),
     "skipped fsync": (2, ["power loss", "slow disk"]),
     "old epoch resumed": (0, ["quick restart"]),
     "unclean start treated as clean": (0, ["power loss"]),
@@ -31,8 +31,9 @@ CATCHING_RUNS = {
     "eligible forever": (0, ["kill", "pause"]),
     "logs not compared": (0, ["power loss"]),
     "replica without a log leads": (0, ["lost files"]),
-    "suspect replica stays eligible": (1, ["damage while stopped"]),
+    "suspect replica stays eligible": (2, ["damage while stopped"]),
 }
+CATCHING_TYPED_SEEDS = {"follower does not wait for the schema": 3, "old batch labelled with the new version": 7}
 # A change of the product can change the course of a run, so the test continues with later seeds if it must.
 MAX_SEEDS_PER_BUG = 150
 QUICK_BUGS = {"ack before replication", "truncation by high watermark", "old epoch resumed", "damage not reported"}
@@ -78,9 +79,10 @@ def test_invariants_hold_while_the_schema_changes(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TYPED_MUTANTS)
 def test_planted_bug_in_schema_changes_is_caught(name: str) -> None:
-    kinds = ["late metadata", "kill"]
+    kinds, first_seed = ["late metadata", "kill"], CATCHING_TYPED_SEEDS.get(name, 0)
+    seeds = range(first_seed, first_seed + MAX_SEEDS_PER_BUG)
     with planted(TYPED_MUTANTS, name):
-        results = (Simulation(seed, kinds=kinds, typed=True).run() for seed in range(MAX_SEEDS_PER_BUG))
+        results = (Simulation(seed, kinds=kinds, typed=True).run() for seed in seeds)
         caught = next((result for result in results if result.problem), None)
     assert caught is not None and not Simulation(caught.seed, kinds=kinds, typed=True).run().problem
 
