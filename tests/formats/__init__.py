@@ -1,1 +1,1 @@
-"""Detects changes of the RPCs and of the stored formats that have no new version."""
+"""Checks that this release can still exchange messages, files and pickles with the published ones."""

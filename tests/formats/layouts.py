@@ -1,158 +1,340 @@
-"""Describes the layout of everything that one release sends or stores and another release must read.
+"""Lists the layout of everything that one release sends or stores and another release must read.
 
-Each layout is named after its version. `snapshot.json` has the accepted layouts, and the names of those that a release
-has published. A published layout never changes.
+A layout's name contains its version, if the format has versions. A published name never changes, so it contains the
+name of a class only if that name is a part of the format. A format that is not declared as a type is described by its
+constants, or by the result of its encoder for a fixed input.
+
+When you add a format, add it here. When you raise a version, keep listing the old one for as long as it must be read.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import enum
 import importlib
+import inspect
 import json
 import pkgutil
 import re
-import types
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+import struct
+from types import ModuleType, SimpleNamespace
+from typing import Any, get_args, get_type_hints
 
 import msgspec
+import pyarrow as pa
 
+import rayqueue
+import rayqueue.aio
 import rayqueue.protocol
+from rayqueue import errors
 from rayqueue.actors.actor import KnownCoordinators
 from rayqueue.actors.broker import BrokerIdentity
 from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorIdentity
+from rayqueue.actors.deployment import local_ray, portable, ray_actors
 from rayqueue.actors.partition_replica import ShutdownState
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.client.admin.stages import StageProgress
+from rayqueue.client.consumer import message
+from rayqueue.client.queue.handle import Task
+from rayqueue.config import names
+from rayqueue.config.broker import BrokerConfig, LiveConfig
+from rayqueue.config.group import GroupConfig
+from rayqueue.config.topic import TopicConfig
+from rayqueue.data.stream import StartedDataset
+from rayqueue.data.topic_range import TopicRange
+from rayqueue.data.train import TrainIterator
+from rayqueue.data.transaction import TransactionPlan
+from rayqueue.data.writer import STRIPE_ROWS, task_producer_id
 from rayqueue.format import batch_header, ipc
-from rayqueue.format.log import checkpoint
+from rayqueue.format.log import checkpoint, segment
+from rayqueue.format.schema import column_types
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema
+from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.format.schema.schemas import serialize_schema
+from rayqueue.format.tiered import manifests, parquet_files
+from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.metadata import records as metadata_records
 from rayqueue.metadata import state as metadata_state
+from rayqueue.net import framing
+from rayqueue.protocol import controller, groups, metrics, replica, share, transactions
 from rayqueue.protocol.api import Api
-from rayqueue.protocol.versions import NEWEST_VERSION, versioned_fields
-from rayqueue.server import data_files
+from rayqueue.ray_api import named_actors
+from rayqueue.schema_registry.schemas import ResolvedSchema
+from rayqueue.security.delegation import Delegation
+from rayqueue.serve import messages as serve_messages
+from rayqueue.serve import result_store
+from rayqueue.server import data_files, options
 from rayqueue.server.controller.drains import RemoveBroker
+from rayqueue.server.controller.recovery import QuorumRecovery
 from rayqueue.server.controller.settings import StartSettings
-from rayqueue.server.coordinator_runtime.records import BarrierKey, OwnerKey, ShardOwner
+from rayqueue.server.coordinator_runtime.records import RUNTIME_CODEC
 from rayqueue.server.groups import records as group_records
 from rayqueue.server.raft import messages as raft_messages
 from rayqueue.server.raft import storage as raft_storage
 from rayqueue.server.replication.producer_state import ProducerSnapshot
 from rayqueue.server.share import coordinator as share_coordinator
+from rayqueue.server.storage import log as storage_log
+from rayqueue.server.tiering import iceberg_catalog, iceberg_table
 from rayqueue.server.transactions import records as transaction_records
+from rayqueue.stage import api as stage_api
+from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.status import StageStatus
+from rayqueue.stage.supervisor import StageSupervisor, StageWorkerActor
+from rayqueue.stage.worker import WorkerReport
+from tests.formats import describe
+from tests.formats.describe import Layouts, encoding
 
-SNAPSHOT = Path(__file__).with_name("snapshot.json")
-# An older coordinator would ignore a new field of these requests. A new method must carry it instead.
-RAY_REQUESTS = (RemoveBroker, StartSettings)
-JSON_FILES = (
-    BrokerIdentity,
-    CoordinatorAddresses,
-    CoordinatorIdentity,
-    KnownCoordinators,
-    ShutdownState,
-    data_files.StoredFeatureLevel,
+# The metadata has only the settings that were set. Another default for one of these would delete or reinterpret the
+# existing data of a cluster.
+SETTINGS_WITH_FROZEN_DEFAULTS = re.compile(
+    r".*retention\.(ms|bytes|records|minutes)|cleanup\.policy|remote\.storage\.enable|remote\.log\..*|iceberg\.enable"
+    r"|iceberg\.namespace|queue\.(enable|expiration\.ms)|share\.auto\.offset\.reset"
 )
-
-
-def describe(annotation: Any, version: int = NEWEST_VERSION) -> str:
-    """Returns the encoding of a type as text, without the fields of RPCs that are newer than `version`."""
-    origin, arguments = get_origin(annotation), get_args(annotation)
-    if origin is Annotated:
-        return describe(arguments[0], version)
-    if origin in (Union, types.UnionType):
-        return "|".join(sorted(describe(argument, version) for argument in arguments))
-    if origin is not None:
-        return f"{origin.__name__}[{', '.join(describe(argument, version) for argument in arguments)}]"
-    if not isinstance(annotation, type):
-        return repr(annotation)
-    if issubclass(annotation, enum.Enum):
-        return f"enum{[member.value for member in annotation]}"
-    if issubclass(annotation, msgspec.Struct):
-        return _describe_struct(annotation, version)
-    if hasattr(annotation, "_fields") or dataclasses.is_dataclass(annotation):  # A named tuple has `_fields`.
-        return f"({', '.join(f'{name}: {describe(hint)}' for name, hint in get_type_hints(annotation).items())})"
-    return annotation.__name__
-
-
-def _describe_struct(struct_type: type[msgspec.Struct], version: int) -> str:
-    config, fields = struct_type.__struct_config__, versioned_fields(struct_type)
-    versions = [since.version for _, since in fields]
-    assert versions == sorted(versions), f"The newer fields of {struct_type.__name__} must be the last ones."
-    assert not any(field.required and since.version for field, since in fields), "A newer field needs a default."
-    parts = [] if config.tag is None else [f"tag {config.tag!r}"]
-    parts += [f"{field.name}: {describe(field.type, version)}" for field, since in fields if since.version <= version]
-    return f"({', '.join(parts)})" if config.array_like else f"{{{', '.join(parts)}}}"
+# These columns have each kind of field id and of conversion that a stored schema or a Parquet file can have.
+EXAMPLE_COLUMNS = pa.schema(
+    [
+        pa.field("key", pa.int8(), nullable=False),
+        ("__offset", pa.dictionary(pa.int8(), pa.string())),
+        ("nested", pa.struct({"tags": pa.list_(pa.string()), "counts": pa.map_(pa.string(), pa.uint32())})),
+        ("time", pa.timestamp("s")),
+        ("day", pa.date64()),
+        ("tensor", pa.fixed_shape_tensor(pa.float32(), [2])),
+    ]
+)
 
 
 def native_apis() -> list[Api[Any, Any]]:
     """Returns the declarations of all native RPCs, ordered by key."""
-    names = [module.name for module in pkgutil.iter_modules(rayqueue.protocol.__path__, "rayqueue.protocol.")]
-    found = {one for name in names for one in vars(importlib.import_module(name)).values() if isinstance(one, Api)}
-    return sorted(found, key=lambda api: api.key)
+    found = set()
+    for module in pkgutil.iter_modules(rayqueue.protocol.__path__, "rayqueue.protocol."):
+        found |= {value for value in vars(importlib.import_module(module.name)).values() if isinstance(value, Api)}
+    return sorted(found, key=lambda api: (api.key, api.name))
 
 
-def _tag(struct_type: type[msgspec.Struct]) -> object:
-    return struct_type.__struct_config__.tag
+def _constants(label: str, module: ModuleType, pattern: str) -> Layouts:
+    """Yields a layout for each constant of a module whose name matches a regular expression."""
+    for name, value in vars(module).items():
+        if re.fullmatch(pattern, name):
+            if isinstance(value, struct.Struct):
+                value = value.format
+            elif isinstance(value, re.Pattern):
+                value = value.pattern
+            yield f"{label}: {name.lstrip('_')}", repr(value)
 
 
-def _layouts() -> Iterator[tuple[str, str]]:
+def _tag(kind: type[msgspec.Struct]) -> object:
+    return kind.__struct_config__.tag
+
+
+def _rpcs() -> Layouts:
     for api in native_apis():
         for version in range(api.min_version, api.max_version + 1):
-            yield f"request {api.key} {api.name}, version {version}", describe(api.request, version)
-            yield f"response {api.key} {api.name}, version {version}", describe(api.response, version)
-    for request in RAY_REQUESTS:
-        yield f"request {request.__name__} through Ray", describe(request)
+            yield f"request {api.key} {api.name}, version {version}", encoding(api.request, version)
+            yield f"response {api.key} {api.name}, version {version}", encoding(api.response, version)
+    for error in vars(errors).values():
+        if isinstance(error, type) and issubclass(error, errors.RayQueueError):
+            yield f"error {describe.present_path(error)}", f"code {error.code}"
+    for raft_message in get_args(raft_messages.AnyMessage):
+        yield f"Raft message {_tag(raft_message)}", encoding(raft_message)
+    yield from _constants("frame", framing, "SIZE|(REQUEST|RESPONSE|_BODY)_HEADER|NO_CLIENT_ID")
+    yield from _constants("value in RPCs", controller, "NOT_ACTIVE|NO_FETCH")
+    yield from _constants("value in RPCs", groups, "(JOIN|LEAVE.*)_EPOCH|NO_OFFSET|(CONSUMER|CLASSIC|SHARE)_GROUP")
+    yield from _constants("value in RPCs", metrics, "BUCKETS_S")
+    yield from _constants("value in RPCs", replica, ".*_PRODUCER_BASE|(EARLIEST.*|LATEST)_TIMESTAMP|PING")
+    yield from _constants("value in RPCs", share, "NO_SEQUENCE")
+    yield from _constants("value in RPCs", transactions, "WRITER_EPOCH|NO_TRANSACTION|TRANSACTION_NUMBER_MODULUS")
+    yield "password of a console's user", Delegation("ana", "192.0.2.1", 1).password("token")
+
+
+def _metadata() -> Layouts:
     for record in get_args(metadata_records.Record):
-        yield f"metadata record {_tag(record)}", f"level {record.required_level}: {describe(record)}"
-    yield f"metadata snapshot, version {metadata_state.SNAPSHOT_VERSION}", describe(metadata_state._ImageSnapshot)
-    for name, setting in BrokerConfig.all_settings().items():
-        yield f"setting {name}", f"level {setting.level}: text"
-    for message in get_args(raft_messages.AnyMessage):
-        yield f"Raft message {_tag(message)}", describe(message)
-    for name, stored in (("journal", raft_storage._JournalOp), ("snapshot", raft_messages.RaftSnapshot)):
-        yield f"Raft {name}, version {raft_storage.FORMAT_VERSION}", describe(stored)
-    for key in (OwnerKey, BarrierKey, *get_args(group_records.Key)):
-        yield f"offsets topic key {_tag(key)!r}", describe(key)
-    for value in (ShardOwner, *filter(_is_tagged, vars(group_records).values())):
-        if isinstance(_tag(value), int):
-            yield f"offsets topic value {value.__name__}, version {_tag(value)}", describe(value)
-    for topic, module in (("share state", share_coordinator), ("transaction state", transaction_records)):
-        for stored in filter(_is_tagged, vars(module).values()):
-            if isinstance(_tag(stored), int):
-                yield f"{topic} value {stored.__name__}, version {_tag(stored)}", describe(stored)
-            else:
-                yield f"{topic} key {_tag(stored)!r}", describe(stored)
-    yield f"checkpoint, version {checkpoint.VERSION}", describe(checkpoint.Checkpoint)
-    yield f"producer snapshot, version {checkpoint.VERSION}", describe(ProducerSnapshot)
-    yield f"index entry, version {checkpoint.VERSION}", batch_header._ENTRY.format
-    yield f"batch header, version {batch_header.FORMAT_VERSION}", ipc._HEADER.format
-    for content in JSON_FILES:
-        yield f"JSON file {content.__name__}, version {data_files.FORMAT_VERSION}", describe(content)
+        yield f"metadata record {_tag(record)}", f"level {record.required_level}: {encoding(record)}"
+    yield f"metadata snapshot, version {metadata_state.SNAPSHOT_VERSION}", encoding(metadata_state._ImageSnapshot)
+    label = f"Raft files, version {raft_storage.FORMAT_VERSION}"
+    yield f"{label}: journal", encoding(raft_storage._JournalOp)
+    yield f"{label}: snapshot", encoding(raft_messages.RaftSnapshot)
+    yield f"{label}: voters", encoding(raft_messages.Membership)
+    yield from _constants(label, raft_storage, "_(FILE|MARKER)_MAGIC")
+    yield from _constants("Raft entry", raft_messages, "RECORDS|LEADER_CHANGE|MEMBERSHIP")
+    for label, config in (("broker", BrokerConfig), ("topic", TopicConfig), ("group", GroupConfig)):
+        for name, setting in config.settings().items():
+            default = f", default {setting.default!r}" if SETTINGS_WITH_FROZEN_DEFAULTS.fullmatch(name) else ""
+            yield f"{label} setting {name}", f"level {setting.level}: text{default}"
 
 
-def _is_tagged(value: object) -> bool:
-    return isinstance(value, type) and issubclass(value, msgspec.Struct) and _tag(value) is not None
+def _internal_topics() -> Layouts:
+    yield from _constants("internal topic", names, "(GROUPS|.*_STATE)_TOPIC")
+    yield "shards of some ids", repr([groups.shard_of(name, 1000) for name in ("a", "readers", "stage.größe.0")])
+    codecs = {
+        "every internal topic": RUNTIME_CODEC,
+        names.GROUPS_TOPIC: group_records._CODEC,
+        names.SHARE_STATE_TOPIC: share_coordinator._CODEC,
+        names.TRANSACTION_STATE_TOPIC: transaction_records.CODEC,
+    }
+    for topic, codec in codecs.items():
+        for key, decode_value in codec._value_decoders.items():
+            yield f"{topic}: key {_tag(key)!r}", encoding(key)
+            value_types = decode_value.__self__.type
+            for value in get_args(value_types) or [value_types]:
+                if issubclass(value, msgspec.Struct):
+                    yield f"{topic}: value of {_tag(key)!r}, version {_tag(value)}", encoding(value)
+
+
+def _example_schema() -> LogSchema:
+    return LogSchema(SchemaDefinition(serialize_schema(EXAMPLE_COLUMNS)))
+
+
+def _data_directory() -> Layouts:
+    label = f"log, version {checkpoint.VERSION}"
+    yield f"{label}: checkpoint", encoding(checkpoint.Checkpoint)
+    yield f"{label}: producer snapshot", encoding(ProducerSnapshot)
+    yield f"{label}: index entry", f"{batch_header._ENTRY.format} {encoding(batch_header.IndexEntry)}"
+    yield from _constants(label, checkpoint, "CHECKPOINT_FILE|.*_SUFFIX")
+    yield from _constants(label, segment, "(DATA|INDEX)_SUFFIX")
+    yield from _constants(label, storage_log, "(QUARANTINE|DELETED)_SUFFIX")
+
+    label = f"batch, version {batch_header.FORMAT_VERSION}"
+    yield f"{label}: header", f"{ipc._HEADER.format} {encoding(batch_header.BatchHeader)}"
+    bits = "LOG_APPEND_TIME|TRANSACTIONAL|.*_BATCH|DELETE_HORIZON|ABORT_MARKER|HAS_.*|SUBSTITUTE_CODEC"
+    yield from _constants(label, batch_header, f"{bits}|COMPRESSION_.*|NO_.*|SEQUENCE_MODULUS")
+    yield from _constants(label, ipc, "SIGNATURE|(SIGNATURE|VALUE|NODES)_AT")
+    yield from _constants(label, column_types, "CATEGORIES_KEY|_OPAQUE_PREFIX")
+    yield f"{label}: untyped columns", describe.columns(UNTYPED_SCHEMA.stored())
+    yield f"{label}: typed columns", describe.columns(_example_schema().stored(batch_header.LAYOUT_ATTRIBUTES))
+
+    json_files = {
+        "identity.json of a broker": BrokerIdentity,
+        "identity.json of a coordinator": CoordinatorIdentity,
+        "coordinators.json of a broker": KnownCoordinators,
+        "coordinators.json of a coordinator": CoordinatorAddresses,
+        "shutdown file": ShutdownState,
+        "feature-level.json": data_files.StoredFeatureLevel,
+    }
+    for name, content in json_files.items():
+        yield f"{name}, version {data_files.FORMAT_VERSION}", encoding(content)
+    yield from _constants("data directory", data_files, ".*_FILE")
+    yield from _constants("local Ray", local_ray, "HEAD_FILE")
+
+
+def _object_store() -> Layouts:
+    label = f"object store, version {manifests.VERSION}"
+    topic = manifests.RemoteTopic(SimpleNamespace(uri="store"), "topic")
+    journals = [value for value in vars(topic).values() if isinstance(value, manifests.Journal)]
+    for journal in (*journals, topic.manifests(7)):
+        yield f"{label}: {journal._key(1)}", encoding(journal._kind)
+    yield f"{label}: key of a data file", topic.data_key(7, manifests.data_file_name(100, 2, 255))
+    yield f"{label}: key of an Iceberg table", topic.table_key("0123456789abcdef")
+    yield from _constants(label, manifests, "STORE_MARKER|.*_NAME|.*_DIRECTORY")
+    yield f"{label}: Parquet index", f"{parquet_files._INDEX_KEY!r}: {encoding(list[parquet_files.RowGroup])}"
+    yield f"{label}: untyped Parquet columns", describe.columns(file_layout(UNTYPED_SCHEMA).schema)
+    yield f"{label}: typed Parquet columns", describe.columns(file_layout(_example_schema(), has_raw_times=True).schema)
+    yield from _constants("Iceberg", iceberg_catalog, "CATALOG_NAME")
+    yield from _constants("Iceberg", iceberg_table, ".*_PROPERTY")
+    yield "Iceberg: format version", iceberg_table._TABLE_PROPERTIES["format-version"]
+
+
+def _progress() -> Layouts:
+    """Yields what stages, streams, writes and training loops store to continue after a restart."""
+    yield from describe.lenient_json("stage progress", StageProgress)
+    yield "transactional id of a stage's worker", StageSpec(print, "source", "target", "group").transactional_id(3)
+    yield "offset metadata of a stream", str(StartedDataset("0123456789abcdef", 2, 300))
+    position = rayqueue.ConsumerGroupMetadata("group", positions=[rayqueue.TopicPartition("topic", 3, 100)])
+    yield "transactional id of a stream", TransactionPlan.for_stream(position).transactional_id
+    yield "producer id of a write's task", hex(task_producer_id(write_id=5, task=3))
+    yield "rows in a stripe of a write", str(STRIPE_ROWS)
+    for version in (1, 2):
+        offsets = TopicRange("topic", {0: [(1, 2), (5, 8)]}, "ab", version)
+        yield f"saved range with schema version {version}", f"{json.dumps(offsets.to_dict())}, digest {offsets.digest}"
+    plan = SimpleNamespace(remaining_after=lambda step: [(0, 6, 8)])
+    yield "state of a training iterator", json.dumps(TrainIterator(offsets, lambda *_: plan, None).state_dict())
+
+
+def _queues_and_tasks() -> Layouts:
+    yield from _constants("header", share, "DEAD_LETTER_.*")
+    yield "name of a dead-letter queue", names.dead_letter_queue_name("jobs")
+    yield from describe.lenient_json("Serve task", serve_messages.TaskMessage)
+    arguments = serve_messages.ArgumentFormat("json").encode([1], {"b": 2})
+    task = serve_messages.TaskMessage(str(serve_messages.TaskId(7, 255)), "add", *arguments)
+    failure = json.loads(serve_messages.failure_item(task, "It has failed."))
+    for name, value in failure.items():
+        yield f"failed Serve task: {name}", json.dumps(value)
+    yield "unprocessable Serve task", serve_messages.failure_item(b"?", "It is not a task.").decode()
+    yield "Serve status columns", describe.columns(result_store.STATUS_SCHEMA)
+    yield "Serve status values", encoding(result_store.TaskStatus)
+
+
+def _methods(actor: type) -> dict[str, Any]:
+    return dict(inspect.getmembers(actor, inspect.isfunction))
+
+
+def _cluster_on_ray() -> Layouts:
+    yield from _constants("names of actors", named_actors, "NAMESPACE")
+    yield "name of a coordinator", options.coordinator_name("cluster", 1)
+    yield "name of a broker", options.broker_name("cluster", 1)
+    yield "name of a replica actor", options.replica_name("cluster", 1, 2)
+    yield "name of a group coordinator", options.group_coordinator_name("cluster", 1)
+    yield "name of a console", options.console_name("cluster", 1)
+
+    annotations: list[Any] = [LiveConfig]  # A running actor has it in place of a `BrokerConfig`.
+    for actor in ray_actors._RayActor.__subclasses__():
+        for name, method in _methods(actor).items():
+            if name == "__init__" or not name.startswith("_"):
+                yield f"method {describe.present_path(actor)}.{name}", describe.signature(method)
+                annotations += get_type_hints(method).values()
+    yield from describe.portable_classes(annotations)
+    yield f"class {describe.present_path(portable.Portable)}", "importable"
+    yield f"function {describe.present_path(portable.rebuild)}", describe.signature(portable.rebuild)
+    # An older coordinator would ignore a new field of these requests. A new method must carry it instead.
+    for request in (RemoveBroker, StartSettings):
+        fields = [field.name for field in dataclasses.fields(request)]
+        yield f"all fields of {describe.stable_path(request)}", ", ".join(fields)
+
+
+def _stages_on_ray() -> Layouts:
+    yield from _constants("names of stages", stage_api, "NAMESPACE")
+    for kind in (StageSpec, StageStatus, WorkerReport):
+        yield from describe.plain_pickle(kind)
+    # Ray pickles a subclass of an actor's class, which refers to every method by name, even to the private ones. It
+    # loads that pickle to restart the actor, and in each process that looks the actor up.
+    for actor in (StageSupervisor, StageWorkerActor):
+        for name, method in _methods(actor).items():
+            is_called = name == "__init__" or not name.startswith("_")
+            text = describe.signature(method) if is_called else "importable"
+            yield f"method {describe.present_path(actor)}.{name}", text
+
+
+def _pickled_clients() -> Layouts:
+    """Yields the layouts of the public objects that an item of a queue or the arguments of a stage can contain."""
+    unopened = rayqueue.aio.Queue(name="jobs", bootstrap_servers="192.0.2.1:9092")
+    blocking = object.__new__(rayqueue.Queue)
+    blocking._handle = unopened._handle
+    for instance in (unopened, blocking.dead_letters, unopened._handle):
+        yield from describe.pickled_attributes(instance)
+    for kind in (rayqueue.Queue, rayqueue.Producer, rayqueue.AdminClient, rayqueue.aio.AdminClient, stage_api.Stage):
+        yield f"class {describe.present_path(kind)}", "importable"
+    yield f"function {describe.present_path(message._restore)}", describe.signature(message._restore)
+    constructor, arguments = TopicRange("topic", {0: [(1, 2)]}, "ab", 2).__reduce__()
+    yield f"pickle {describe.present_path(constructor)}", repr(arguments)
+    # The reference of an earlier release has documented the former paths of these classes.
+    for kind in (QuorumRecovery, ResolvedSchema, Task, result_store.TaskStatus):
+        yield f"class {describe.stable_path(kind)}", "importable"
 
 
 def current_layouts() -> dict[str, str]:
     """Returns the layouts of the code, by name."""
-    return dict(sorted(_layouts()))
-
-
-def read_snapshot() -> dict[str, Any]:
-    """Returns the accepted `layouts`, the names of the `published` ones, and the highest `published_level`."""
-    return json.loads(SNAPSHOT.read_text())
-
-
-def broken_promises(snapshot: dict[str, Any], layouts: dict[str, str]) -> list[str]:
-    """Returns the names of the layouts that a published release could not read although their version says it can."""
-    broken = []
-    for name, layout in layouts.items():
-        level = re.match(r"level (\d+):", layout)
-        if name in snapshot["published"]:
-            if layout != snapshot["layouts"][name]:
-                broken.append(name)
-        elif level and int(level[1]) <= snapshot["published_level"]:
-            broken.append(name)
-    return broken
+    sources = (
+        _rpcs,
+        _metadata,
+        _internal_topics,
+        _data_directory,
+        _object_store,
+        _progress,
+        _queues_and_tasks,
+        _cluster_on_ray,
+        _stages_on_ray,
+        _pickled_clients,
+    )
+    layouts: dict[str, str] = {}
+    for source in sources:
+        for name, layout in source():
+            assert name not in layouts, f"Two layouts have the name {name!r}."
+            layouts[name] = layout
+    return dict(sorted(layouts.items()))

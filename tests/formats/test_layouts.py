@@ -1,22 +1,56 @@
-"""No RPC and no stored format changes without a new version."""
+"""The code keeps every layout that a release has published. `test_rules.py` shows that these checks can fail."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+import json
+from typing import Any
 
 import msgspec
+import pytest
 
-from rayqueue.protocol.versions import ApiMessage, Since
-from tests.formats.layouts import broken_promises, current_layouts, describe, native_apis, read_snapshot
+import rayqueue
+from rayqueue._internal import stable_names
+from tests.formats import rules
+from tests.formats.layouts import current_layouts, native_apis
 
 
-def test_layouts_match_the_snapshot():
-    snapshot, layouts = read_snapshot(), current_layouts()
-    assert broken_promises(snapshot, layouts) == []
-    assert layouts == snapshot["layouts"], (
-        "A message or a stored format has changed. Run 'python -m tests.formats'. If a release has published the "
-        "layout, first give the change a new version as docs/development/protocol.md describes."
+@pytest.fixture(scope="module")
+def layouts() -> dict[str, str]:
+    return current_layouts()
+
+
+@pytest.fixture(scope="module")
+def releases() -> list[rules.PublishedRelease]:
+    return rules.read_releases()
+
+
+def test_published_layouts_are_kept(releases, layouts):
+    assert [str(violation) for violation in rules.violations(releases, layouts)] == []
+
+
+def test_new_layouts_are_listed_for_review(releases, layouts):
+    listed = json.loads((rules.DIRECTORY / "unpublished.json").read_text())
+    assert rules.unpublished(releases, layouts) == listed, "Run 'python -m tests.formats', and review the difference."
+
+
+def test_released_version_has_published_all_layouts(releases, layouts):
+    assert rules.layouts_to_publish(rayqueue.__version__, releases, layouts) == [], (
+        "Run 'python -m tests.formats --publish' for a release. Between releases, the version must end with '.dev0'."
     )
+
+
+def test_published_names_can_be_imported(releases):
+    assert rules.broken_paths(rules.published_paths(releases)) == []
+
+
+def test_every_stable_name_is_published(releases):
+    """Otherwise no test would notice the removal of its entry."""
+    moved = {f"{module}:{name}" for module, _, names in stable_names._MOVED for name in names}
+    assert moved - rules.published_paths(releases) == set()
+
+
+def test_no_further_api_key_is_shared():
+    assert rules.shared_keys(native_apis()) == rules.SHARED_KEYS
 
 
 def struct_types(info: Any) -> set[type]:
@@ -37,27 +71,3 @@ def test_every_struct_of_an_rpc_rejects_unknown_fields():
         one for one in found if not (one.__struct_config__.array_like and one.__struct_config__.forbid_unknown_fields)
     ]
     assert lenient == []
-
-
-class Original(ApiMessage):
-    name: str
-
-
-class WithUnversionedField(Original):
-    priority: int = 0
-
-
-class WithVersionedField(Original):
-    priority: Annotated[int, Since(2)] = 0
-
-
-def test_only_a_field_with_a_new_version_keeps_a_published_layout():
-    snapshot = {"layouts": {"request": describe(list[Original], 1)}, "published": ["request"], "published_level": 1}
-    assert broken_promises(snapshot, {"request": describe(list[WithUnversionedField], 1)}) == ["request"]
-    assert broken_promises(snapshot, {"request": describe(list[WithVersionedField], 1)}) == []
-    assert describe(WithVersionedField, 2) == describe(WithUnversionedField, 2)
-
-
-def test_new_record_needs_a_level_that_is_not_published():
-    snapshot = {"layouts": {}, "published": [], "published_level": 1}
-    assert broken_promises(snapshot, {"old": "level 1: ()", "new": "level 2: ()"}) == ["old"]

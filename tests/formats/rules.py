@@ -1,0 +1,161 @@
+"""The layouts that releases have published, and the rules that the layouts of the code must follow.
+
+`published/<version>.json` has all layouts of one release, and never changes. `unpublished.json` has the layouts that
+the code has added since, so that a review shows each of them.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import json
+import pkgutil
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from rayqueue.protocol.api import Api
+from tests.formats.describe import FIELD, OPTIONAL, stable_path
+
+DIRECTORY = Path(__file__).parent
+# The SHA-256 of the file of each release. Add a line at a release, and never change one.
+DIGESTS = {
+    "0.2.0": "0ad29c635b0a8049dce648912b039dc9ec1e38c95633334a80a07f99f94d528a",
+}
+# No process serves both of these RPCs, and release 0.2.0 has published their key.
+SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
+
+# The path of a class or a function, as `pkgutil.resolve_name` accepts it.
+_PATH = re.compile(r"\b(?:rayqueue|tests)[\w.]*:[\w.]+")
+
+
+class PublishedRelease(msgspec.Struct):
+    """The content of a file in `published/`. It has the release's highest feature level and RPC version."""
+
+    version: str
+    feature_level: int
+    rpc_version: int
+    layouts: dict[str, str]
+
+
+class Rule(enum.Enum):
+    """The ways to break compatibility. Each value is the advice for the developer."""
+
+    CHANGED = "is published and has changed. Restore it, and give the change a new version"
+    REMOVED = "is published and was removed, renamed or moved. Restore it, or add a moved class to stable_names.py"
+    OLD_LEVEL = "is new, so it needs a feature level that is not published"
+    OLD_RPC_VERSION = "is new, so its min_version must be one that is not published"
+    NO_DEFAULT = "is new, so it needs a default. In a plain pickle, that default must be a class attribute"
+    UNKNOWN_CLASS = "has a class that the published releases cannot unpickle. Use built-in types"
+
+
+class Violation(NamedTuple):
+    layout: str
+    rule: Rule
+
+    def __str__(self) -> str:
+        return f"The layout {self.layout!r} {self.rule.value}."
+
+
+class AlteredRelease(Exception):
+    """The files in `published/` are not those that were published."""
+
+
+def read_releases(directory: Path = DIRECTORY, digests: Mapping[str, str] = DIGESTS) -> list[PublishedRelease]:
+    """Returns the published releases, or raises `AlteredRelease` if the files differ from `digests`."""
+    contents = {path.stem: path.read_bytes() for path in directory.glob("published/*.json")}
+    for version in sorted({*contents, *digests}):
+        if version not in contents or digest(contents[version]) != digests.get(version):
+            raise AlteredRelease(
+                f"published/{version}.json does not match DIGESTS in tests/formats/rules.py. Restore it from git. "
+                "If you have just published it, add the line that the command has printed."
+            )
+    return [msgspec.json.decode(content, type=PublishedRelease) for content in contents.values()]
+
+
+def digest(content: bytes) -> str:
+    """Returns the value in `DIGESTS` for the content of a file."""
+    return hashlib.sha256(content).hexdigest()
+
+
+def to_json(value: object) -> bytes:
+    """Returns the content of a file with one layout on each line."""
+    return json.dumps(msgspec.to_builtins(value), indent=2).encode() + b"\n"
+
+
+def unpublished(releases: Sequence[PublishedRelease], layouts: Mapping[str, str]) -> dict[str, str]:
+    """Returns the layouts whose names no release has."""
+    return {name: text for name, text in layouts.items() if not any(name in release.layouts for release in releases)}
+
+
+def violations(releases: Sequence[PublishedRelease], layouts: Mapping[str, str]) -> list[Violation]:
+    """Returns the layouts that break a promise of a release."""
+    found = []
+    added = unpublished(releases, layouts)
+    for release in releases:
+        for name, text in release.layouts.items():
+            if name not in layouts:
+                found.append(Violation(name, Rule.REMOVED))
+            elif layouts[name] != text:
+                found.append(Violation(name, Rule.CHANGED))
+        for name, text in added.items():
+            if rule := _rule_broken_by_addition(release, name, text):
+                found.append(Violation(name, rule))
+    return list(dict.fromkeys(found))
+
+
+def _rule_broken_by_addition(release: PublishedRelease, name: str, text: str) -> Rule | None:
+    level = re.match(r"level (\d+):", text)
+    if level and int(level[1]) <= release.feature_level:
+        return Rule.OLD_LEVEL
+    version = re.fullmatch(r"request \d+ \w+, version (\d+)", name)
+    if version and int(version[1]) <= release.rpc_version:
+        return Rule.OLD_RPC_VERSION
+    owner, is_field, _ = name.partition(FIELD)
+    if is_field and owner in release.layouts:
+        if not text.startswith(OPTIONAL):
+            return Rule.NO_DEFAULT
+        if owner.startswith("pickle ") and not set(_PATH.findall(text)) <= published_paths([release]):
+            return Rule.UNKNOWN_CLASS
+    return None
+
+
+def layouts_to_publish(version: str, releases: Sequence[PublishedRelease], layouts: Mapping[str, str]) -> list[str]:
+    """Returns the names of the layouts that must be published before the code can have this version."""
+    return list(unpublished(releases, layouts)) if is_final(version) else []
+
+
+def is_final(version: str) -> bool:
+    """Returns whether a version is that of a release, and not of a development build or a pre-release (PEP 440)."""
+    return re.fullmatch(r"\d+(\.\d+)*(\.post\d+)?(\+.+)?", version) is not None
+
+
+def published_paths(releases: Sequence[PublishedRelease]) -> set[str]:
+    """Returns the paths of the classes and functions that the pickles or the reference of any release can name."""
+    return {path for release in releases for name in release.layouts for path in _PATH.findall(name)}
+
+
+def broken_paths(paths: Iterable[str]) -> list[str]:
+    """Returns the paths that cannot be imported, or that lead to a class with another stable name."""
+    broken = []
+    for path in sorted(paths):
+        try:
+            value = pkgutil.resolve_name(path)
+        except (ImportError, AttributeError):
+            broken.append(path)
+        else:
+            if isinstance(value, type) and stable_path(value) != path:
+                broken.append(path)
+    return broken
+
+
+def shared_keys(apis: Iterable[Api[Any, Any]]) -> dict[int, list[str]]:
+    """Returns the sorted names of the RPCs for each key that has more than one."""
+    names = defaultdict(list)
+    for api in apis:
+        names[api.key].append(api.name)
+    return {key: sorted(found) for key, found in names.items() if len(found) > 1}
