@@ -1,0 +1,258 @@
+"""Opens the sample that release 0.2.0 wrote. A failure means that an existing cluster could not be upgraded.
+
+`write_sample_0_2.py` shows the content. The tests share one cluster, so each of them changes only its own part.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import json
+import pickle
+import shutil
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import obstore.store
+import pyarrow as pa
+import pytest
+
+import rayqueue
+import rayqueue.aio
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.data.stream import RangeConsumer, Trigger
+from rayqueue.errors import StorageError, TopicAuthorizationFailed
+from rayqueue.format.tiered.store import open_store
+from rayqueue.serve.messages import ArgumentFormat, TaskId, decode_message
+from rayqueue.serve.result_store import ResultStore, TaskStatus
+from rayqueue.server.controller.drains import RemoveBroker
+from rayqueue.server.controller.settings import StartSettings
+from rayqueue.stage.worker import StageWorker
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.support import TIMEOUT, Env
+
+SAMPLE = Path(__file__).with_name("data-0.2")
+TIMESTAMP = 4_102_444_800_000
+HEADERS = [("h", b"1")]
+RECORDS = {
+    "plain": [(0, b"k", b"first", HEADERS), (1, None, None, [])],
+    "rides": [
+        (0, None, {"distance": 1, "start": {"town": "Oslo"}, "extra": None}, []),
+        (1, b"k", {"distance": 1000, "start": None, "extra": '{"a":1}'}, HEADERS),
+        (2, b"k", None, []),
+        (3, None, {"distance": 3, "start": None, "extra": None}, []),
+    ],
+    "users": [(1, 2, {"id": 2, "age": 40}, []), (2, 1, {"id": 1, "age": 31}, [])],
+    "history": [
+        (0, b"k", {"sensor": 0, "name": None}, HEADERS),
+        (1, None, {"sensor": 1, "name": "one"}, []),
+        (2, None, {"sensor": 2, "name": "two"}, []),
+        (3, None, {"sensor": 3, "name": "three"}, []),
+    ],
+}
+
+
+def open_sample(directory: Path, *omitted: str) -> Iterator[Env]:
+    """Starts a cluster on a copy of the sample. The bucket in its metadata is redirected to the copy of the store."""
+    shutil.copytree(SAMPLE, directory, ignore=shutil.ignore_patterns(*omitted))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(obstore.store, "from_url", lambda *_, **__: obstore.store.LocalStore(directory / "store"))
+        with InProcessCluster(directory / "cluster") as cluster, closing(Env(cluster)) as env:
+            yield env
+    open_store.cache_clear()
+
+
+def contents(messages: list[rayqueue.Message]) -> list[tuple[Any, ...]]:
+    return [(message.offset, message.key, message.value, message.headers) for message in messages]
+
+
+def values(env: Env, topic: str, **settings: Any) -> list[Any]:
+    return [message.value for message in env.read(topic, **settings)]
+
+
+def committed_offsets(env: Env, group: str) -> list[tuple[str, int]]:
+    return [(offset.topic, offset.committed) for offset in env.admin.describe_group(group).offsets]
+
+
+def load(name: str) -> Any:
+    return pickle.loads((SAMPLE / "pickles" / f"{name}.pickle").read_bytes())
+
+
+class TestCluster:
+    @pytest.fixture(scope="class")
+    @classmethod
+    def env(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
+        yield from open_sample(tmp_path_factory.mktemp("formats") / "sample")
+
+    @pytest.mark.parametrize("topic", RECORDS)
+    def test_topic_has_its_records_and_accepts_more(self, env, topic):
+        for mapped in (True, False):
+            messages = env.read(topic, mapped_reads=mapped)
+            assert contents(messages) == RECORDS[topic]
+            assert {message.timestamp for message in messages} == {TIMESTAMP}
+        assert not env.partition(topic).suspect
+        value = {"plain": b"new", "rides": {"km": 5}, "users": {"id": 3}, "history": {"id": 4}}[topic]
+        assert env.default_producer.produce(topic, value).result(TIMEOUT).offset == messages[-1].offset + 1
+
+    def test_typed_topic_has_its_first_schema_and_its_rescued_value(self, env):
+        assert env.admin.describe_schema_history("rides")[0].schema.names == ["km", "note", "start"]
+        assert env.read("rides")[3].rescued_value == b'{"distance": 3, "tip": 1}'
+
+    def test_tiered_topic_continues_its_uploads(self, env):
+        assert [int(path.stem) for path in env.cluster.segment_files(0, "history")][:1] == [2]
+        env.admin.alter_topic_config("history", {"remote.upload.interval.ms": 100})
+        store = env.cluster.data_dir.with_name("store")
+        (manifests,) = store.glob("history-*/manifests/0")
+        last_in_sample = max(SAMPLE.glob("store/history-*/manifests/0/*.json")).name
+        wait_until(lambda: max(manifests.glob("*.json")).name > last_in_sample, TIMEOUT, "the next manifest")
+        assert contents(env.read("history"))[:4] == RECORDS["history"]
+
+    @pytest.mark.parametrize("group", ["readers", "classic"])
+    def test_group_continues_at_its_offset(self, env, group):
+        assert env.read("plain", group_id=group)[0].offset == 1
+
+    def test_open_transaction_blocks_readers_until_it_is_aborted(self, env):
+        everything = [b"committed", b"aborted", b"open", b"later"]
+        assert values(env, "payments", isolation_level="read_uncommitted") == everything
+        assert values(env, "payments", isolation_level="read_committed") == [b"committed"]
+        transaction = env.admin.describe_transaction("payer")
+        assert (transaction.partitions, transaction.groups) == ([rayqueue.TopicPartition("payments", 0)], ["payers"])
+        env.admin.abort_transaction("payer")
+        wait_until(lambda: len(values(env, "payments", isolation_level="read_committed")) > 1, TIMEOUT, "the marker")
+        assert values(env, "payments", isolation_level="read_committed") == [b"committed", b"later"]
+        assert env.read("plain", group_id="payers")[0].offset == 0
+
+    def test_queue_delivers_only_its_unfinished_items(self, env):
+        queue = rayqueue.Queue(name="jobs", bootstrap_servers=env.servers)
+        received = {}
+        for _ in range(3):
+            with queue.receive(timeout=TIMEOUT) as task:
+                received[task.offset] = task.value, task.delivery_count
+        assert (received[0], received[3]) == (("locked", 2), ("released", 2))
+        assert (queue.maxsize, queue.qsize(), queue.in_flight()) == (10, 0, 0)
+
+        handles, _ = received[4]
+        assert (type(handles["queue"]), type(handles["aio"])) == (rayqueue.Queue, rayqueue.aio.Queue)
+        for handle in handles.values():  # The handles have the address of the cluster that wrote the sample.
+            handle._handle.settings["bootstrap_servers"] = env.servers
+        handles["queue"].put("through the old handle")
+        assert queue.get(timeout=TIMEOUT) == "through the old handle"
+        asyncio.run(handles["aio"].put("reply"))  # It had not been opened, so it creates its queue now.
+        replies = env.admin.describe_queue("replies")
+        assert (replies.max_size, replies.waiting) == (7, 1)
+
+    def test_dead_letter_has_its_source_and_its_error(self, env):
+        (letter,) = env.admin.list_dead_letters("jobs")
+        assert (letter.source_topic, letter.source_offset, letter.delivery_count) == ("jobs", 2, 1)
+        assert (pickle.loads(letter.value), letter.error) == ("rejected", "It is invalid.")
+
+    def test_stage_resumes_from_its_pickle_without_repeating_a_record(self, env):
+        stage = env.admin.describe_stage("copier")
+        assert (stage.source, stage.target, stage.records_in, stage.records_out) == ("numbers", "copies", 4, 4)
+        spec = dataclasses.replace(load("stage-spec"), connection={"bootstrap_servers": env.servers})
+        worker = StageWorker(spec, 0, lambda *_: 0)
+        with ThreadPoolExecutor(1) as executor:
+            running = executor.submit(worker.run)
+            try:
+                wait_until(lambda: running.done() or committed_offsets(env, "copier") == [("numbers", 6)], TIMEOUT)
+            finally:
+                worker.stop()
+            running.result()
+        wait_until(lambda: len(values(env, "copies")) >= 6, TIMEOUT, "the marker")
+        assert values(env, "copies") == [{"n": number} for number in range(6)]
+        assert env.admin.describe_stage("copier").records_in == 6
+
+    def test_stream_repeats_the_dataset_that_it_had_started(self, env):
+        started = rayqueue.TopicRange.load(SAMPLE / "started-range.json")
+        assert started.intervals == {0: ((2, 4),)}
+        # This is the part of `stream_topic` that needs no Ray. A new dataset would have all four remaining records.
+        settings = {"group_id": "streamer", "bootstrap_servers": env.servers}
+        with RangeConsumer("numbers", Trigger(available_now=True), 100, "error", settings) as stream:
+            assert stream.next_range() == started
+
+    def test_serve_tasks_have_their_arguments_and_results(self, env):
+        store = ResultStore("tasks", None, env.admin, {"bootstrap_servers": env.servers})
+        state, result = store.state_with_result(TaskId.parse((SAMPLE / "finished-task.txt").read_text()))
+        assert (state.status, result) == (TaskStatus.SUCCESS, b"42")
+        queue = rayqueue.Queue(name="tasks", format="bytes", bootstrap_servers=env.servers)
+        task = decode_message(queue.get(timeout=TIMEOUT))
+        assert (task.name, ArgumentFormat("pickle").decode(task)) == ("add", ([1], {"b": 2}))
+        assert store.state(task.task_id).status is TaskStatus.PENDING
+
+    def test_user_logs_in_and_has_the_same_permissions_and_quota(self, env):
+        login = {"sasl_username": "ana", "sasl_password": "the password of ana"}
+        assert values(env, "plain", **login)[0] == b"first"
+        with pytest.raises(TopicAuthorizationFailed):
+            env.read("rides", **login)
+        assert [(quota.user, quota.consumer_byte_rate) for quota in env.admin.list_quotas()] == [("ana", 50_000_000)]
+
+    def test_registry_has_its_schemas(self, env):
+        assert_has_subject(env)
+
+
+def assert_has_subject(env: Env) -> None:
+    versions = env.admin.describe_subject("history-value").versions
+    assert [(version.version, version.schema_id) for version in versions] == [(1, 1), (2, 2)]
+    assert [field["name"] for field in json.loads(env.admin.get_schema(2).text)["fields"]] == ["id", "name"]
+
+
+def test_new_cluster_restores_the_tiered_topic_from_the_store(tmp_path):
+    shutil.copytree(SAMPLE / "store", tmp_path / "store")
+    config = {"offsets.topic.num.partitions": 1}
+    with InProcessCluster(tmp_path / "cluster", config=config) as cluster, closing(Env(cluster)) as env:
+        env.admin.restore_topic("history", tmp_path / "store")
+        assert contents(env.read("history")) == RECORDS["history"][:3]
+        assert committed_offsets(env, "historians") == [("history", 1)]
+        assert_has_subject(env)
+
+
+@pytest.fixture
+def env_without_indexes(tmp_path: Path) -> Iterator[Env]:
+    yield from open_sample(tmp_path / "sample", "*.index")
+
+
+def test_indexes_are_rebuilt_from_the_segments(env_without_indexes):
+    for topic, expected in RECORDS.items():
+        assert contents(env_without_indexes.read(topic)) == expected
+
+
+def test_every_segment_is_a_plain_arrow_stream():
+    paths = SAMPLE.glob("cluster/0/partitions/rides-*/*.arrow")
+    tables = [pa.ipc.open_stream(path.read_bytes()).read_all() for path in paths]
+    for table in tables:
+        table.validate(full=True)
+    assert sum(map(len, tables)) == len(RECORDS["rides"])
+
+
+def test_descriptions_from_ray_can_be_loaded():
+    """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
+    overview = load("overview")
+    assert overview.options.config.remote_storage_uri == "s3://sample"
+    assert overview.options.settings.config().offsets_topic_num_partitions == 1
+    members = overview.brokers[0], overview.replica_actors[0], overview.coordinators[0]
+    assert [type(member).__name__ for member in members] == ["BrokerRecord", "ReplicaActorRecord", "CoordinatorRecord"]
+    assert overview.quorum.membership.voters[0].coordinator_id == 0
+    assert (overview.controller.feature_level, overview.placement.problems) == (1, [])
+    (rides,) = [topic for topic in overview.metadata.topics if topic.name == "rides"]
+    changes = {type(change).__name__ for change in rides.schema.updates[0].changes}
+    assert changes >= {"AddField", "DropField", "RenameField", "WidenField"}
+    assert rides.partitions[0].leader == 0
+
+    report = load("report")
+    assert (report.role, report.state, report.release.version) == ("broker", "running", "0.2.0")
+    status = load("stage-status").to_dict()
+    assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
+
+
+def test_arguments_from_ray_can_be_loaded():
+    options = load("broker-options")
+    assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))
+    assert isinstance(options.config, BrokerConfig)
+    assert options.config.log_retention_check_interval_ms == 100
+    (node,) = load("nodes")
+    assert (node.address, node.labels, type(node.error)) == ("192.0.2.1", {"zone": "a"}, StorageError)
+    assert load("requests") == [StartSettings.parse({"retention.ms": 5})[0], RemoveBroker(3)]
+    assert contents([load("message")]) == RECORDS["plain"][:1]
