@@ -1,11 +1,14 @@
 """The RPC that returns the metrics of one process, and the counters that it reports.
 
 A process counts in these structs directly. Every counter starts at zero with each incarnation.
+
+The fields of these structs are frozen. A new metric goes into `ProcessMetrics.named`, which needs no new version.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
+from typing import Annotated
 
 import msgspec
 
@@ -15,7 +18,7 @@ from rayqueue.protocol.health import ProcessHealth
 from rayqueue.protocol.replica import LogDescription
 from rayqueue.protocol.share import ShareGroupState
 from rayqueue.protocol.transactions import DescribeTransactionResponse
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, Since
 
 # The inclusive upper bounds of the buckets of every histogram, in seconds.
 BUCKETS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -106,6 +109,8 @@ class ProcessMetrics(ApiMessage):
         shards: For a group coordinator, the groups of each shard that it has loaded.
         share_shards: For a group coordinator, the progress of the share groups in each loaded shard of the share state.
         transaction_shards: For a group coordinator, the unfinished transactions of each shard that it has loaded.
+        named: Further metrics by name. Each maps the values of its labels to a figure. A receiver ignores the names
+            that it does not know, and must expect a process of another release to lack any name.
     """
 
     health: ProcessHealth
@@ -121,6 +126,7 @@ class ProcessMetrics(ApiMessage):
     transaction_shards: dict[int, list[DescribeTransactionResponse]] = {}
     audit_events: dict[str, int] = {}
     throttled_s: dict[str, float] = {}
+    named: Annotated[dict[str, dict[tuple[str, ...], float | Histogram]], Since(2, ignorable=True)] = {}
 
 
 METRICS = Api(10_500, "Metrics", Empty, ProcessMetrics, members_only=True)

@@ -20,9 +20,10 @@ import msgspec
 
 from rayqueue.errors import UnsupportedVersion
 
-# The range that this release supports. Release 0.1 used version 0, and its messages are not compatible.
+# The range that this release supports. Release 0.2 has only version 1. Release 0.1 used version 0, and its messages
+# are not compatible.
 OLDEST_VERSION = 1
-NEWEST_VERSION = 1
+NEWEST_VERSION = 2
 
 
 class ApiMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
