@@ -158,7 +158,8 @@ coverage: $(DEV)
 	$(BIN)/coverage report --data-file build/coverage
 
 # RAYQUEUE_SOAK multiplies the number of examples in randomized tests. The scheduled workflow runs the parts in parallel.
-soak: soak-tests overload simulate fuzz
+# With ARGS, which are options of pytest, only the first part runs.
+soak: soak-tests $(if $(ARGS),,overload simulate fuzz)
 soak soak-tests: export RAYQUEUE_SOAK ?= 20
 
 # Runs every test that belongs to no suite with its own target.

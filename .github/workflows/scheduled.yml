@@ -49,6 +49,8 @@ jobs:
         with: { go-version: stable, cache: false }
       - if: matrix.make == 'compat'
         uses: mamba-org/setup-micromamba@v2
+      - if: matrix.make == 'soak-tests' # One test of train_iterator needs PyTorch, which is too large for an extra.
+        run: make install && .venv/bin/python -m pip install --no-cache-dir torch
       - if: matrix.soak
         run: echo RAYQUEUE_SOAK=${{ matrix.soak }} >> "$GITHUB_ENV"
       - run: ${{ matrix.root && 'sudo --preserve-env env "PATH=$PATH"' || '' }} make ${{ matrix.make }}

@@ -22,6 +22,7 @@ from typing import Any
 
 # Each entry contains the module of the stable names, the present module, and the names of the classes.
 _MOVED = [
+    ("rayqueue.client.serve.backlog", "rayqueue.serve.backlog", ["BacklogMonitor"]),
     ("rayqueue.client.serve.result_store", "rayqueue.serve.result_store", ["TaskStatus"]),
     ("rayqueue.client.share.async_queue", "rayqueue.async_queue", ["Queue"]),
     ("rayqueue.client.share.queue_handle", "rayqueue.client.queue.handle", ["QueueHandle", "Task"]),

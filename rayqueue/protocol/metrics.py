@@ -2,7 +2,8 @@
 
 A process counts in these structs directly. Every counter starts at zero with each incarnation.
 
-The fields of these structs are frozen. A new metric goes into `ProcessMetrics.named`, which needs no new version.
+The fields of these structs are frozen. A new metric goes into `ProcessMetrics.named`, which needs no new version. Its
+family in `console/prometheus.py` reads it from there.
 """
 
 from __future__ import annotations

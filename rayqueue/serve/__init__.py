@@ -3,7 +3,334 @@
 This package needs Ray Serve. To install it, run `pip install '.[serve]'` in a clone of rayqueue's repository.
 """
 
-from rayqueue.serve.adapter import BacklogAutoscalingPolicy, QueueAdapter, QueueAdapterConfig
-from rayqueue.serve.result_store import TaskStatus
+from __future__ import annotations
 
+import asyncio
+import math
+import pkgutil
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from numbers import Real
+from typing import Any, Literal, TypeVar
+
+import msgspec
+from ray.serve.config import AutoscalingContext
+from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
+
+from rayqueue.admin import AdminClient
+from rayqueue.client.queue.item_formats import item_format
+from rayqueue.config.clients import AdminConfig
+from rayqueue.config.group import MAX_DELIVERY_COUNT
+from rayqueue.config.names import check_topic_name
+from rayqueue.errors import ConfigError, RayQueueError, SerializationError
+from rayqueue.queue import Queue
+from rayqueue.serve.messages import ArgumentFormat, TaskId, TaskMessage
+from rayqueue.serve.result_store import ResultStore, TaskState, TaskStatus
+from rayqueue.serve.worker import TaskQueues, Worker
+
+# Serve stores pickles that name these classes, so they must stay in this module.
 __all__ = ["BacklogAutoscalingPolicy", "QueueAdapter", "QueueAdapterConfig", "TaskStatus"]
+
+T = TypeVar("T")
+
+# The number of `_async` calls of one adapter that run at a time. Further calls wait.
+MAX_ASYNC_CALLS = 32
+
+
+@dataclass(frozen=True, kw_only=True)
+class QueueAdapterConfig:
+    """The `adapter_config` of a `TaskProcessorConfig` whose `adapter` is `QueueAdapter`.
+
+    Use the same values in the clients and in the replicas. If a setting of the queue or of the results is `None`, an
+    existing queue keeps its value.
+
+    Attributes:
+        format: How arguments and results are stored: `"json"` or `"pickle"`. Unpickling can run any code, so with
+            `"pickle"` you must trust every client that can write to the cluster. The reader's format always applies.
+        result_ttl: The time for which a result is kept, in seconds. The default is one day. The cluster deletes it
+            about a tenth of this time later at most. A status or a cancellation is kept for at least this time, and for
+            as long as its task is in the queue.
+        retry_delay: The time between the first failed attempt of a task and the next one, in seconds. It doubles with
+            each further failure, up to five minutes. The default is 0.
+        lock_timeout: The time after which the tasks of a frozen or unreachable replica go to another one, in seconds.
+            The default is 30. It does not limit how long a task may run.
+        shutdown_timeout: The time for which a stopping replica waits for its running tasks, in seconds. Keep it at
+            least five seconds below the deployment's `graceful_shutdown_timeout_s`, which is 20 by default.
+        settings: Client settings, such as `bootstrap_servers`, `cluster` or `token`.
+
+    Raises:
+        ConfigError: A value is invalid.
+    """
+
+    format: Literal["json", "pickle"] = "json"
+    result_ttl: float | None = None
+    retry_delay: float | None = None
+    lock_timeout: float | None = None
+    shutdown_timeout: float = 10.0
+    settings: Mapping[str, Any] = field(default_factory=dict, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.format not in ("json", "pickle"):
+            raise ConfigError(f"format must be 'json' or 'pickle', not {self.format!r}.")
+        for name, minimum in {"result_ttl": 0.001, "retry_delay": 0, "lock_timeout": 0.1}.items():
+            if getattr(self, name) is not None:
+                _check_seconds(name, getattr(self, name), minimum)
+        _check_seconds("shutdown_timeout", self.shutdown_timeout, 0)
+        AdminConfig.parse(self.settings)
+
+
+class QueueAdapter(TaskProcessorAdapter):
+    """A task processor for Ray Serve that keeps its tasks in a `Queue`, and their results in two topics.
+
+    Pass the class as the `adapter` of a `TaskProcessorConfig`. `@task_consumer` then creates the adapter of each
+    replica, and `instantiate_adapter_from_config` creates one for a client. An adapter is thread-safe.
+
+    A task runs at least once, and has `max_retries + 1` attempts. An exception in the handler and the death of the
+    replica each use one attempt. The calls of a client raise a `RayQueueError` if the cluster stays unavailable.
+
+    Args:
+        config: The queue, the retries and the queues for failures. Its `adapter_config` is a `QueueAdapterConfig`, or
+            `None` for the defaults.
+
+    Raises:
+        ConfigError: The configuration is invalid.
+    """
+
+    _queues: TaskQueues
+    _store: ResultStore
+
+    def __init__(self, config: TaskProcessorConfig) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        options = QueueAdapterConfig() if config.adapter_config is None else config.adapter_config
+        if not isinstance(options, QueueAdapterConfig):
+            raise ConfigError(f"adapter_config must be a QueueAdapterConfig or None, not {type(options).__name__}.")
+        if config.max_retries is not None and not 0 <= config.max_retries < MAX_DELIVERY_COUNT:
+            raise ConfigError(f"max_retries must be from 0 to {MAX_DELIVERY_COUNT - 1}, not {config.max_retries}.")
+        if config.queue_name in (config.failed_task_queue_name, config.unprocessable_task_queue_name):
+            raise ConfigError(f"The queues for failures must have another name than {config.queue_name!r}.")
+        self._config = config
+        self._options = options
+        self._arguments = ArgumentFormat(options.format)
+        self._admin = AdminClient(options.settings)
+        self._async_calls = ThreadPoolExecutor(MAX_ASYNC_CALLS, "rayqueue-serve")
+        self._handlers: dict[str, Callable[..., Any]] = {}
+        self._concurrency = 1
+        self._worker: Worker | None = None
+
+    # The methods that Serve calls
+
+    def initialize(self, consumer_concurrency: int = 5) -> None:
+        """Creates or opens the queues and the topics.
+
+        Args:
+            consumer_concurrency: The number of tasks that a replica runs at a time. Serve passes the deployment's
+                `max_ongoing_requests`.
+
+        Raises:
+            ClusterNotRunning: No cluster is running. Call `rayqueue.start()` first.
+            InvalidTopic: A name is invalid, or belongs to a topic that is not a queue.
+        """
+        config, options = self._config, self._options
+        open_queue = partial(Queue, format="bytes", **options.settings)
+        tasks = open_queue(
+            name=config.queue_name,
+            max_deliveries=MAX_DELIVERY_COUNT if config.max_retries is None else config.max_retries + 1,
+            retry_delay=options.retry_delay,
+            lock_timeout=options.lock_timeout,
+        )
+        names = config.failed_task_queue_name, config.unprocessable_task_queue_name
+        self._queues = TaskQueues(tasks, *(open_queue(name=name) if name else None for name in names))
+        self._store = ResultStore(config.queue_name, options.result_ttl, self._admin, options.settings)
+        self._concurrency = consumer_concurrency
+
+    def register_task_handle(self, func: Callable[..., Any], name: str | None = None) -> None:
+        """Makes a function or a coroutine function the handler of the tasks with a name, by default its own name.
+
+        A function runs on a thread. A coroutine function runs on the event loop of the replica.
+        """
+        self._handlers[name or func.__name__] = func
+
+    def start_consumer(self, **kwargs: Any) -> None:
+        """Starts running tasks in the background. It has no effect if the consumer is running."""
+        if self._worker is None or not self._worker.is_receiving:
+            self._worker = Worker(self._queues, self._store, self._handlers, self._options.format, self._concurrency)
+
+    def stop_consumer(self, timeout: float | None = None) -> None:
+        """Stops receiving tasks, and waits for the running ones. The unfinished tasks keep their attempt and go back.
+
+        Serve makes this call on the replica's event loop, which blocks that loop. Asynchronous handlers are then
+        cancelled, and their tasks go back immediately.
+
+        Args:
+            timeout: The maximum time to wait for the handlers, in seconds. The default is `shutdown_timeout`.
+        """
+        if self._worker is not None:
+            self._worker.stop(self._options.shutdown_timeout if timeout is None else timeout)
+
+    # The methods for clients
+
+    def enqueue_task_sync(
+        self, task_name: str, args: Iterable[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> TaskResult:
+        """Adds a task, and returns its id with the status `PENDING` when the task has been replicated.
+
+        Args:
+            task_name: The name of the handler.
+            args: The positional arguments of the handler.
+            kwargs: The keyword arguments of the handler.
+            **options: Not supported. Celery's options, such as `countdown`, are rejected.
+
+        Raises:
+            ConfigError: An option was given, the name is not a string, or `args` is a string or a dict.
+            SerializationError: The format cannot represent an argument.
+            RecordTooLarge: The task exceeds 64 MiB. A pickle takes a third more space than its own size.
+            DeliveryTimeout: The cluster became unavailable, and the task may or may not have been added.
+        """
+        if options:
+            raise ConfigError(f"QueueAdapter has no options for a task. Omit {', '.join(options)}.")
+        if not isinstance(task_name, str):
+            raise ConfigError(f"task_name must be the name of a handler, not {type(task_name).__name__}.")
+        if isinstance(args, (str, bytes, Mapping)):
+            raise ConfigError(f"args must be a list of arguments, not {type(args).__name__}. Pass args=[value].")
+        arguments = self._arguments.encode(() if args is None else args, kwargs or {})
+        task_id, created_at = self._store.create()
+        self._queues.tasks.put(msgspec.json.encode(TaskMessage(str(task_id), task_name, *arguments)))
+        return TaskResult(id=str(task_id), status=TaskStatus.PENDING.value, created_at=created_at, result=None)
+
+    def get_task_status_sync(self, task_id: str) -> TaskResult:
+        """Returns the `TaskStatus` and the result of a task, without waiting for the task. Any process can call it.
+
+        Raises:
+            SerializationError: The result cannot be read in this adapter's format.
+        """
+        parsed = TaskId.parse(task_id)
+        state, data = (TaskState(), None) if parsed is None else self._store.state_with_result(parsed)
+        result = None
+        if data is not None:
+            result = self._decode_result(data) if state.status is TaskStatus.SUCCESS else data.decode()
+        return TaskResult(id=task_id, status=state.status.value, created_at=state.created_at, result=result)
+
+    def _decode_result(self, data: bytes) -> Any:
+        try:
+            return item_format(self._options.format).decode(data)
+        except Exception as error:
+            raise SerializationError(f"Failed to read the result as {self._options.format}: {error}") from error
+
+    def cancel_task_sync(self, task_id: str) -> bool:
+        """Cancels a task unless it has finished, and returns whether its status is now `REVOKED`.
+
+        A cancelled task gets no further attempt. A running handler is not interrupted, but its result is discarded.
+        """
+        if (parsed := TaskId.parse(task_id)) is None:
+            return False
+        status = self._store.state(parsed).status
+        if not status.is_final and status is not TaskStatus.UNKNOWN:
+            self._store.write(parsed, TaskStatus.REVOKED)
+            status = self._store.state(parsed).status
+        return status is TaskStatus.REVOKED
+
+    def get_metrics_sync(self) -> dict[str, Any]:
+        """Returns numbers of tasks by name. The first two cover the whole queue, and only a consumer has the others.
+
+        | Name | Meaning |
+        |---|---|
+        | `waiting` | Tasks that wait for a replica or for the end of a retry delay. |
+        | `in_flight` | Tasks that all replicas have received and have not finished. |
+        | `running` | Tasks that this consumer is running. |
+        | `succeeded` | Results that this consumer has stored. |
+        | `failed_attempts` | Exceptions of its handlers. |
+        | `failed`, `unprocessable` | Tasks whose failure it has recorded. |
+        | `skipped` | Tasks that were cancelled or had already finished. |
+        | `returned` | Tasks that it gave back without using an attempt. |
+        """
+        tasks = self._queues.tasks
+        own = {} if self._worker is None else self._worker.metrics()
+        return {"waiting": tasks.qsize(), "in_flight": tasks.in_flight(), **own}
+
+    def health_check_sync(self) -> list[dict[str, Any]]:
+        """Checks that the leaders of the queue and the two topics respond, and that a started consumer still runs.
+
+        Returns:
+            A dict for each of them, with its `name`, whether it is `healthy`, and an `error` text or `None`.
+        """
+        names = [self._config.queue_name, self._store.status_topic, self._store.result_topic]
+        errors: dict[str, str | None]
+        try:
+            errors = {topic.name: topic.partitions[0].error or None for topic in self._admin.describe_topics(names)}
+        except RayQueueError as error:
+            errors = dict.fromkeys(names, str(error))
+        checks = list(errors.items())
+        if self._worker is not None:
+            checks.append(("consumer", None if self._worker.is_receiving else "The consumer has stopped."))
+        return [{"name": name, "healthy": error is None, "error": error} for name, error in checks]
+
+    async def enqueue_task_async(
+        self, task_name: str, args: Iterable[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> TaskResult:
+        """Works like `enqueue_task_sync`, without blocking the event loop. A cancelled call may still add the task."""
+        return await self._in_thread(partial(self.enqueue_task_sync, task_name, args, kwargs, **options))
+
+    async def get_task_status_async(self, task_id: str) -> TaskResult:
+        """Works like `get_task_status_sync`, without blocking the event loop."""
+        return await self._in_thread(partial(self.get_task_status_sync, task_id))
+
+    async def cancel_task_async(self, task_id: str) -> bool:
+        """Works like `cancel_task_sync`, without blocking the event loop."""
+        return await self._in_thread(partial(self.cancel_task_sync, task_id))
+
+    async def get_metrics_async(self) -> dict[str, Any]:
+        """Works like `get_metrics_sync`, without blocking the event loop."""
+        return await self._in_thread(self.get_metrics_sync)
+
+    async def health_check_async(self) -> list[dict[str, Any]]:
+        """Works like `health_check_sync`, without blocking the event loop."""
+        return await self._in_thread(self.health_check_sync)
+
+    async def _in_thread(self, call: Callable[[], T]) -> T:
+        """Runs a call on the adapter's own threads, so that an outage cannot fill the loop's default executor."""
+        return await asyncio.get_running_loop().run_in_executor(self._async_calls, call)
+
+
+class BacklogAutoscalingPolicy:
+    """Scales a `@task_consumer` deployment on its backlog, also from zero replicas and to zero replicas.
+
+    Pass the class as the `policy_function` of Serve's `AutoscalingPolicy`, and its arguments as `policy_kwargs`. The
+    policy asks for one replica for every `target_ongoing_requests` tasks that are waiting or running. Ordinary requests
+    to the deployment count as well. Serve then applies the limits and the delays of the `AutoscalingConfig`.
+
+    The policy runs in Serve's controller, where rayqueue must be installed. It measures in the background, so it never
+    delays the controller. It keeps the number of replicas while the cluster is unreachable or the queue is missing.
+
+    Args:
+        queue_name: The `queue_name` of the `TaskProcessorConfig`.
+        poll_interval: The time between two measurements, in seconds.
+        **settings: Client settings, such as `bootstrap_servers` or `cluster`. Serve logs them, so pass a token in the
+            environment variable `RAYQUEUE_TOKEN` instead.
+
+    Raises:
+        ConfigError: An argument or a setting is invalid.
+        InvalidTopic: The name is invalid.
+    """
+
+    def __init__(self, queue_name: str, poll_interval: float = 1.0, **settings: Any) -> None:
+        check_topic_name(queue_name)
+        _check_seconds("poll_interval", poll_interval, 0)
+        # Serve pickles the code of this class. After going back, the previous release must find what it refers to.
+        monitor_class = pkgutil.resolve_name("rayqueue.client.serve.backlog:BacklogMonitor")
+        self._monitor = monitor_class(queue_name, poll_interval, settings)
+
+    def __call__(self, context: AutoscalingContext) -> tuple[int, dict[str, Any]]:
+        """Returns the desired number of replicas, and a state with the `backlog`, which is `None` if it is unknown."""
+        backlog = self._monitor.backlog()
+        if backlog is None:
+            return context.target_num_replicas, {"backlog": None}
+        assert context.config is not None
+        load = backlog + context.total_num_requests
+        return math.ceil(load / context.config.get_target_ongoing_requests()), {"backlog": backlog}
+
+
+def _check_seconds(name: str, value: Any, minimum: float) -> None:
+    if isinstance(value, bool) or not isinstance(value, Real) or not minimum <= float(value) < math.inf:
+        raise ConfigError(f"{name} must be a number of seconds that is at least {minimum}, not {value!r}.")

@@ -25,6 +25,7 @@ import pyarrow as pa
 import rayqueue
 import rayqueue.aio
 import rayqueue.protocol
+import rayqueue.serve
 from rayqueue import errors
 from rayqueue.actors.actor import KnownCoordinators
 from rayqueue.actors.broker import BrokerIdentity
@@ -61,6 +62,7 @@ from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.delegation import Delegation
 from rayqueue.serve import messages as serve_messages
 from rayqueue.serve import result_store
+from rayqueue.serve.backlog import BacklogMonitor
 from rayqueue.server import data_files, options
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.recovery import QuorumRecovery
@@ -313,6 +315,10 @@ def _pickled_clients() -> Layouts:
     yield f"function {describe.present_path(message._restore)}", describe.signature(message._restore)
     constructor, arguments = TopicRange("topic", {0: [(1, 2)]}, "ab", 2).__reduce__()
     yield f"pickle {describe.present_path(constructor)}", repr(arguments)
+    # Serve stores the configuration of a deployment, and the code of its autoscaling policy.
+    for kind in (rayqueue.serve.QueueAdapter, rayqueue.serve.QueueAdapterConfig):
+        yield f"class {describe.present_path(kind)}", "importable"
+    yield f"class {describe.stable_path(BacklogMonitor)}", "importable"
     # The reference of an earlier release has documented the former paths of these classes.
     for kind in (QuorumRecovery, ResolvedSchema, Task, result_store.TaskStatus):
         yield f"class {describe.stable_path(kind)}", "importable"
