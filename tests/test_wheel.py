@@ -78,7 +78,9 @@ def test_package_metadata_and_changelog_have_the_same_version() -> None:
     import rayqueue
 
     assert PROJECT["project"]["version"] == rayqueue.__version__
-    assert f"## {rayqueue.__version__}" in (ROOT / "CHANGELOG.md").read_text()
+    release, is_in_development, _ = rayqueue.__version__.partition(".dev")
+    headings = [line for line in (ROOT / "CHANGELOG.md").read_text().splitlines() if line.startswith("## ")]
+    assert headings[0] == (f"## {release} (unreleased)" if is_in_development else f"## {release}")
 
 
 @pytest.fixture(scope="module")
