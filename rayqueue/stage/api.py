@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -23,8 +24,12 @@ from rayqueue.stage.spec import BatchFormat, StageSpec
 from rayqueue.stage.status import StageStatus
 from rayqueue.stage.supervisor import StageSupervisor
 
+log = logging.getLogger("rayqueue.stage")
+
 NAMESPACE = "rayqueue-stages"
 POLL_INTERVAL_S = 0.2
+# Ray kills an actor in the background, so its old process can still respond for a while.
+KILL_TIMEOUT_S = 30.0
 # These settings would break the guarantee, or are arguments of `map_topic`.
 _RESERVED_SETTINGS = ("enable_auto_commit", "enable_auto_offset_store", "group_instance_id", "transactional_id")
 
@@ -222,12 +227,29 @@ class Stage:
 
     def _call(self, method: str, *arguments: Any) -> StageStatus:
         try:
-            status: StageStatus = ray.get(getattr(self._supervisor, method).remote(*arguments))
+            return self._call_with_restart(method, *arguments)
         except ray.exceptions.RayActorError as error:
             if error.actor_init_failed:
                 raise StageFailed(f"Failed to start the stage: {error}") from error
             raise StageNotFound("The stage has been stopped, or the process that started it has exited.") from error
-        return status
+
+    def _call_with_restart(self, method: str, *arguments: Any) -> StageStatus:
+        """Calls the supervisor, and restarts it once with the installed release if it fails to import a module.
+
+        A supervisor of release 0.2 imports modules in its first call, and an upgrade may have removed them by then.
+        """
+        deadline_s = None
+        while True:
+            try:
+                return ray.get(getattr(self._supervisor, method).remote(*arguments))
+            except ImportError as error:
+                if deadline_s is None:
+                    log.warning("Restarting the stage, because an upgrade has replaced the files of its release.")
+                    ray.kill(self._supervisor, no_restart=False)
+                    deadline_s = time.monotonic() + KILL_TIMEOUT_S
+                elif time.monotonic() >= deadline_s:
+                    raise StageFailed(f"The stage cannot import its code. Install rayqueue again. {error}") from error
+            time.sleep(POLL_INTERVAL_S)
 
     def __enter__(self) -> Stage:
         return self

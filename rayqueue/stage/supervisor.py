@@ -1,4 +1,10 @@
-"""The Ray actors of a stage: the supervisor, and the workers that it owns. The workers die with the supervisor."""
+"""The Ray actors of a stage: the supervisor, and the workers that it owns. The workers die with the supervisor.
+
+A named stage outlives an upgrade. Ray then starts its actors with the installed code, but from classes and arguments
+that the previous release has pickled. Those pickles name every method of the two actor classes, including the private
+ones, so a method must stay for one release after its last use. A worker can also run another release than its
+supervisor.
+"""
 
 from __future__ import annotations
 
@@ -235,6 +241,8 @@ class StageSupervisor:
     # The lag
 
     async def _scale(self) -> None:
+        # The first request imports further modules. Later, an upgrade may have replaced their files.
+        await self._read_progress()
         while self._spec.min_workers < self._spec.max_workers:
             await asyncio.sleep(CHECK_INTERVAL_S)
             await self._read_progress()
