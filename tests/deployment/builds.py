@@ -1,7 +1,8 @@
-"""Builds of rayqueue for the upgrade tests. Each is a copy of the checkout with a few changes."""
+"""Builds of rayqueue for the upgrade tests: copies of the checkout with a few changes, and the previous release."""
 
 from __future__ import annotations
 
+import compileall
 import os
 import re
 import shutil
@@ -10,9 +11,17 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 import rayqueue.actors
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.versions import NEWEST_VERSION
+
+ROOT = Path(__file__).parents[2]
+
+PREVIOUS_RELEASE = "0.2.0"
+PREVIOUS_COMMIT = "51dbdccb83092ee3fa95df06ae415a3461bdead2"
+PREVIOUS_LEVEL = 1
 
 NEXT_RELEASE = "999.0.0"
 NEXT_LEVEL = THIS_RELEASE.max_level + 1
@@ -43,17 +52,29 @@ COMMANDS[messages.DeleteTopicsRequest] = _delete_topics
 _NEXT_FIELD = f"next_field: Annotated[int, Since({NEWEST_VERSION + 1})] = 0"
 _NEXT_IMPORTS = "from typing import Annotated\nfrom rayqueue.protocol.versions import Since\n"
 
+# Python runs this as `sitecustomize` in every process of the previous release, including Ray's workers.
+_ISOLATION = """
+import os
+import sys
+
+# The finder of an editable installation would supply the checkout's modules where this release has none.
+sys.meta_path[:] = [finder for finder in sys.meta_path if not finder.__module__.startswith("__editable___rayqueue")]
+# CI requires the codec's extension, which this build lacks.
+os.environ["RAYQUEUE_CODEC"] = "plain"
+"""
+
 
 class Build:
-    """A copy of the checkout in a directory, under another version."""
+    """A directory that contains the package of one version."""
 
     def __init__(self, directory: Path, version: str) -> None:
         self.directory = directory
         self.version = version
         self._package = directory / "rayqueue"
-        shutil.copytree(Path(rayqueue.__file__).parent, self._package, ignore=shutil.ignore_patterns("*.cpp"))
-        shutil.copytree(Path(rayqueue.actors.__file__).parent, self._package / "actors", dirs_exist_ok=True)
-        self.replace("_internal/version.py", r'__version__ = ".*"', f'__version__ = "{version}"')
+
+    def compile(self) -> None:
+        """Writes the bytecode as an installer does. With PYTHONDONTWRITEBYTECODE, every process would compile again."""
+        assert compileall.compile_dir(self._package, quiet=1)
 
     def replace(self, file: str, pattern: str, replacement: str) -> None:
         """Replaces the first match of a regular expression in a file of the package."""
@@ -67,11 +88,12 @@ class Build:
         self.replace(file, rf"(?s)(\nclass {class_name}\b.*?\n)(\n\n|\n    @)", rf"\1    {field}\n\2")
 
     def launch(self, *arguments: object) -> subprocess.Popen[str]:
-        """Starts Python with this build. Standard error is merged into the piped standard output."""
+        """Starts Python with this build and with pipes. Standard error is merged into standard output."""
         return subprocess.Popen(
             [sys.executable, *map(str, arguments)],
             cwd="/",
             env={**os.environ, "PYTHONPATH": str(self.directory)},
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -104,9 +126,39 @@ class Build:
         return path
 
 
+def copy_of_checkout(directory: Path, version: str = THIS_RELEASE.version) -> Build:
+    """Returns a build with the code of the checkout."""
+    package = directory / "rayqueue"
+    shutil.copytree(Path(rayqueue.__file__).parent, package, ignore=shutil.ignore_patterns("*.cpp"))
+    shutil.copytree(Path(rayqueue.actors.__file__).parent, package / "actors", dirs_exist_ok=True)
+    build = Build(directory, version)
+    build.replace("_internal/version.py", r'__version__ = ".*"', f'__version__ = "{version}"')
+    return build
+
+
+def previous_release(directory: Path) -> Build:
+    """Returns the previous release from the repository's history, or skips the test if that is not available."""
+    if shutil.which("git") is None:
+        pytest.skip(f"The test builds release {PREVIOUS_RELEASE} from the repository's history, which requires git.")
+    git = ["git", "-C", str(ROOT)]
+    lookup = subprocess.run([*git, "cat-file", "-e", PREVIOUS_COMMIT], capture_output=True, text=True)
+    if lookup.returncode != 0:
+        pytest.skip(
+            f"Git does not find commit {PREVIOUS_COMMIT[:8]}, which is release {PREVIOUS_RELEASE}. Use a full clone, "
+            f"or run 'git fetch --unshallow'. {lookup.stderr.strip()}"
+        )
+    directory.mkdir()
+    archive = directory / "sources.zip"
+    subprocess.run([*git, "archive", "-0", "--output", archive, PREVIOUS_COMMIT, "rayqueue", "actors"], check=True)
+    shutil.unpack_archive(archive, directory)
+    (directory / "actors").rename(directory / "rayqueue" / "actors")
+    (directory / "sitecustomize.py").write_text(_ISOLATION)
+    return Build(directory, PREVIOUS_RELEASE)
+
+
 def next_release(directory: Path) -> Build:
     """Returns a build with one more feature level, and with changes that the compatibility policy allows."""
-    build = Build(directory, NEXT_RELEASE)
+    build = copy_of_checkout(directory, NEXT_RELEASE)
     build.replace("protocol/features.py", r"max_level=\d+", f"max_level={NEXT_LEVEL}")
     build.replace("metadata/records.py", r"\nRecord = \(\n", _NEXT_RECORD)
     build.replace("server/controller/controller.py", r"\Z", _NEXT_HANDLER)

@@ -27,7 +27,15 @@ from rayqueue.server.raft.messages import RECORDS
 from rayqueue.server.raft.storage import read_state
 from rayqueue.testing import wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT, send_signal, wait_until_healthy
-from tests.deployment.builds import NEXT_LEVEL, NEXT_RECORD_TAG, NEXT_RELEASE, NEXT_SETTING, Build, next_release
+from tests.deployment.builds import (
+    NEXT_LEVEL,
+    NEXT_RECORD_TAG,
+    NEXT_RELEASE,
+    NEXT_SETTING,
+    Build,
+    copy_of_checkout,
+    next_release,
+)
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("ray_connection")]
 
@@ -146,7 +154,7 @@ def test_cluster_from_a_wheel_is_upgraded_by_a_job_with_the_next_wheel(new, data
         runtime_env = {"py_modules": [str(build.wheel())], "env_vars": {"JOB_SECRET": "secret"}}
         build.python("-c", f"import ray, rayqueue.cluster as c; ray.init(runtime_env={runtime_env}); {code}")
 
-    old = Build(tmp_path / "old", "998.0.0")
+    old = copy_of_checkout(tmp_path / "old", "998.0.0")
     config = {"num.replica.actors": 1, "num.standby.replica.actors": 1}
     run_job(old, f"c.start({NAME!r}, 3, {str(data_dir)!r}, {config})")
     assert_runs(old.version, LEVEL)
@@ -179,8 +187,12 @@ def test_cluster_from_a_wheel_is_upgraded_by_a_job_with_the_next_wheel(new, data
 
 @pytest.mark.slow
 def test_only_broker_and_coordinator_are_upgraded_after_an_installation_in_place(new, data_dir, tmp_path):
-    installed = Build(tmp_path / "installed", "998.0.0")
-    installed.command("start", "--name", NAME, "--data-dir", data_dir)
+    installed = copy_of_checkout(tmp_path / "installed", "998.0.0")
+    # The console and the standby stay, because no other test in CI upgrades them.
+    settings = ["--config=num.replica.actors=1", "--config=offsets.topic.num.partitions=1"]
+    installed.compile()
+    new.compile()
+    installed.command("start", "--name", NAME, "--data-dir", data_dir, *settings)
     with rayqueue.AdminClient(cluster=NAME) as admin, rayqueue.Producer(cluster=NAME) as producer:
         admin.create_topic("kept")
         producer.produce("kept", b"before").result()
@@ -190,7 +202,8 @@ def test_only_broker_and_coordinator_are_upgraded_after_an_installation_in_place
         installed.command("upgrade", "--name", NAME, "--finalize")
         producer.produce("kept", b"after").result()
     assert_runs(NEXT_RELEASE, NEXT_LEVEL)
-    assert installed.command("topic", "consume", "kept", "-e", "--name", NAME).split() == ["before", "after"]
+    with rayqueue.Consumer("kept", cluster=NAME, auto_offset_reset="earliest", stop_at="latest") as consumer:
+        assert [record.value for record in consumer] == [b"before", b"after"]
 
 
 @pytest.mark.soak
