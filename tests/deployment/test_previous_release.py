@@ -27,8 +27,15 @@ from tests.deployment.builds import PREVIOUS_LEVEL, Build, copy_of_checkout, pre
 pytestmark = [pytest.mark.timeout(1200), pytest.mark.usefixtures("ray_connection")]
 
 NAME = "previous-release"
-SMALL = ["console.enable=false", "num.replica.actors=1", "num.standby.replica.actors=0"]
-SMALL += ["offsets.topic.num.partitions=1"]
+# These settings save CPU time, with few processes, few partitions and few heartbeats.
+SMALL = [
+    "console.enable=false",
+    "num.replica.actors=1",
+    "num.standby.replica.actors=0",
+    "offsets.topic.num.partitions=1",
+    "broker.heartbeat.interval.ms=2s",
+    "broker.session.timeout.ms=8s",
+]
 # The stages that the previous release and the checkout deploy. Each writes the topic of its name.
 OLD_STAGE, NEW_STAGE = "old-stage", "new-stage"
 
