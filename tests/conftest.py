@@ -55,8 +55,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Orders the tests so that unit tests fail early and parallel workers finish at about the same time.
 
-    The files that need Ray take longest and share one worker, so they start first in a parallel run. Those that share a
-    connection follow each other. Unit tests are next, and then the files that set their own timeout.
+    The files that need Ray take longest and share their workers, so they start first in a parallel run. Those that
+    share a connection follow each other. Unit tests are next, and then the files that set their own timeout.
     """
     with_timeout = {item.path for item in items if item.get_closest_marker("timeout")}
     on_ray = {path for path in {item.path for item in items} if "PYTEST_XDIST_WORKER" in os.environ and needs_ray(path)}
@@ -96,12 +96,17 @@ def uses_ray_connection(path: Path) -> bool:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Distributes whole files to workers, and gives all files that need Ray to one worker so that Ray starts once."""
+    """Distributes whole files to workers, so that Ray starts at most twice.
+
+    One worker gets the files that share a connection to Ray, and one gets the other files that need Ray.
+    """
     from xdist.scheduler import LoadFileScheduling
 
     class SharedRayScheduling(LoadFileScheduling):
         def _split_scope(self, nodeid: str) -> str:
             file = super()._split_scope(nodeid)
+            if uses_ray_connection(config.rootpath / file):
+                return "connected to Ray"
             return "on Ray" if needs_ray(config.rootpath / file) else file
 
     return SharedRayScheduling(config, log) if config.option.dist == "loadfile" else None
@@ -152,6 +157,13 @@ def end_unneeded_ray_connection(request: pytest.FixtureRequest) -> None:
 def disconnect_from_ray() -> None:
     if (ray := sys.modules.get("ray")) is not None and ray.is_initialized():
         ray.shutdown()
+
+
+@pytest.fixture
+def fast_garbage_collection() -> None:
+    """Excludes the objects of earlier tests from garbage collection, for a test that collects in a loop."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)

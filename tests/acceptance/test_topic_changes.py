@@ -172,6 +172,7 @@ def test_bounded_loop_ends_although_its_topic_is_replaced_by_a_shorter_one(env: 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="The test reads /proc/self/maps.")
+@pytest.mark.usefixtures("fast_garbage_collection")
 @pytest.mark.parametrize("state", ["polling", "paused", "not polling", "topic deleted"])
 def test_consumer_unmaps_deleted_segments(start_cluster, state):
     env = start_cluster(config={"log.retention.check.interval.ms": 50})
@@ -203,6 +204,7 @@ def test_consumer_unmaps_deleted_segments(start_cluster, state):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="The test reads /proc/self/maps.")
+@pytest.mark.usefixtures("fast_garbage_collection")
 def test_idle_consumer_and_its_last_message_do_not_keep_a_deleted_topic_mapped(env: Env):
     topic = env.topic(prefix="mapped")
     env.write_table(topic, pa.table({"value": [b"v" * 100_000] * 10}))

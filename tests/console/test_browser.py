@@ -22,7 +22,9 @@ from tests.registry.support import Rest
 from tests.registry.support import record as avro_record
 from tests.security.support import PASSWORD, TOKEN
 
-CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+# The headless shell is Chromium without its user interface, which takes less CPU time.
+BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+CHROMIUM = next(filter(None, map(shutil.which, BROWSERS)), None)
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Install Chromium to run these tests.")]
 
 # The browser resolves this name to the loopback address, but treats its pages as those of another machine.
