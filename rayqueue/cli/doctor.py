@@ -184,7 +184,7 @@ def _check_cluster(connection: ConnectionOptions) -> Iterator[Check]:
             size = f"{count_text(len(cluster.brokers), 'broker')}, {count_text(cluster.topics, 'topic')}"
             yield Check("cluster", OK, f"{cluster.cluster_id}, {size}")
             yield _check_login(cluster, connection)
-        yield from _check_health(connection.status())
+        yield from _check_health(connection.status(), connection.through_ray)
     except RayQueueError as error:
         yield _connection_failure(error, connection)
 
@@ -224,7 +224,18 @@ def _check_login(cluster: ClusterDescription, connection: ConnectionOptions) -> 
     return Check("token", OK, "found through Ray")
 
 
-def _check_health(status: ClusterStatus) -> Iterator[Check]:
+def _check_release(status: ClusterStatus, through_ray: bool) -> Check:
+    """Warn about an incomplete upgrade. Only a client with an address is expected to have another release."""
+    advice = status.upgrade_advice
+    if through_ray and len(status.releases) == 1 and status.releases != [rayqueue.__version__]:
+        advice = (
+            f"This machine has rayqueue {rayqueue.__version__}. If it has replaced the cluster's release, run "
+            "'rayqueue upgrade' now. Until then, the schema registry can fail, because its files have been replaced."
+        )
+    return Check("release", WARN if advice else OK, status.release_summary, advice)
+
+
+def _check_health(status: ClusterStatus, through_ray: bool) -> Iterator[Check]:
     """Fail one check for each finding, so that the verdict on the cluster is that of `rayqueue status`."""
     passed = {
         "coordinator": f"active, epoch {status.coordinator_epoch}",
@@ -237,7 +248,7 @@ def _check_health(status: ClusterStatus) -> Iterator[Check]:
         yield from (Check(subject, FAIL, finding.description, finding.advice) for finding in findings)
         if not findings:
             yield Check(subject, OK, passed[subject])
-    yield Check("release", WARN if status.upgrade_advice else OK, status.release_summary, status.upgrade_advice)
+    yield _check_release(status, through_ray)
     yield _check_cluster_codec(status)
     yield from (Check("rejected requests", WARN, one.summary, one.message) for one in status.rejections)
     if not status.rejections:

@@ -80,8 +80,9 @@ def _attach() -> bool:
                 f"Failed to authenticate with the Ray cluster {place}. Copy the token from its head node to "
                 "~/.ray/auth_token, and set RAY_AUTH_MODE to the same value as on the head node."
             ) from error
+        first_step = "" if address in ("", "local") else "Start Ray at that address, or unset RAY_ADDRESS. "
         raise ClusterNotRunning(
-            f"Ray is not running {place}, so there is no rayqueue cluster. Run 'rayqueue start' or call "
+            f"Ray is not running {place}, so there is no rayqueue cluster. {first_step}Run 'rayqueue start' or call "
             "rayqueue.start(), with the same data directory as before if you have existing data. To connect without "
             "Ray, pass the bootstrap servers."
         ) from error
