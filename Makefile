@@ -123,9 +123,9 @@ compile-tests: $(DEV)
 test: $(DEV)
 	$(PYTEST) -n $(JOBS) $(ARGS)
 
-# At most two of the processes run the tests that need Ray.
+# One process runs the tests that need Ray, and the other one runs the rest. A third one gains nothing on two cores.
 test-slow: $(DEV)
-	$(PYTEST) -n $(JOBS) -m "slow and not soak" $(ARGS)
+	$(PYTEST) -n 2 -m "slow and not soak" $(ARGS)
 	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio)
 
 # The first list tests the clients. The second one tests the servers, so only `make soak` repeats it with the asyncio

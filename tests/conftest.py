@@ -55,7 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Orders the tests so that unit tests fail early and parallel workers finish at about the same time.
 
-    The files that need Ray take longest and share their workers, so they start first in a parallel run. Those that
+    The files that need Ray take longest and share one worker, so they start first in a parallel run. Those that
     share a connection follow each other. Unit tests are next, and then the files that set their own timeout.
     """
     with_timeout = {item.path for item in items if item.get_closest_marker("timeout")}
@@ -96,17 +96,12 @@ def uses_ray_connection(path: Path) -> bool:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Distributes whole files to workers, so that Ray starts at most twice.
-
-    One worker gets the files that share a connection to Ray, and one gets the other files that need Ray.
-    """
+    """Distributes whole files to workers, and gives all files that need Ray to one worker so that Ray starts once."""
     from xdist.scheduler import LoadFileScheduling
 
     class SharedRayScheduling(LoadFileScheduling):
         def _split_scope(self, nodeid: str) -> str:
             file = super()._split_scope(nodeid)
-            if uses_ray_connection(config.rootpath / file):
-                return "connected to Ray"
             return "on Ray" if needs_ray(config.rootpath / file) else file
 
     return SharedRayScheduling(config, log) if config.option.dist == "loadfile" else None
