@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 import click
 
 import rayqueue
+from rayqueue._internal.error_text import first_line
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
 from rayqueue.cli.output import count_text, size_text
@@ -153,7 +154,7 @@ def _check_ray(name: str) -> Iterator[Check]:
         ray_session.attach()
         nodes, needed = lifecycle.inspect_nodes(name)
     except Exception as error:  # Any failure is a result to report.
-        problem = str(error).partition("\n")[0] or type(error).__name__
+        problem = first_line(error) or type(error).__name__
         yield Check("Ray", FAIL, problem, "Run 'rayqueue start', or set RAY_ADDRESS to a running Ray cluster.")
         return
     yield Check("Ray", OK, f"version {importlib.metadata.version('ray')}, {count_text(len(nodes), 'node')}")

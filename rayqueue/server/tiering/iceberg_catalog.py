@@ -20,6 +20,7 @@ from pyiceberg.table import Table
 from pyiceberg.utils.config import Config
 from sqlalchemy.exc import DatabaseError
 
+from rayqueue._internal.error_text import first_line
 from rayqueue.config.iceberg import CatalogLocation
 from rayqueue.errors import RayQueueError, RemoteStorageError
 from rayqueue.format.tiered.manifests import check_marker
@@ -58,7 +59,7 @@ def open_catalog(location: CatalogLocation) -> Iterator[Catalog]:
         raise ObjectExists(f"Another writer has changed the table in {location.uri}: {error}") from error
     except Exception as error:  # pyiceberg passes on the errors of its HTTP client and of any database driver.
         log.debug("The Iceberg catalog %s failed", location.uri, exc_info=True)
-        reason = str(error).partition("\n")[0].strip(" .")
+        reason = first_line(error).strip(" .")
         raise RemoteStorageError(
             f"The Iceberg catalog {location.uri} failed with {type(error).__name__}: {reason}."
         ) from error

@@ -75,7 +75,7 @@ PAIRS = [
         "DescribeLogDirs",
         only_native=(FILTERED,),
         only_kafka=("describe cluster",),
-        reason="The description of a topic includes its logs, so a native client sees those of its own topics.",
+        reason="A native client receives the logs of each topic that it may describe, as a part of the description.",
     ),
     Pair(
         "DescribeProducers",
