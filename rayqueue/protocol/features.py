@@ -6,6 +6,7 @@ highest level of its release, and an operator raises the level after an upgrade.
 
     level   first release   what it adds
     1       0.2             everything in that release
+    2       0.3             read-only topics
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from rayqueue.errors import UnsupportedVersion
 from rayqueue.protocol.versions import FrozenApiMessage
 
 FIRST_LEVEL = 1
+LEVEL_OF_0_3 = 2
 
 
 class Release(FrozenApiMessage, frozen=True):
@@ -43,4 +45,4 @@ class Release(FrozenApiMessage, frozen=True):
             )
 
 
-THIS_RELEASE = Release(__version__, min_level=1, max_level=1)
+THIS_RELEASE = Release(__version__, min_level=1, max_level=2)
