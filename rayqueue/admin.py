@@ -227,6 +227,30 @@ class AdminClient:
         """
         return self._run(AdminCore.restore_topic, name, uri, replication_factor, schemas)
 
+    def list_remote_files(self, name: str) -> list[str]:
+        """Returns the URIs of the Parquet files that contain each uploaded record of a tiered topic once.
+
+        A listed file remains in the store for `file.delete.delay.ms` after a merge or retention has replaced it.
+
+        After `delete_records`, the call waits up to 10 seconds for the rewrite of a file that has lost only some of
+        its records. If the file is not rewritten by then, the call logs a warning and lists it as it is.
+
+        Args:
+            name: The name of the topic.
+
+        Returns:
+            The URIs, which are plain paths if the store is a directory. The files with the newest version of the
+            schema come first. Those with the same version are in the order of their partitions and offsets.
+
+        Raises:
+            UnknownTopicOrPartition: The topic does not exist.
+            ConfigError: The topic is not tiered.
+            RemoteStorageError: The broker cannot reach the store.
+            CorruptRemoteObject: A manifest is missing or corrupt.
+            UnsupportedVersion: The cluster runs release 0.2.
+        """
+        return self._run(AdminCore.list_remote_files, name)
+
     def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic (KIP-195).
 

@@ -202,6 +202,10 @@ class AdminClient:
         """Attaches a tiered topic from an object store. See `rayqueue.AdminClient.restore_topic`."""
         return await self._run(AdminCore.restore_topic, name, uri, replication_factor, schemas)
 
+    async def list_remote_files(self, name: str) -> list[str]:
+        """Returns the URIs of a tiered topic's Parquet files. See `rayqueue.AdminClient.list_remote_files`."""
+        return await self._run(AdminCore.list_remote_files, name)
+
     async def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic. See `rayqueue.AdminClient.create_partitions`."""
         await self._run(AdminCore.create_partitions, name, partitions)

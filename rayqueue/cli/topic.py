@@ -374,6 +374,29 @@ def _time_text(time_ms: int | None) -> str | None:
     return None if time_ms is None else time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_ms / 1000))
 
 
+@topic_commands.command("list-remote-files")
+@click.argument("name")
+@json_option
+@connection_options
+def list_remote_files(name: str, as_json: bool, connection: ConnectionOptions) -> None:
+    """List the Parquet files that contain each uploaded record of a tiered topic once.
+
+    A listed file remains in the store for file.delete.delay.ms after a merge or retention has replaced it.
+
+    Examples:
+
+    \b
+        rayqueue topic list-remote-files clicks
+    """
+    with connection.admin() as admin:
+        uris = admin.list_remote_files(name)
+    if as_json:
+        output.write_json(uris)
+        return
+    for uri in uris:
+        output.write(uri)
+
+
 @topic_commands.command("alter-config")
 @click.argument("name")
 @click.argument("settings", nargs=-1, metavar="[SETTING=VALUE]...")

@@ -168,6 +168,24 @@ class RestoreTopicResponse(ChangeResponse):
     subjects: list[str] = []
 
 
+class ListRemoteFilesRequest(ApiMessage):
+    """Lists the Parquet files of a tiered topic."""
+
+    name: Name
+
+
+class ListRemoteFilesResponse(ApiMessage):
+    """The files that the committed manifests list.
+
+    Attributes:
+        cut_partitions: The partitions whose first file still contains records that have been deleted.
+    """
+
+    uris: list[str]
+    cut_partitions: list[int]
+
+
 CHECK_STORE = Api(10_620, "CheckStore", CheckStoreRequest, Empty, members_only=True)
 RESTORE_TOPIC = Api(10_621, "RestoreTopic", RestoreTopicRequest, RestoreTopicResponse)
 CHECK_CATALOG = Api(10_622, "CheckCatalog", CheckCatalogRequest, Empty, members_only=True)
+LIST_REMOTE_FILES = Api(10_632, "ListRemoteFiles", ListRemoteFilesRequest, ListRemoteFilesResponse, min_version=2)

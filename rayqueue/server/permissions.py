@@ -314,6 +314,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     controller.ALTER_SCHEMA: Permission(_named_topic(ALTER), audit=_fields("name", "base_version", "validate_only")),
     controller.ALTER_CONFIG: Permission(_named_topic(ALTER_CONFIGS), audit=_setting_names("name")),
     tiering.RESTORE_TOPIC: Permission(_restore_topic, audit=_fields("name")),
+    tiering.LIST_REMOTE_FILES: Permission(_named_topic(READ)),
     # The schema registry. The handlers apply the rules of `server.registry.access`.
     registry.GET_SCHEMA: Permission(_nothing),
     registry.LIST_SUBJECTS: Permission(_nothing),

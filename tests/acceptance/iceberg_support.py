@@ -36,5 +36,44 @@ def scan(table: Table, **options: Any) -> pa.Table:
     return table.scan(**options).to_arrow().sort_by([("__partition", "ascending"), ("__offset", "ascending")])
 
 
+def operations_of(table: Table) -> list[str]:
+    """Returns the operation of each snapshot, after checking that each one does only what its operation means."""
+    operations, files = [], {}
+    for snapshot in sorted(table.snapshots(), key=lambda snapshot: snapshot.sequence_number):
+        previous = files
+        entries = [entry for one in snapshot.manifests(table.io) for entry in one.fetch_manifest_entry(table.io)]
+        files = {entry.data_file.file_path: entry.data_file.record_count for entry in entries}
+        operation, growth = snapshot.summary.operation.value, sum(files.values()) - sum(previous.values())
+        assert snapshot.summary["total-records"] == str(sum(files.values()))
+        if operations:
+            is_correct = {"append": files.keys() >= previous.keys(), "replace": growth == 0, "delete": growth < 0}
+            assert is_correct.get(operation, True), snapshot
+        operations.append(operation)
+    return operations
+
+
+class IncrementalReader:
+    """Reads what has been appended to a table since the previous read."""
+
+    def __init__(self, table: Table) -> None:
+        self.table = table
+        self._position = table.current_snapshot().snapshot_id
+
+    def read(self, count: int, column: str = "__offset") -> list[Any]:
+        """Reads until it has received at least `count` rows, and returns the sorted values of a column."""
+        values: list[Any] = []
+
+        def poll() -> bool:
+            current = self.table.refresh().current_snapshot().snapshot_id
+            if current != self._position:
+                added = self.table.incremental_append_scan(from_snapshot_id_exclusive=self._position)
+                values.extend(added.to_arrow()[column].to_pylist())
+                self._position = current
+            return len(values) >= count
+
+        wait_until(poll, TIMEOUT)
+        return sorted(values)
+
+
 def offsets_in(table: Table, **options: Any) -> list[int]:
     return scan(table, **options)["__offset"].to_pylist()

@@ -26,6 +26,7 @@ CALLS = {
     "list_subjects": [],
     "describe_subject": ["s"],
     "get_schema": [1],
+    "list_remote_files": ["t"],
     "restore_topic": ["t"],
     "create_partitions": ["t", 2],
     "describe_group_config": ["g"],

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import datetime
+import decimal
 import importlib.util
+import math
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,12 +13,22 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 from pyiceberg.catalog import load_catalog
+from pyiceberg.expressions import BooleanExpression, EqualTo, GreaterThan, IsNaN, IsNull, LessThan, NotNull
+from pyiceberg.table import Table
 
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.column_samples import SUPPORTED, nested
-from tests.acceptance.iceberg_support import WITH_TABLE, catalog_of, offsets_in, scan, wait_for_table
+from tests.acceptance.iceberg_support import (
+    WITH_TABLE,
+    IncrementalReader,
+    catalog_of,
+    offsets_in,
+    operations_of,
+    scan,
+    wait_for_table,
+)
 from tests.acceptance.support import TIMEOUT, Env
 from tests.acceptance.tiering_support import (
     SETTINGS,
@@ -153,6 +165,135 @@ def test_widening_does_not_make_the_old_files_readable(env: Env):
         env.admin.alter_topic_config(topic, {"iceberg.enable": True})
 
 
+# Statistics
+
+
+def planned_offsets(table: Table, condition: str | BooleanExpression) -> list[int]:
+    """Returns the first offset of each file that a scan with a filter must read."""
+    names = [Path(task.file.file_path).name for task in table.scan(row_filter=condition).plan_files()]
+    return sorted(int(name.partition("-")[0]) for name in names)
+
+
+def test_filter_on_a_column_skips_files(env: Env, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("rayqueue.format.tiered.parquet_files.ROW_GROUP_BYTES", 1)
+    days = [datetime.date(1969, 12, 30) + datetime.timedelta(number) for number in range(4)]
+    times = [datetime.datetime(2026, 1, 1, hour, tzinfo=datetime.UTC) for hour in range(4)]
+    ascending = {  # The first file gets two of the values, each in its own row group.
+        "day": pa.array(days, pa.date32()),
+        "day64": pa.array(days, pa.date64()),
+        "zoned": pa.array(times, pa.timestamp("ms", "Asia/Kolkata")),
+        "naive": pa.array([time.replace(tzinfo=None) for time in times], pa.timestamp("s")),
+        "clock": pa.array([time.time() for time in times], pa.time32("s")),
+        "small": pa.array([-128, -1, 0, 127], pa.int8()),
+        "unsigned": pa.array([0, 2**31 - 1, 2**31, 2**32 - 1], pa.uint32()),
+        "fare": pa.array(map(decimal.Decimal, ["-1.29", "-1.28", "1.27", "1.28"]), pa.decimal64(9, 2)),
+        "ratio": pa.array([-2.5, -0.0, 0.5, 8.0], pa.float32()),
+        "city": pa.array(["", "Oslo", "Ålesund", "😀"]).dictionary_encode(),
+        "url": pa.array([letter + "é" * 15 + "/page" for letter in "aceg"], pa.large_string()),
+        "digest": pa.array([b"\x00a", b"\x7fa", b"\x80a", b"\xffa"], pa.binary(2)),
+    }
+    nested_days = pa.StructArray.from_arrays([pa.array([[1]] * 4), ascending["day"]], ["tags", "day"])
+    written = pa.table({"stops": [[{"a": 1, "b": 2}]] * 4, "start": nested_days, **ascending})
+    topic = env.topic(schema=written.schema, config=TIERED)
+    for first in (0, 2):
+        env.write_table(topic, written.slice(first, 2))
+        wait_until_only_remote(env, topic)
+    env.admin.alter_topic_config(topic, {"iceberg.enable": True})
+    table = wait_for_table(env, topic, 4)
+    for name, column in (ascending | {"start.day": ascending["day"]}).items():
+        values = column.to_pylist()
+        for offset, value in enumerate(values):
+            assert planned_offsets(table, EqualTo(name, value)) == [offset // 2 * 2], (name, value)
+        assert planned_offsets(table, IsNull(name)) == [], name
+    assert offsets_in(table, row_filter="day >= '1970-01-01'") == [2, 3]
+
+
+def test_statistics_never_hide_a_row(env: Env):
+    last = chr(0x10FFFF)
+    texts = ["a" * 40, "b" * 15 + last * 5, "c" * 15 + "\ud7ff" * 5, last * 20, "z" * 5000, None]
+    numbers = [1.0, math.nan, math.inf, -math.inf, None, None]
+    topic = env.topic(schema=pa.schema({"text": pa.string(), "x": pa.float64()}), config=WITH_TABLE)
+    for text, number in zip(texts, numbers, strict=True):
+        rows = {"text": [text, text and "0"], "x": [number, number and 1.0]}
+        env.write_table(topic, pa.table(rows, pa.schema({"text": pa.string(), "x": pa.float64()})))
+        wait_until_only_remote(env, topic)
+    table = wait_for_table(env, topic, 12)
+    for number, text in enumerate(texts[:-1]):
+        assert offsets_in(table, row_filter=EqualTo("text", text)) == [2 * number]
+    assert planned_offsets(table, GreaterThan("text", "d")) == [6, 8]
+    assert planned_offsets(table, IsNull("text")) == [10]
+    assert planned_offsets(table, NotNull("x")) == [0, 2, 4, 6]
+    assert planned_offsets(table, IsNaN("x")) == [2]
+    assert planned_offsets(table, GreaterThan("x", 5.0)) == [2, 4]  # In Spark, NaN is larger than 5.
+    assert planned_offsets(table, LessThan("x", 0.0)) == [6]
+
+
+def test_statistics_follow_renamed_and_widened_columns(env: Env):
+    schema = pa.schema({"a": pa.int32(), "b": pa.int32(), "x": pa.float32(), "fare": pa.decimal128(3, 1)})
+    topic = env.topic(schema=schema, config=WITH_TABLE)
+    env.write_table(topic, pa.table({"a": [-1], "b": [7], "x": [0.5], "fare": [decimal.Decimal("-0.5")]}, schema))
+    wait_for_table(env, topic, 1)
+    env.admin.alter_topic_schema(topic, widen={"a": pa.int64(), "x": pa.float64(), "fare": pa.decimal128(30, 1)})
+    env.admin.alter_topic_schema(topic, drop=["b"])
+    env.admin.alter_topic_schema(topic, rename={"a": "b"})
+    env.write_table(topic, pa.table({"b": [2**40], "x": [1e300], "fare": [decimal.Decimal("1e20")]}))
+    table = wait_for_table(env, topic, 2)
+    assert planned_offsets(table, "b = 7") == []
+    for old, new in (("b = -1", "b > 0"), ("x = 0.5", "x > 1.0"), ("fare = -0.5", "fare > 0.0")):
+        assert (planned_offsets(table, old), planned_offsets(table, new)) == ([0], [1])
+
+
+def test_damaged_file_does_not_stop_the_table(env: Env):
+    topic = env.topic(config=TIERED)
+    upload_separately(env, topic, files=2, records=5)
+    data_files(env, topic)[0].write_bytes(b"damaged")
+    env.admin.alter_topic_config(topic, {"iceberg.enable": True})
+    assert offsets_in(wait_for_table(env, topic, 10), row_filter="__offset >= 5") == list(range(5, 10))
+
+
+# Incremental readers
+
+
+def test_incremental_reader_receives_each_record_once(env: Env):
+    topic = env.topic(schema=pa.schema({"id": pa.int64()}), config=TIERED)
+
+    def upload(first: int, count: int, partition: int = 0) -> None:
+        env.write_table(topic, pa.table({"id": range(first, first + count)}), partition=partition)
+        wait_until_only_remote(env, topic)
+
+    upload(0, 10)
+    env.admin.alter_topic_config(topic, {"iceberg.enable": True})
+    reader = IncrementalReader(wait_for_table(env, topic, 10))
+    for first in range(10, 90, 10):
+        upload(first, 10)
+    wait_for_merge(env, topic, 90)
+    env.admin.delete_records({(topic, 0): 25})
+    env.admin.create_partitions(topic, 2)
+    env.admin.alter_topic_schema(topic, add={"note": pa.string()})
+    upload(90, 10, partition=1)
+    wait_for_table(env, topic, 75)
+    assert reader.read(90, "id") == list(range(10, 100))
+
+    env.admin.alter_topic_config(topic, {"retention.ms": 1})
+    wait_for_table(env, topic, 0)
+    env.admin.alter_topic_config(topic, {"retention.ms": -1})
+    upload(100, 5)
+    assert reader.read(5, "id") == list(range(100, 105))
+    assert set(operations_of(reader.table)) == {"append", "replace", "delete"}
+    assert reader.table.incremental_append_scan().to_arrow()["id"].sort().to_pylist() == list(range(105))
+
+
+def test_appends_do_not_accumulate_avro_manifests(env: Env, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("rayqueue.server.tiering.iceberg_table.SMALL_AVRO_MANIFESTS", 2)
+    topic = env.topic(config=WITH_TABLE)
+    for offset in range(4):
+        env.fill(topic, 1, start=offset)
+        table = wait_for_table(env, topic, offset + 1)
+    assert len(table.current_snapshot().manifests(table.io)) <= 2
+    assert set(operations_of(table)) == {"append", "replace"}
+    assert offsets_in(table) == list(range(4))
+
+
 # Snapshots and files
 
 
@@ -228,6 +369,7 @@ def test_table_is_repaired_after_another_program_changes_it(env: Env, change: st
     env.fill(topic, 5)
     table = wait_for_table(env, topic, 5)
     metadata = Path(table.location().removeprefix("file://"), "metadata")
+    reader = IncrementalReader(table)
     if change == "delete rows":
         table.delete("__offset >= 0")
     elif change == "drop table":
@@ -241,6 +383,8 @@ def test_table_is_repaired_after_another_program_changes_it(env: Env, change: st
     if change == "delete metadata":  # pyiceberg cannot even find out whether such a table exists.
         wait_until(lambda: list(directory_of(env, topic).glob("iceberg/*/metadata/*.avro")), TIMEOUT)
     assert offsets_in(wait_for_table(env, topic, 6)) == list(range(6))
+    if change in ("delete rows", "delete manifests"):
+        assert reader.read(1) == [5]
 
 
 # The life of a table
@@ -330,6 +474,31 @@ def test_outage_of_the_catalog_delays_only_the_table_and_deletions(start_tiered,
     assert offsets_in(wait_for_table(env, topic, 1)) == [6]
 
 
+def test_incremental_reader_receives_what_was_merged_or_deleted_during_an_outage(start_tiered, tmp_path: Path):
+    env, directory = start_tiered(), tmp_path / "catalog"
+    env.admin.alter_cluster_config({"iceberg.catalog.uri": f"sqlite:///{directory}/tables.db"})
+    topic = env.topic(config=WITH_TABLE)
+    env.fill(topic, 10)
+    reader = IncrementalReader(wait_for_table(env, topic, 10))
+    moved = directory.rename(tmp_path / "moved")
+    upload_separately(env, topic, files=9, records=10)
+    wait_until(lambda: len(env.admin.list_remote_files(topic)) < 8, TIMEOUT)
+    env.admin.delete_records({(topic, 0): 85})
+    cut = Path(env.admin.list_remote_files(topic)[0])
+    moved.rename(directory)
+    assert reader.read(90) == list(range(10, 100))
+    assert offsets_in(reader.table) == list(range(85, 100))
+    assert "overwrite" not in operations_of(reader.table)
+
+    # This snapshot has files that neither the previous commit nor the end of its own commit has.
+    largest = next(one for one in reader.table.snapshots() if one.summary["total-records"] == "100")
+    reader.table.manage_snapshots().create_tag(largest.snapshot_id, "audit").commit()
+    env.admin.alter_topic_config(topic, {"iceberg.snapshot.retention.ms": 0})
+    env.admin.delete_records({(topic, 0): 100})
+    wait_until(lambda: len(reader.table.refresh().snapshots()) == 2 and not cut.exists(), TIMEOUT)
+    assert offsets_in(reader.table, snapshot_id=largest.snapshot_id) == list(range(100))
+
+
 def test_table_keeps_its_files_until_it_has_been_dropped(start_tiered, tmp_path: Path):
     env, directory = start_tiered(), tmp_path / "catalog"
     env.admin.alter_cluster_config({"iceberg.catalog.uri": f"sqlite:///{directory}/tables.db"})
@@ -349,12 +518,14 @@ def test_table_keeps_its_files_until_it_has_been_dropped(start_tiered, tmp_path:
 def test_new_leaders_continue_the_table(start_tiered):
     env = start_tiered(brokers=3)
     topic = env.topic(replication_factor=3, config=WITH_TABLE)
+    reader = IncrementalReader(wait_for_table(env, topic, 0))
     for start in range(0, 30, 10):
         env.fill(topic, 10, start=start)
         leader = env.admin.describe_topic(topic).partitions[0].leader
         env.cluster.kill_broker(leader)
         assert offsets_in(wait_for_table(env, topic, start + 10)) == list(range(start + 10))
         env.cluster.start_broker(leader)
+    assert reader.read(30) == list(range(30))
 
 
 def test_restore_continues_the_table_or_moves_it(start_tiered, tmp_path: Path):
@@ -368,6 +539,7 @@ def test_restore_continues_the_table_or_moves_it(start_tiered, tmp_path: Path):
     old.admin.delete_topic(topic)
     table = wait_for_table(new, topic, 7)
     assert (table.metadata.table_uuid, offsets_in(table)) == (first.metadata.table_uuid, list(range(7)))
+    assert IncrementalReader(first).read(2) == [5, 6]
 
     new.admin.alter_cluster_config({"iceberg.namespace": "moved"})
     assert wait_for_table(new, topic, 7).name()[0] == "moved"

@@ -50,6 +50,8 @@ CONDA_KCAT = "kafkacat=1.7.1"
 CONDA_SEAWEEDFS = "seaweedfs=4.18"
 PYSPARK = "pyspark==4.1.4"
 ICEBERG_FOR_SPARK = "org.apache.iceberg:iceberg-spark-runtime-4.1_2.13:1.12.0"
+SQLITE_FOR_SPARK = "org.xerial:sqlite-jdbc:3.50.3.0"
+POLARS = "polars==2.2.0"
 # Confluent's registry client is not on Maven Central, but this library of Flink contains it.
 CONFLUENT_CLIENT = ("org.apache.flink:flink-sql-avro-confluent-registry:2.2.0", "org.slf4j:slf4j-api:1.7.36")
 
@@ -161,6 +163,26 @@ def spark() -> tuple[Path, Path]:
 
     directory = _cached("spark", [PYSPARK, ICEBERG_FOR_SPARK], install)
     return directory / "bin/python", next(directory.glob("iceberg-*.jar"))
+
+
+def sqlite_driver() -> Path:
+    """Returns the JDBC driver with which Spark opens the default Iceberg catalog."""
+
+    def install(directory: Path) -> None:
+        _require("mvn", "On Debian or Ubuntu, run: sudo apt install default-jdk-headless maven")
+        _run(["mvn", "--quiet", "dependency:copy", f"-Dartifact={SQLITE_FOR_SPARK}", "-DoutputDirectory=."], directory)
+
+    return next(_cached("sqlite-jdbc", [SQLITE_FOR_SPARK], install).glob("*.jar"))
+
+
+def polars() -> Path:
+    """Returns the interpreter of a virtual environment with Polars."""
+
+    def install(directory: Path) -> None:
+        _run([sys.executable, "-m", "venv", "."], directory)
+        _run(["bin/python", "-m", "pip", "install", POLARS], directory)
+
+    return _cached("polars", [POLARS], install) / "bin/python"
 
 
 def confluent_client() -> list[str]:

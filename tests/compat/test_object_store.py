@@ -8,12 +8,13 @@ from contextlib import closing
 from pathlib import Path
 
 import obstore.store
+import pandas as pd
 import pytest
 
 from rayqueue import errors
 from rayqueue.format.tiered.store import open_store
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.iceberg_support import WITH_TABLE, catalog_of, offsets_in, wait_for_table
+from tests.acceptance.iceberg_support import WITH_TABLE, IncrementalReader, catalog_of, offsets_in, wait_for_table
 from tests.acceptance.support import Env
 from tests.acceptance.tiering_support import (
     SETTINGS,
@@ -83,6 +84,7 @@ def test_topic_is_tiered_merged_restored_and_deleted(bucket: str, tmp_path: Path
         upload_separately(old, topic, files=9, records=1000, size=1000)
         wait_until(lambda: len(parquet_files(uri)) < 8, START_TIMEOUT_S)
         assert [message.offset() for message in read_with_kafka(old, topic, 9000)] == list(range(9000))
+        assert pd.read_parquet(old.admin.list_remote_files(topic))["__offset"].tolist() == list(range(9000))
 
     with InProcessCluster(tmp_path / "new", config=config) as cluster, closing(Env(cluster)) as new:
         assert new.admin.restore_topic(topic).partitions[0].end_offset == 9000
@@ -127,12 +129,18 @@ def test_table_is_updated_and_dropped(
         assert offsets_in(table) == list(range(100))
         assert min(snapshot.sequence_number for snapshot in table.snapshots()) > 1
 
+        incremental = IncrementalReader(table)
+        env.admin.delete_records({(topic, 0): 5})  # One commit has several snapshots.
+        env.fill(topic, 5, start=100)
+        assert incremental.read(5) == list(range(100, 105))
+        assert offsets_in(wait_for_table(env, topic, 100, **properties)) == list(range(5, 105))
+
         reader = catalog_of(env, topic, **properties)
         env.admin.alter_topic_config(topic, {"iceberg.enable": False})
         wait_until(lambda: not reader.table_exists(table.name()), START_TIMEOUT_S)
-        assert env.read_numbers(topic) == list(range(100))
+        assert env.read_numbers(topic) == list(range(5, 105))
         env.admin.alter_topic_config(topic, {"iceberg.enable": True})
-        assert offsets_in(wait_for_table(env, topic, 100, **properties)) == list(range(100))
+        assert offsets_in(wait_for_table(env, topic, 100, **properties)) == list(range(5, 105))
         env.admin.delete_topic(topic)
         wait_until(lambda: not open_store(uri).list_directories(""), START_TIMEOUT_S)
         assert not reader.table_exists(table.name())

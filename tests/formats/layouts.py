@@ -226,6 +226,7 @@ def _object_store() -> Layouts:
     yield f"{label}: key of an Iceberg table", topic.table_key("0123456789abcdef")
     yield from _constants(label, manifests, "STORE_MARKER|.*_NAME|.*_DIRECTORY")
     yield f"{label}: Parquet index", f"{parquet_files._INDEX_KEY!r}: {encoding(list[parquet_files.RowGroup])}"
+    yield f"{label}: Parquet NaN counts", f"{parquet_files._NAN_COUNTS_KEY!r}: {encoding(dict[int, int])}"
     yield f"{label}: untyped Parquet columns", describe.columns(file_layout(UNTYPED_SCHEMA).schema)
     yield f"{label}: typed Parquet columns", describe.columns(file_layout(_example_schema(), has_raw_times=True).schema)
     yield from _constants("Iceberg", iceberg_catalog, "CATALOG_NAME")

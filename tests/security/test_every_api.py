@@ -79,6 +79,7 @@ NEEDS = {
     **dict.fromkeys(["AlterClusterConfig", "AlterQuota", "AlterClientQuotas"], ("alter_configs cluster",)),
     **dict.fromkeys(["GetSchema", "ListSubjects"], ()),  # `tests/registry/test_security.py` checks their results.
     "DescribeSubject": ["describe topic"],
+    "ListRemoteFiles": ["read topic"],
     "RestoreTopic": ["alter cluster", "create topic"],
     **dict.fromkeys(["ElectLeaders", "ReassignPartitions", "AlterPartitionReassignments"], ("alter cluster",)),
     **dict.fromkeys(["WriteTxnMarkers", "CreateAcls", "DeleteAcls"], ("alter cluster",)),

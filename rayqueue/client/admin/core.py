@@ -181,7 +181,7 @@ from rayqueue.protocol.share import (
     ShareStateRequest,
     StartOffset,
 )
-from rayqueue.protocol.tiering import RESTORE_TOPIC, RestoreTopicRequest
+from rayqueue.protocol.tiering import LIST_REMOTE_FILES, RESTORE_TOPIC, ListRemoteFilesRequest, RestoreTopicRequest
 from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.schema_registry.subjects import resolve
 from rayqueue.security.acls import Acl, AclFilter, check_user_name
@@ -201,6 +201,9 @@ CHANGE_TIMEOUT_MS = 30_000
 # The additional time that the client waits for the coordinator's response.
 CHANGE_MARGIN_S = 5.0
 RESTORE_TIMEOUT_S = 600.0  # A restore makes several requests to the object store for each partition.
+# The time for which a listing waits until a remote file has been rewritten without its deleted records.
+REWRITE_TIMEOUT_S = 10.0
+REWRITE_POLL_S = 0.25
 # The time that a broker has to replay a change before the client stops waiting for it.
 PROPAGATION_TIMEOUT_S = 2.0
 # The time after which a description reports a leader as unavailable.
@@ -284,6 +287,23 @@ class AdminCore:
         response = await self._network.call(endpoint, RESTORE_TOPIC, request, RESTORE_TIMEOUT_S)
         await self._await_brokers(response.index)
         return describe_restore(name, response)
+
+    async def list_remote_files(self, name: str) -> list[str]:
+        request = ListRemoteFilesRequest((await self._topic(name)).name)
+        deadline_s = self._scheduler.now() + REWRITE_TIMEOUT_S
+        while True:
+            response = await self._bounded(self._metadata.call_broker(LIST_REMOTE_FILES, request, slow=True))
+            if not response.cut_partitions:
+                return response.uris
+            if self._scheduler.now() >= deadline_s:
+                log.warning(
+                    "The first remote files of the partitions %s of topic %s still contain deleted records. Skip the "
+                    "rows whose __offset is below the start offset of their partition.",
+                    response.cut_partitions,
+                    name,
+                )
+                return response.uris
+            await self._scheduler.sleep(REWRITE_POLL_S)
 
     async def create_partitions(self, name: str, partitions: int) -> None:
         current = len((await self._topic(name)).partitions)

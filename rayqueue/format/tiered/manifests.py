@@ -40,7 +40,7 @@ import contextlib
 import re
 from bisect import bisect_right
 from operator import attrgetter
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 import google_crc32c
 import msgspec
@@ -458,6 +458,21 @@ class RemoteTopic:
 def data_file_name(start_offset: int, sequence: int, random_id: int) -> str:
     """Returns the name of a file that the manifest with the number `sequence` will add. `random_id` has 64 bits."""
     return f"{start_offset:020d}-{sequence}-{random_id:016x}.parquet"
+
+
+class DataFileName(NamedTuple):
+    """The arguments of `data_file_name` that have a meaning."""
+
+    start_offset: int
+    sequence: int
+
+
+def parse_data_file_name(name: str) -> DataFileName:
+    """Reverses `data_file_name`. Raises `CorruptRemoteObject` if the name is invalid."""
+    match = _DATA_NAME.fullmatch(name)
+    if match is None:
+        raise CorruptRemoteObject(f"A manifest has the invalid file name {name!r}.")
+    return DataFileName(int(name.partition("-")[0]), int(match["sequence"]))
 
 
 def is_topic_directory(uri: str) -> bool:

@@ -184,6 +184,11 @@ def system_field_id(name: str) -> int:
     return FIRST_SYSTEM_FIELD_ID + SystemColumns._fields.index(name)
 
 
+def field_id_of(field: pa.Field) -> int:
+    """Returns the id of a field of a file."""
+    return int(field.metadata[_FIELD_ID])
+
+
 def _field(name: str, kind: pa.DataType, field_id: int) -> pa.Field:
     return pa.field(name, kind, metadata={_FIELD_ID: b"%d" % field_id})
 

@@ -3,6 +3,9 @@
 The metadata of a file has an index with the offsets of each row group. A reader therefore needs two requests for a
 record: one for the footer, which it keeps, and one for the row group. The manifest has a CRC of the footer, and each
 page has its own.
+
+The metadata also has the number of NaNs in each float column, which Parquet's statistics lack. It is optional, because
+release 0.2 neither writes nor reads it.
 """
 
 from __future__ import annotations
@@ -10,13 +13,15 @@ from __future__ import annotations
 import contextlib
 import io
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter, itemgetter
 
 import google_crc32c
 import msgspec
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from rayqueue.errors import CorruptRemoteObject, RayQueueError, SchemaMismatch
@@ -27,7 +32,7 @@ from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.row_sizes import row_sizes
 from rayqueue.format.tiered.manifests import DataFile
-from rayqueue.format.tiered.parquet_columns import FileLayout, convert, file_layout
+from rayqueue.format.tiered.parquet_columns import FileLayout, convert, field_id_of, file_layout
 from rayqueue.format.tiered.store import ObjectStore
 
 # The size of a row group in memory. A fetch decodes a whole row group.
@@ -36,6 +41,7 @@ ROW_GROUP_BYTES = 4 << 20
 MAX_SKIPPED_BYTES = 256 << 10
 
 _INDEX_KEY = b"rayqueue:row_groups"
+_NAN_COUNTS_KEY = b"rayqueue:nan_counts"
 _TRAILER_BYTES = 8  # The length of the metadata, and Parquet's magic number.
 
 
@@ -103,8 +109,9 @@ class FileWriter:
         self._buffered: list[pa.RecordBatch] = []
         self._buffered_bytes = 0
         self._min_timestamps: list[int] = []
+        self._nan_counts: Counter[int] = Counter()
         # Dictionaries and statistics take time, and they do not help with opaque values or with unique numbers.
-        simple = [one.name for one in layout.schema if not (pa.types.is_nested(one.type) or one.type == pa.binary())]
+        simple = [path for _, path, field in _single_value_fields(layout.schema) if field.type != pa.binary()]
         with _unsupported_values(start_offset):
             self._writer = pq.ParquetWriter(
                 self._sink,
@@ -138,11 +145,20 @@ class FileWriter:
         start = self._index[-1].end_offset if self._index else self.start_offset
         with _unsupported_values(start):
             self._writer.write_table(pa.Table.from_batches(self._buffered), row_group_size=ROW_GROUP_BYTES)
+        for rows in self._buffered:
+            self._count_nans(self.layout.schema, rows.columns)
         times = np.concatenate([int64_values(self.layout.timestamps(rows)) for rows in self._buffered])
         end = int(int64_values(self._buffered[-1].column(self.layout.names.offset))[-1]) + 1
         self._index.append(RowGroup(start, end, len(times), self._buffered_bytes, int(times.max())))
         self._min_timestamps.append(int(times.min()))
         self._buffered, self._buffered_bytes = [], 0
+
+    def _count_nans(self, fields: Iterable[pa.Field], columns: Sequence[pa.Array]) -> None:
+        for field, column in zip(fields, columns, strict=True):
+            if pa.types.is_struct(field.type):
+                self._count_nans(field.type, column.flatten())
+            elif field.type in (pa.float32(), pa.float64()):
+                self._nan_counts[field_id_of(field)] += pc.is_nan(column).true_count
 
     def finish(self, name: str, created_ms: int) -> tuple[DataFile, Bytes]:
         """Returns the file's entry for the manifest, and its content."""
@@ -151,10 +167,12 @@ class FileWriter:
         index = self._index or [RowGroup(self.start_offset, self.end_offset, 0, 0, -1)]
         index[-1] = msgspec.structs.replace(index[-1], end_offset=self.end_offset)
         with _unsupported_values(self.start_offset):
-            self._writer.add_key_value_metadata({_INDEX_KEY: msgspec.json.encode(index)})
+            self._writer.add_key_value_metadata(
+                {_INDEX_KEY: msgspec.json.encode(index), _NAN_COUNTS_KEY: msgspec.json.encode(self._nan_counts)}
+            )
             self._writer.close()
         data = memoryview(self._sink.getvalue()).cast("B")
-        footer_size = int.from_bytes(data[-_TRAILER_BYTES:-4], "little") + _TRAILER_BYTES
+        footer_size = _footer_size(data)
         file = DataFile(
             name=name,
             start_offset=self.start_offset,
@@ -181,6 +199,44 @@ def _unsupported_values(offset: int) -> Iterator[None]:
         raise SchemaMismatch(f"Failed to convert the records from offset {offset} on to Parquet: {error}") from error
 
 
+class FileFooter:
+    """The metadata at the end of a file.
+
+    Attributes:
+        file_size: The size of the whole file, in bytes.
+        metadata: Parquet's description of the columns and the row groups.
+        row_groups: The index. A file without records has one entry, which is not a row group of Parquet.
+        nan_counts: The number of NaNs by field id, as far as it is known.
+
+    Args:
+        store: The store that has the file.
+        key: The key of the file.
+        file: The file's entry in a manifest. A retired file has none, so all of it is read to find the footer.
+
+    Raises:
+        CorruptRemoteObject: The file is missing or corrupt.
+        RemoteStorageError: The store has failed.
+    """
+
+    def __init__(self, store: ObjectStore, key: str, file: DataFile | None) -> None:
+        if file is None:
+            content = store.read(key)
+            self.file_size, footer = len(content), bytes(content[-_footer_size(content) :])
+        else:
+            self.file_size, footer = file.size, bytes(store.read(key, file.size - file.footer_size, file.size))
+        with _corruption(store, key):
+            if file is not None and google_crc32c.value(footer) != file.footer_crc:
+                raise ValueError("its footer does not match its CRC32C")
+            self.metadata = pq.read_metadata(pa.BufferReader(footer))
+            properties = self.metadata.metadata or {}
+            self.row_groups = msgspec.json.decode(properties.get(_INDEX_KEY, b""), type=list[RowGroup])
+            self.nan_counts = msgspec.json.decode(properties.get(_NAN_COUNTS_KEY, b"{}"), type=dict[int, int])
+
+    def single_value_columns(self) -> list[tuple[int, pa.Field]]:
+        """Returns Parquet's columns that are not inside a list or a map, with their positions."""
+        return [(position, field) for position, _, field in _single_value_fields(self.metadata.schema.to_arrow_schema())]
+
+
 class FileReader:
     """Reads the row groups of one file. It is thread-safe. Creating one reads the file's footer.
 
@@ -198,12 +254,8 @@ class FileReader:
         self._store = store
         self._key = key
         self._size = file.size
-        footer = bytes(store.read(key, file.size - file.footer_size, file.size))
-        with self._corruption():
-            if google_crc32c.value(footer) != file.footer_crc:
-                raise ValueError("its footer does not match its CRC32C")
-            self._metadata = pq.read_metadata(pa.BufferReader(footer))
-            self.row_groups = msgspec.json.decode(self._metadata.metadata[_INDEX_KEY], type=list[RowGroup])
+        footer = FileFooter(store, key, file)
+        self._metadata, self.row_groups = footer.metadata, footer.row_groups
         self._leaves: dict[str, range] = {}  # Parquet has one column for each leaf of a nested type.
         position = 0
         for field in self.layout.schema:
@@ -224,7 +276,7 @@ class FileReader:
             return pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in fields], schema=pa.schema(fields))
         leaves = [leaf for field in fields for leaf in self._leaves[field.name]]
         ranges = [(start, self._store.read(self._key, start, end)) for start, end in self._byte_ranges(number, leaves)]
-        with self._corruption():
+        with _corruption(self._store, self._key):
             source = _PartialFile(ranges, self._size)
             file = pq.ParquetFile(source, metadata=self._metadata, pre_buffer=False, page_checksum_verification=True)
             table = file.reader.read_row_group(number, column_indices=leaves, use_threads=False)
@@ -247,17 +299,33 @@ class FileReader:
             ranges.append((start, end))
         return ranges
 
-    @contextlib.contextmanager
-    def _corruption(self) -> Iterator[None]:
-        try:
-            yield
-        except RayQueueError:
-            raise
-        except (pa.ArrowException, OSError, ValueError) as error:
-            raise CorruptRemoteObject(
-                f"The object {self._store.uri}/{self._key} is corrupt: {str(error).strip(' .')}. Restore it from a "
-                "backup of the store."
-            ) from error
+
+@contextlib.contextmanager
+def _corruption(store: ObjectStore, key: str) -> Iterator[None]:
+    try:
+        yield
+    except RayQueueError:
+        raise
+    except (pa.ArrowException, OSError, ValueError) as error:
+        raise CorruptRemoteObject(
+            f"The object {store.uri}/{key} is corrupt: {str(error).strip(' .')}. Restore it from a backup of the store."
+        ) from error
+
+
+def _footer_size(content: Bytes) -> int:
+    return int.from_bytes(content[-_TRAILER_BYTES:-4], "little") + _TRAILER_BYTES
+
+
+def _single_value_fields(
+    fields: Iterable[pa.Field], position: int = 0, prefix: str = ""
+) -> Iterator[tuple[int, str, pa.Field]]:
+    """Yields the leaves that are not inside a list or a map, each with its position and its path in Parquet."""
+    for field in fields:
+        if pa.types.is_struct(field.type):
+            yield from _single_value_fields(field.type, position, f"{prefix}{field.name}.")
+        elif not pa.types.is_nested(field.type):
+            yield position, prefix + field.name, field
+        position += _count_leaves(field.type)
 
 
 def _count_leaves(kind: pa.DataType) -> int:

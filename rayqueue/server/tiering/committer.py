@@ -9,7 +9,6 @@ This module imports pyiceberg only when a topic has a table, and only on the thr
 
 from __future__ import annotations
 
-import asyncio
 import importlib.util
 from collections.abc import Awaitable, Callable, Hashable
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -18,13 +17,14 @@ from msgspec.structs import replace
 
 from rayqueue.config.iceberg import CatalogLocation, catalog_location, missing_catalog_message
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import RemoteStorageError, UnknownTopicOrPartition
+from rayqueue.errors import RemoteStorageError
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, TableState
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing
+from rayqueue.format.tiered.store import ObjectExists
 from rayqueue.metadata.records import RemoteLogRecord
-from rayqueue.metadata.state import ClusterState, Topic
+from rayqueue.metadata.state import Topic
 from rayqueue.protocol.tiering import CheckCatalogRequest
+from rayqueue.server.tiering.remote_files import CommittedManifests, ManifestServices
 
 if TYPE_CHECKING:  # pyiceberg is optional.
     from rayqueue.server.tiering.iceberg_table import IcebergTable, TableOutcome
@@ -33,21 +33,16 @@ T = TypeVar("T")
 
 # The committer looks at an unchanged table this often, and repairs it if another program has changed or dropped it.
 CHECK_INTERVAL_MS = 60_000
-CONCURRENT_READS = 4
+# Every commit rewrites the list of all snapshots, which takes about 0.2 ms for each one. Commits are at least this far
+# apart for each snapshot, so a table with many snapshots gets fewer new ones and uses about a tenth of a core.
+INTERVAL_PER_SNAPSHOT_MS = 2
 
 
-class CommitServices(Protocol):
+class CommitServices(ManifestServices, Protocol):
     """What a committer needs from its process."""
-
-    @property
-    def state(self) -> ClusterState:
-        """The current metadata."""
 
     def wall_ms(self) -> int:
         """Returns the time since the epoch, in milliseconds."""
-
-    def run(self, function: Callable[..., T], *args: Any) -> Awaitable[T]:
-        """Runs a blocking function on another thread."""
 
     def run_on_catalog(self, function: Callable[..., T], *args: Any) -> Awaitable[T]:
         """Runs a blocking function on a thread that the uploads do not need."""
@@ -63,13 +58,14 @@ class TableCommitter:
         self._services = services
         self._remote = remote
         self._schemas = SchemaHistory()
-        self._manifests: dict[int, Manifest] = {}
+        self._manifests = CommittedManifests(services, remote)
         self._table: IcebergTable | None = None
         # The metadata at the start of the last successful step.
         self._settings: Hashable = None
         self._versions: Hashable = None
         self._started_ms = 0
         self._next_check_ms = 0
+        self._snapshots = 0
 
     def has_work(self) -> bool:
         """Returns whether `step` should run."""
@@ -78,7 +74,7 @@ class TableCommitter:
         if settings != self._settings or now_ms < self._started_ms:
             return True
         is_due = versions != self._versions or now_ms >= self._next_check_ms
-        return is_due and now_ms - self._started_ms >= interval_ms
+        return is_due and now_ms - self._started_ms >= max(interval_ms, self._snapshots * INTERVAL_PER_SNAPSHOT_MS)
 
     def _inputs(self) -> tuple[Hashable, Hashable]:
         """Returns the metadata whose change is applied immediately, and the metadata that waits for the interval."""
@@ -106,17 +102,18 @@ class TableCommitter:
         if recorded is not None and recorded.identifier != identifier:
             await services.run_on_catalog(drop_table, catalog, recorded.identifier, directory)
             await services.run(directory.delete_tables)
-            recorded, self._table, self._manifests = None, None, {}
+            recorded, self._table, self._manifests = None, None, CommittedManifests(services, self._remote)
         next_check_ms = started_ms + CHECK_INTERVAL_MS
         if catalog is not None and identifier is not None:
             if recorded is None:  # With this entry, the deletion of the topic finds the table.
                 recorded = TableState(sequence=1, identifier=identifier)
                 await services.run(directory.table_states.append, recorded)
-            manifests = await self._committed_manifests(directory)
+            manifests = await self._manifests.read()
             # A restore starts from the descriptor, and could never continue a table that is ahead of it.
             if descriptor.partitions < len(manifests) or descriptor.schema.version < self._topic().schema.version:
                 return
             outcome = await self._update(directory, catalog, recorded, manifests)
+            self._snapshots = outcome.snapshots
             if outcome.next_expiry_ms is not None:
                 next_check_ms = min(next_check_ms, outcome.next_expiry_ms)
         self._settings, self._versions = inputs
@@ -147,31 +144,8 @@ class TableCommitter:
             await services.run(directory.table_states.prune, following.sequence)
         return outcome
 
-    async def _committed_manifests(self, directory: RemoteTopic) -> list[Manifest]:
-        count = len(self._topic().partitions)
-        manifests: list[Manifest] = []
-        for first in range(0, count, CONCURRENT_READS):
-            partitions = range(first, min(first + CONCURRENT_READS, count))
-            manifests += await asyncio.gather(*(self._committed_manifest(directory, one) for one in partitions))
-        return manifests
-
-    async def _committed_manifest(self, directory: RemoteTopic, partition: int) -> Manifest:
-        manifest = self._manifests.get(partition, Manifest())
-        while manifest.sequence < (sequence := self._topic().remote_pointer(partition).sequence):
-            try:
-                manifest = await self._services.run(directory.manifests(partition).read, sequence)
-                break
-            except ObjectMissing:  # The uploader may have pruned it in the meantime.
-                if self._topic().remote_pointer(partition).sequence == sequence:
-                    raise
-        self._manifests[partition] = manifest
-        return manifest
-
     def _topic(self) -> Topic:
-        state = self._services.state
-        if state.remote_logs.get(self._remote.topic_id) != self._remote:
-            raise UnknownTopicOrPartition(f"The topic in {self._remote.uri} is no longer tiered.")
-        return state.topics_by_id[self._remote.topic_id]
+        return self._manifests.topic()
 
     def _topic_config(self) -> TopicConfig:
         return self._services.state.topic_config(self._topic())

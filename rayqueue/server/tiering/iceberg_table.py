@@ -1,8 +1,9 @@
 """Makes an Iceberg table show the files of a topic. The methods block, and they need the extra `iceberg`.
 
-A snapshot lists exactly the files of one committed manifest of each partition, so it has each record once. Its summary
-has the numbers of those manifests. A commit succeeds only if the table is still as it was loaded, and it never goes
-back to an older manifest. A committer that has been replaced is therefore harmless.
+After a commit, the table lists exactly the files of one committed manifest of each partition, so it has each record
+once. A commit adds the snapshots that `iceberg_changes` plans. The summary of the last one has the numbers of the new
+manifests, and the others repeat the previous numbers. A commit succeeds only if the table is still as it was loaded,
+and it never goes back to an older manifest. A committer that has been replaced is therefore harmless.
 
 In this module, *manifest* means a manifest of rayqueue, and *Avro manifest* means one of Iceberg. The name of an Avro
 file has the sequence number of the snapshot that is meant to add it. Its deletion follows the rule for data files.
@@ -14,35 +15,35 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import pairwise, zip_longest
 
 from pyiceberg import manifest as avro
 from pyiceberg.catalog import Catalog
-from pyiceberg.conversions import to_bytes
 from pyiceberg.io.pyarrow import pyarrow_to_schema
-from pyiceberg.schema import Schema
+from pyiceberg.schema import Schema, index_by_id
 from pyiceberg.table import Table, update
 from pyiceberg.table.refs import MAIN_BRANCH, SnapshotRefType
 from pyiceberg.table.snapshots import Operation, Snapshot, Summary
 from pyiceberg.typedef import Record
-from pyiceberg.types import IntegerType, LongType
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.config.iceberg import CatalogLocation
 from rayqueue.config.names import split_topic_uri
+from rayqueue.errors import CorruptRemoteObject
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.tiered.manifests import (
     TABLE_MANIFEST_NAME,
     TABLE_VERSION_NAME,
-    DataFile,
     Manifest,
     RemoteTopic,
-    own_objects,
+    parse_data_file_name,
 )
 from rayqueue.format.tiered.parquet_columns import file_layout, system_field_id
-from rayqueue.format.tiered.store import ObjectExists
+from rayqueue.format.tiered.parquet_files import FileFooter
+from rayqueue.format.tiered.store import ObjectExists, intended_name
 from rayqueue.server.tiering.iceberg_catalog import (
     LOCATION_PROPERTY,
     StoreFileIO,
@@ -51,13 +52,16 @@ from rayqueue.server.tiering.iceberg_catalog import (
     open_catalog,
     to_location,
 )
+from rayqueue.server.tiering.iceberg_changes import Change, TableFile, current_files, earlier_files, plan_changes
+from rayqueue.server.tiering.iceberg_statistics import file_statistics
 
 log = logging.getLogger(__name__)
 
-# Every commit writes the list of all snapshots, so its cost grows with their number.
-MAX_SNAPSHOTS = 100
-# A commit reuses an Avro manifest with this many files if all of them remain, and rewrites the others.
-FILES_PER_AVRO_MANIFEST = 256
+# An append adds an Avro manifest and rewrites none. The other snapshots join those with fewer than this many files.
+FILES_PER_AVRO_MANIFEST = 128
+# With this many smaller Avro manifests, a commit includes a `replace` snapshot even if no file has been merged.
+SMALL_AVRO_MANIFESTS = 32
+CONCURRENT_FOOTER_READS = 8
 KEPT_METADATA_FILES = 10
 
 # The key in the summary of a snapshot that has the number of each partition's manifest.
@@ -95,11 +99,13 @@ class TableOutcome:
         oldest_manifests: See `TableState`.
         tagged_manifests: See `TableState`.
         next_expiry_ms: The time at which the next snapshot expires, or None if none will.
+        snapshots: The number of snapshots.
     """
 
     oldest_manifests: tuple[int, ...]
     tagged_manifests: tuple[tuple[int, ...], ...]
     next_expiry_ms: int | None
+    snapshots: int
 
 
 class IcebergTable:
@@ -107,9 +113,7 @@ class IcebergTable:
 
     def __init__(self, topic: RemoteTopic) -> None:
         self._topic = topic
-        self._io = StoreFileIO()
-        self._avro_manifests: dict[str, list[avro.ManifestFile]] = {}  # By the location of their manifest list.
-        self._data_paths: dict[str, frozenset[str]] = {}  # The live files, by the location of their Avro manifest.
+        self._avro = _AvroReader()
 
     def update(self, location: CatalogLocation, identifier: tuple[str, str], content: TableContent) -> TableOutcome:
         """Creates the table if necessary, commits the content, expires snapshots, and deletes unused metadata.
@@ -124,46 +128,35 @@ class IcebergTable:
             table = load_own_table(catalog, identifier, [self._topic.uri]) or self._create(catalog, identifier)
             _check_not_older(content, table)
             _update_schema(table, content.schema)
-            self._update_snapshots(table, content)
-            self._delete_unused_metadata(table)
+            stored_names = set(self._topic.store.list_objects(self._metadata_directory(table)))
+            self._update_snapshots(table, content, stored_names)
+            self._delete_unused_metadata(table, stored_names)
+            oldest, tagged = self._needed_manifests(table)
+        self._avro.forget_unused()
         for table_id in set(earlier_tables) - {_table_id(table)}:
             self._topic.delete_table(table_id)
-        shown = {one.snapshot_id: tuple(numbers) for one in table.snapshots() if (numbers := _manifest_numbers(one))}
-        tagged_ids = _referenced_snapshots(table) - {table.metadata.current_snapshot_id}
-        untagged = (numbers for snapshot_id, numbers in shown.items() if snapshot_id not in tagged_ids)
-        return TableOutcome(
-            oldest_manifests=tuple(map(min, zip_longest(*untagged, fillvalue=0))),
-            tagged_manifests=tuple(sorted(shown[snapshot_id] for snapshot_id in tagged_ids & shown.keys())),
-            next_expiry_ms=min(_expiry_times(table, content.snapshot_retention_ms).values(), default=None),
-        )
+        next_expiry_ms = min(_expiry_times(table, content.snapshot_retention_ms).values(), default=None)
+        return TableOutcome(oldest, tagged, next_expiry_ms, len(table.snapshots()))
 
     def _create(self, catalog: Catalog, identifier: tuple[str, str]) -> Table:
         """Creates a table without columns. A catalog would give the first columns other ids than the files have."""
         create_namespace(catalog, identifier[0])
-        location = self._location(self._topic.table_key(secrets.token_hex(8)))
+        location = _location(self._topic, self._topic.table_key(secrets.token_hex(8)))
         properties = _TABLE_PROPERTIES | {LOCATION_PROPERTY: location}
         table = catalog.create_table(identifier, Schema(), location, properties=properties)
         log.info("Created the Iceberg table %s", ".".join(identifier))
         return table
 
-    def _location(self, key: str) -> str:
-        return to_location(f"{self._topic.store.uri}/{key}")
+    def _metadata_directory(self, table: Table) -> str:
+        return f"{self._topic.table_key(_table_id(table))}/metadata"
 
     # Snapshots
 
-    def _update_snapshots(self, table: Table, content: TableContent) -> None:
-        current, now_ms = table.current_snapshot(), wall_ms()
+    def _update_snapshots(self, table: Table, content: TableContent, stored_names: set[str]) -> None:
+        now_ms = wall_ms()
         expired = [one for one, ms in _expiry_times(table, content.snapshot_retention_ms).items() if ms <= now_ms]
         updates: list[update.TableUpdate] = [update.RemoveSnapshotsUpdate(snapshot_ids=expired)] if expired else []
-        numbers = [manifest.sequence for manifest in content.manifests]
-        reusable = self._reusable_manifests(current)
-        is_current = (
-            current is not None
-            and reusable is not None
-            and (_manifest_numbers(current), current.schema_id) == (numbers, table.metadata.current_schema_id)
-        )
-        if not is_current:
-            snapshot = self._write_snapshot(table, content.manifests, reusable)
+        for snapshot in self._write_snapshots(table, content.manifests, stored_names):
             branch = update.SetSnapshotRefUpdate(
                 ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH, snapshot_id=snapshot.snapshot_id
             )
@@ -171,156 +164,347 @@ class IcebergTable:
         if updates:
             _commit(table, updates)
 
-    def _reusable_manifests(self, current: Snapshot | None) -> list[avro.ManifestFile] | None:
-        """Returns the Avro manifests of the current snapshot, or None if the next one must replace all of them."""
-        if current is None:
+    def _write_snapshots(self, table: Table, manifests: Sequence[Manifest], stored_names: set[str]) -> list[Snapshot]:
+        """Writes the Avro files of the snapshots that lead to `manifests`. There are none if the table is current."""
+        current, numbers = table.current_snapshot(), [manifest.sequence for manifest in manifests]
+        files = _DataFiles(self._topic, manifests, table.schema())
+        reusable = None if current is None else self._reusable_manifests(current, stored_names)
+        writer = _SnapshotWriter(self._avro, table, reusable or [], files.entries)
+        old_numbers = _shown_numbers(table)
+        if old_numbers is None:
+            writer.write(Change("append" if current is None else "overwrite", current_files(manifests)), numbers)
+            return writer.snapshots
+        old_numbers += [0] * (len(numbers) - len(old_numbers))
+        if reusable is None:  # The repair has no new records, because an incremental reader skips it.
+            writer.write(Change("overwrite", earlier_files(manifests, old_numbers, files.describe)), old_numbers)
+        elif old_numbers == numbers and _is_complete(table) and not writer.needs_rewrite():
             return []
+        *changes, last = plan_changes(writer.files(), old_numbers, manifests, files.describe)
+        for change in changes:
+            if change.operation == "overwrite":
+                log.warning("Incremental readers of the Iceberg table of %s miss some records", self._topic.uri)
+            writer.write(change, old_numbers)
+        if writer.needs_rewrite():
+            writer.write(Change("replace"), old_numbers)
+        writer.write(last, numbers)
+        return writer.snapshots
+
+    def _reusable_manifests(self, current: Snapshot, stored_names: set[str]) -> list[_AvroManifest] | None:
+        """Returns the Avro manifests of the current snapshot, or None if the next one must replace all of them."""
         if _manifest_numbers(current) is None:
             log.warning("Undoing the change of another writer to the read-only Iceberg table of %s", self._topic.uri)
             return None
-        try:
-            manifests = self._read_manifest_list(current)
-            self._data_paths = {
-                one.manifest_path: self._data_paths.get(one.manifest_path)
-                or frozenset(entry.data_file.file_path for entry in one.fetch_manifest_entry(self._io))
-                for one in manifests
-            }
-        except FileNotFoundError as error:
-            log.warning("Rebuilding the Iceberg table of %s, because %s is missing", self._topic.uri, error.filename)
-            return None
-        return manifests
-
-    def _read_manifest_list(self, snapshot: Snapshot) -> list[avro.ManifestFile]:
-        location = snapshot.manifest_list
-        if location not in self._avro_manifests:
-            self._avro_manifests[location] = list(avro.read_manifest_list(self._io.new_input(location)))
-        return self._avro_manifests[location]
-
-    def _write_snapshot(
-        self, table: Table, manifests: Sequence[Manifest], reusable: list[avro.ManifestFile] | None
-    ) -> Snapshot:
-        """Writes the Avro files of a snapshot with the files of `manifests`."""
-        files = {
-            self._location(self._topic.data_key(partition, file.name)): (partition, file)
-            for partition, manifest in enumerate(manifests)
-            for file in manifest.files
-            if file.records
-        }
-        writer, missing = _SnapshotWriter(self._io, table), dict(files)
-        for old in reusable or ():
-            paths = self._data_paths[old.manifest_path]
-            if len(paths) >= FILES_PER_AVRO_MANIFEST and paths <= files.keys():
-                writer.reuse(old)
-            elif paths:
-                for entry in old.fetch_manifest_entry(self._io):
-                    if entry.data_file.file_path in files:
-                        writer.keep(entry)
-                    else:
-                        writer.remove(entry)
-            for path in paths:
-                missing.pop(path, None)
-        for path, (partition, file) in missing.items():
-            writer.add(_to_data_file(path, partition, file))
-        summary = {
-            _MANIFESTS_PROPERTY: ",".join(str(manifest.sequence) for manifest in manifests),
-            "total-data-files": str(len(files)),
-            "total-records": str(sum(file.records for _, file in files.values())),
-            "total-files-size": str(sum(file.size for _, file in files.values())),
-            "total-delete-files": "0",
-            "total-position-deletes": "0",
-            "total-equality-deletes": "0",
-        }
-        return writer.finish(summary, replaces_all=reusable is None)
+        for location in (current.manifest_list, *self._avro.locations_of(current)):
+            if location.rpartition("/")[2] not in stored_names:
+                log.warning("Rebuilding the Iceberg table of %s, because %s is missing", self._topic.uri, location)
+                return None
+        return self._avro.manifests_of(current)
 
     # Deletion
 
-    def _delete_unused_metadata(self, table: Table) -> None:
-        used: set[str] = set()
-        snapshots = [snapshot for snapshot in table.snapshots() if _manifest_numbers(snapshot) is not None]
-        for snapshot in snapshots:
-            try:
-                used |= {snapshot.manifest_list, *(one.manifest_path for one in self._read_manifest_list(snapshot))}
-            except FileNotFoundError as error:  # The next update replaces such a snapshot if it is the current one.
-                log.debug("A snapshot of %s lacks %s", self._topic.uri, error.filename)
-        self._avro_manifests = {path: found for path, found in self._avro_manifests.items() if path in used}
-        store, directory = self._topic.store, f"{self._topic.table_key(_table_id(table))}/metadata"
-        for name, sequence in own_objects(store, directory, TABLE_MANIFEST_NAME):
-            if sequence < table.metadata.next_sequence_number() and self._location(f"{directory}/{name}") not in used:
-                store.delete(f"{directory}/{name}")
+    def _needed_manifests(self, table: Table) -> tuple[tuple[int, ...], tuple[tuple[int, ...], ...]]:
+        """Returns the `oldest_manifests` and the `tagged_manifests` of a `TableState`."""
+        tagged_ids = _referenced_snapshots(table) - {table.metadata.current_snapshot_id}
+        untagged: list[list[int]] = []
+        tagged: set[tuple[int, ...]] = set()
+        for snapshot in _own_snapshots(table):
+            numbers = _manifest_numbers(snapshot) or []
+            if snapshot.snapshot_id not in tagged_ids:
+                untagged.append(numbers)
+                continue
+            # A snapshot in the middle of a commit also has files of later manifests.
+            needed = [{number} for number in numbers]
+            for manifest in self._existing_manifests(snapshot):
+                for file in manifest.files:
+                    sequence = parse_data_file_name(file.name).sequence
+                    needed[file.partition].add(max(sequence, numbers[file.partition]))
+            tagged.update(zip_longest(*map(sorted, needed), fillvalue=0))
+        return tuple(map(min, zip_longest(*untagged, fillvalue=0))), tuple(sorted(tagged))
+
+    def _existing_manifests(self, snapshot: Snapshot) -> list[_AvroManifest]:
+        try:
+            return self._avro.manifests_of(snapshot)
+        except FileNotFoundError as error:  # No engine can read the snapshot, so it needs none of its files.
+            log.debug("A snapshot of %s lacks %s", self._topic.uri, error.filename)
+            return []
+
+    def _delete_unused_metadata(self, table: Table, stored_names: set[str]) -> None:
+        """Deletes Avro files and old metadata files. It reads only the snapshots whose parents have expired.
+
+        Each of the others uses only Avro files with its own sequence number, and Avro files of its parent.
+        """
+        snapshots = {snapshot.snapshot_id: snapshot for snapshot in _own_snapshots(table)}
+        used_sequences, used_locations = set(), set()
+        for snapshot in snapshots.values():
+            if snapshot.parent_snapshot_id in snapshots:
+                used_sequences.add(snapshot.sequence_number)
+            else:
+                used_locations.add(snapshot.manifest_list)
+                used_locations.update(self._avro.locations_of(snapshot))
+        directory, next_sequence = self._metadata_directory(table), table.metadata.next_sequence_number()
         current = TABLE_VERSION_NAME.fullmatch(table.metadata_location.rpartition("/")[2])
-        if current is None:
-            return
-        for name, version in own_objects(store, directory, TABLE_VERSION_NAME):
-            if version < int(current["sequence"]) - KEPT_METADATA_FILES:
-                store.delete(f"{directory}/{name}")
+        for name in stored_names:
+            key, is_unused = f"{directory}/{name}", False
+            if match := TABLE_MANIFEST_NAME.fullmatch(intended_name(name)):
+                sequence = int(match["sequence"])
+                is_used = sequence in used_sequences or _location(self._topic, key) in used_locations
+                is_unused = sequence < next_sequence and not is_used
+            elif current and (match := TABLE_VERSION_NAME.fullmatch(intended_name(name))):
+                is_unused = int(match["sequence"]) < int(current["sequence"]) - KEPT_METADATA_FILES
+            if is_unused:
+                self._topic.store.delete(key)
+
+
+class _DataFiles:
+    """Reads the footers of the data files for one commit."""
+
+    def __init__(self, topic: RemoteTopic, manifests: Sequence[Manifest], schema: Schema) -> None:
+        self._topic = topic
+        self._field_ids = index_by_id(schema).keys()
+        self._listed = [{file.name: file for file in manifest.files} for manifest in manifests]
+        self._retired_entries: dict[TableFile, avro.DataFile] = {}
+
+    def describe(self, partition: int, name: str) -> TableFile | None:
+        """Implements `DescribeRetired`."""
+        footer = self._read_footer(partition, name)
+        if footer is None:
+            return None
+        start, end = footer.row_groups[0].start_offset, footer.row_groups[-1].end_offset
+        file = TableFile(partition, start, end, footer.metadata.num_rows, footer.file_size, name)
+        self._retired_entries[file] = self._to_entry(file, footer)
+        return file
+
+    def entries(self, files: Sequence[TableFile]) -> list[avro.DataFile]:
+        """Returns Iceberg's entries for files, with their statistics."""
+        with ThreadPoolExecutor(CONCURRENT_FOOTER_READS, "iceberg-footers") as pool:
+            return list(pool.map(self._entry, files))
+
+    def _entry(self, file: TableFile) -> avro.DataFile:
+        if file in self._retired_entries:
+            return self._retired_entries[file]
+        return self._to_entry(file, self._read_footer(file.partition, file.name))
+
+    def _read_footer(self, partition: int, name: str) -> FileFooter | None:
+        try:
+            key = self._topic.data_key(partition, name)
+            return FileFooter(self._topic.store, key, self._listed[partition].get(name))
+        except CorruptRemoteObject as error:  # One damaged file must not stop the table, and with it all deletions.
+            log.warning("Failed to read a file for the Iceberg table: %s", error)
+            return None
+
+    def _to_entry(self, file: TableFile, footer: FileFooter | None) -> avro.DataFile:
+        return avro.DataFile.from_args(
+            content=avro.DataFileContent.DATA,
+            file_path=_location(self._topic, self._topic.data_key(file.partition, file.name)),
+            file_format=avro.FileFormat.PARQUET,
+            partition=Record(),
+            record_count=file.records,
+            file_size_in_bytes=file.size,
+            **vars(file_statistics(file, footer, self._field_ids)),
+        )
+
+
+@dataclass(frozen=True)
+class _AvroManifest:
+    """An Avro manifest.
+
+    Attributes:
+        listed: Its entry in a manifest list.
+        files: The files that it adds or keeps.
+        lacks_statistics: Whether release 0.2 has written the entry of such a file.
+    """
+
+    listed: avro.ManifestFile
+    files: frozenset[TableFile]
+    lacks_statistics: bool
+
+    @property
+    def is_small(self) -> bool:
+        """Whether it should be joined with others."""
+        return len(self.files) < FILES_PER_AVRO_MANIFEST
+
+
+class _AvroReader:
+    """Reads Avro files, and keeps their content for the next update. The methods can raise `FileNotFoundError`."""
+
+    def __init__(self) -> None:
+        self.io = StoreFileIO()
+        self._lists: dict[str, list[avro.ManifestFile]] = {}
+        self._manifests: dict[str, _AvroManifest] = {}
+        self._used: set[str] = set()
+
+    def manifests_of(self, snapshot: Snapshot) -> list[_AvroManifest]:
+        """Returns the Avro manifests of a snapshot."""
+        manifests = []
+        for listed in self._read_list(snapshot):
+            location = listed.manifest_path
+            if location not in self._manifests:
+                entries = [entry.data_file for entry in listed.fetch_manifest_entry(self.io)]
+                files = frozenset(map(_to_table_file, entries))
+                self._manifests[location] = _AvroManifest(listed, files, any(map(_lacks_statistics, entries)))
+            self._used.add(location)
+            manifests.append(self._manifests[location])
+        return manifests
+
+    def locations_of(self, snapshot: Snapshot) -> list[str]:
+        """Returns the locations of a snapshot's Avro manifests. A snapshot whose manifest list is missing has none."""
+        try:
+            return [listed.manifest_path for listed in self._read_list(snapshot)]
+        except FileNotFoundError as error:
+            log.debug("An Iceberg table lacks %s", error.filename)
+            return []
+
+    def forget_unused(self) -> None:
+        """Forgets the files that no method has needed since the previous call."""
+        self._lists = {location: found for location, found in self._lists.items() if location in self._used}
+        self._manifests = {location: found for location, found in self._manifests.items() if location in self._used}
+        self._used = set()
+
+    def _read_list(self, snapshot: Snapshot) -> list[avro.ManifestFile]:
+        location = snapshot.manifest_list
+        if location not in self._lists:
+            self._lists[location] = list(avro.read_manifest_list(self.io.new_input(location)))
+        self._used.add(location)
+        return self._lists[location]
 
 
 class _SnapshotWriter:
-    """Collects the entries of the next snapshot of a table, and writes its Avro files."""
+    """Writes the Avro files of the snapshots of one commit.
 
-    def __init__(self, io: StoreFileIO, table: Table) -> None:
-        self._io = io
+    Attributes:
+        snapshots: The snapshots that the caller must commit, in their order.
+
+    Args:
+        reader: The reader of Avro files.
+        table: The table as it was loaded.
+        manifests: The Avro manifests from which the first snapshot starts.
+        entries_of: Returns Iceberg's entries for files.
+    """
+
+    def __init__(
+        self,
+        reader: _AvroReader,
+        table: Table,
+        manifests: list[_AvroManifest],
+        entries_of: Callable[[Sequence[TableFile]], list[avro.DataFile]],
+    ) -> None:
+        self.snapshots: list[Snapshot] = []
+        self._reader = reader
         self._table = table
+        self._manifests = [manifest for manifest in manifests if manifest.files]
+        self._entries_of = entries_of
+        self._parent_id = table.metadata.current_snapshot_id
         self._snapshot_id = table.metadata.new_snapshot_id()
         self._sequence = table.metadata.next_sequence_number()
-        self._reused: list[avro.ManifestFile] = []
-        self._kept: list[avro.ManifestEntry] = []
-        self._added: list[avro.ManifestEntry] = []
-        self._removed: list[avro.ManifestEntry] = []
 
-    def reuse(self, manifest: avro.ManifestFile) -> None:
-        """Keeps all files of an Avro manifest of the previous snapshot."""
-        self._reused.append(manifest)
+    def files(self) -> list[TableFile]:
+        """Returns the files of the latest snapshot."""
+        return [file for manifest in self._manifests for file in manifest.files]
 
-    def keep(self, entry: avro.ManifestEntry) -> None:
-        """Keeps a file of the previous snapshot."""
-        entry.status = avro.ManifestEntryStatus.EXISTING
-        self._kept.append(entry)
+    def needs_rewrite(self) -> bool:
+        """Returns whether the Avro manifests should be rewritten, which every snapshot except an append does."""
+        small_manifests = sum(manifest.is_small for manifest in self._manifests)
+        return small_manifests >= SMALL_AVRO_MANIFESTS or any(one.lacks_statistics for one in self._manifests)
 
-    def remove(self, entry: avro.ManifestEntry) -> None:
-        """Records that a file of the previous snapshot is not in this one."""
-        entry.status, entry.snapshot_id = avro.ManifestEntryStatus.DELETED, self._snapshot_id
-        self._removed.append(entry)
-
-    def add(self, file: avro.DataFile) -> None:
-        """Adds a new file."""
-        status = avro.ManifestEntryStatus.ADDED
-        self._added.append(avro.ManifestEntry.from_args(status=status, snapshot_id=self._snapshot_id, data_file=file))
-
-    def finish(self, summary: Mapping[str, str], replaces_all: bool) -> Snapshot:
-        """Writes the files, and returns the snapshot that the caller must commit."""
-        live, size = [*self._kept, *self._added], FILES_PER_AVRO_MANIFEST
-        groups = [*(live[first : first + size] for first in range(0, len(live), size)), self._removed]
-        manifests = [*self._reused, *(self._write_manifest(entries) for entries in groups if entries)]
-        output, parent = self._io.new_output(self._new_location("snapshot")), self._table.metadata.current_snapshot_id
-        with avro.write_manifest_list(2, output, self._snapshot_id, parent, self._sequence, "deflate") as writer:
-            writer.add_manifests(manifests)
-        changes = {
-            "added-data-files": str(len(self._added)),
-            "added-records": str(sum(entry.data_file.record_count for entry in self._added)),
-            "deleted-data-files": str(len(self._removed)),
-            "deleted-records": str(sum(entry.data_file.record_count for entry in self._removed)),
-        }
-        operation = Operation.OVERWRITE if self._removed or replaces_all else Operation.APPEND
-        return Snapshot(
+    def write(self, change: Change, numbers: Sequence[int]) -> None:
+        """Writes the next snapshot. Its summary gets the given numbers of manifests."""
+        removed, io = set(change.removed), self._reader.io
+        reused: list[avro.ManifestFile] = []
+        rewritten: list[avro.ManifestEntry] = []
+        for old in self._manifests:
+            is_final = not (old.is_small or old.lacks_statistics) and removed.isdisjoint(old.files)
+            if change.operation == "append" or is_final:
+                reused.append(old.listed)
+            else:
+                rewritten += old.listed.fetch_manifest_entry(io)
+        kept, deleted = self._carry_over(rewritten, removed)
+        written = [*self._write_manifests([*kept, *self._new_entries(change.added)]), *self._write_manifests(deleted)]
+        output = io.new_output(self._new_location("snapshot"))
+        with avro.write_manifest_list(2, output, self._snapshot_id, self._parent_id, self._sequence, "deflate") as out:
+            out.add_manifests([*reused, *written])
+        snapshot = Snapshot(
             snapshot_id=self._snapshot_id,
-            parent_snapshot_id=parent,
+            parent_snapshot_id=self._parent_id,
             sequence_number=self._sequence,
             manifest_list=output.location,
-            summary=Summary(operation, **summary, **changes),
+            summary=_summary(change, [*(set(self.files()) - removed), *change.added], numbers),
             schema_id=self._table.metadata.current_schema_id,
         )
+        self.snapshots.append(snapshot)
+        self._manifests = [manifest for manifest in self._reader.manifests_of(snapshot) if manifest.files]
+        self._parent_id, self._snapshot_id = self._snapshot_id, self._table.metadata.new_snapshot_id()
+        self._sequence += 1
 
-    def _write_manifest(self, entries: Iterable[avro.ManifestEntry]) -> avro.ManifestFile:
-        output, spec = self._io.new_output(self._new_location("manifest")), self._table.specs()[0]
-        with avro.write_manifest(2, spec, self._table.schema(), output, self._snapshot_id, "deflate") as writer:
-            for entry in entries:
-                writer.add_entry(entry)
-        return writer.to_manifest_file()
+    def _carry_over(
+        self, entries: Iterable[avro.ManifestEntry], removed: set[TableFile]
+    ) -> tuple[list[avro.ManifestEntry], list[avro.ManifestEntry]]:
+        """Returns the entries of the previous snapshot that this one keeps, and those that it deletes."""
+        kept, deleted = [], []
+        for entry in entries:
+            if _to_table_file(entry.data_file) in removed:
+                entry.status, entry.snapshot_id = avro.ManifestEntryStatus.DELETED, self._snapshot_id
+                deleted.append(entry)
+            else:
+                entry.status = avro.ManifestEntryStatus.EXISTING
+                kept.append(entry)
+        incomplete = [entry for entry in kept if _lacks_statistics(entry.data_file)]
+        completed = self._entries_of([_to_table_file(entry.data_file) for entry in incomplete])
+        for entry, data_file in zip(incomplete, completed, strict=True):
+            entry.data_file = data_file
+        return kept, deleted
+
+    def _new_entries(self, files: Sequence[TableFile]) -> list[avro.ManifestEntry]:
+        status = avro.ManifestEntryStatus.ADDED
+        return [
+            avro.ManifestEntry.from_args(status=status, snapshot_id=self._snapshot_id, data_file=data_file)
+            for data_file in self._entries_of(files)
+        ]
+
+    def _write_manifests(self, entries: Sequence[avro.ManifestEntry]) -> list[avro.ManifestFile]:
+        spec, schema, manifests = self._table.specs()[0], self._table.schema(), []
+        for first in range(0, len(entries), FILES_PER_AVRO_MANIFEST):
+            output = self._reader.io.new_output(self._new_location("manifest"))
+            with avro.write_manifest(2, spec, schema, output, self._snapshot_id, "deflate") as writer:
+                for entry in entries[first : first + FILES_PER_AVRO_MANIFEST]:
+                    writer.add_entry(entry)
+            manifests.append(writer.to_manifest_file())
+        return manifests
 
     def _new_location(self, kind: str) -> str:
         name = f"{kind}-{self._sequence}-{secrets.token_hex(8)}.avro"
         return f"{self._table.properties[LOCATION_PROPERTY]}/metadata/{name}"
+
+
+def _summary(change: Change, files: Sequence[TableFile], numbers: Sequence[int]) -> Summary:
+    """Returns the summary of a snapshot that has `files` after the change."""
+    properties = {_MANIFESTS_PROPERTY: ",".join(map(str, numbers))}
+    for prefix, counted in (("added", change.added), ("deleted", change.removed), ("total", files)):
+        properties[f"{prefix}-data-files"] = str(len(counted))
+        properties[f"{prefix}-records"] = str(sum(file.records for file in counted))
+    properties["total-files-size"] = str(sum(file.size for file in files))
+    properties |= dict.fromkeys(("total-delete-files", "total-position-deletes", "total-equality-deletes"), "0")
+    return Summary(Operation(change.operation), **properties)
+
+
+def _to_table_file(entry: avro.DataFile) -> TableFile:
+    partition_id, offset_id = system_field_id("partition"), system_field_id("offset")
+    return TableFile(
+        partition=int.from_bytes(entry.lower_bounds[partition_id], "little"),
+        start_offset=int.from_bytes(entry.lower_bounds[offset_id], "little"),
+        end_offset=int.from_bytes(entry.upper_bounds[offset_id], "little") + 1,
+        records=entry.record_count,
+        size=entry.file_size_in_bytes,
+        name=entry.file_path.rpartition("/")[2],
+    )
+
+
+def _lacks_statistics(entry: avro.DataFile) -> bool:
+    """Returns whether release 0.2 has written an entry. Later entries have a map of NaN counts, which can be empty."""
+    return entry.nan_value_counts is None
+
+
+def _location(topic: RemoteTopic, key: str) -> str:
+    return to_location(f"{topic.store.uri}/{key}")
 
 
 def _table_id(table: Table) -> str:
@@ -331,6 +515,27 @@ def _manifest_numbers(snapshot: Snapshot) -> list[int] | None:
     """Returns the number of each partition's manifest, or None for the snapshot of another writer."""
     text = snapshot.summary and snapshot.summary.additional_properties.get(_MANIFESTS_PROPERTY)
     return [int(number) for number in text.split(",")] if text else None
+
+
+def _own_snapshots(table: Table) -> list[Snapshot]:
+    return [snapshot for snapshot in table.snapshots() if snapshot.summary and snapshot.summary[_MANIFESTS_PROPERTY]]
+
+
+def _shown_numbers(table: Table) -> list[int] | None:
+    """Returns the numbers of the manifests that the table showed before any change of another writer, or None."""
+    snapshot = table.current_snapshot()
+    while snapshot is not None and _manifest_numbers(snapshot) is None:
+        parent_id = snapshot.parent_snapshot_id
+        snapshot = None if parent_id is None else table.snapshot_by_id(parent_id)
+    return None if snapshot is None else _manifest_numbers(snapshot)
+
+
+def _is_complete(table: Table) -> bool:
+    """Returns whether the current snapshot has the current columns, and is an append like the end of every commit."""
+    current = table.current_snapshot()
+    if current is None or current.summary is None:
+        return False
+    return (current.schema_id, current.summary.operation) == (table.metadata.current_schema_id, Operation.APPEND)
 
 
 def _check_not_older(content: TableContent, table: Table) -> None:
@@ -375,30 +580,10 @@ def _referenced_snapshots(table: Table) -> set[int]:
 def _expiry_times(table: Table, retention_ms: int) -> dict[int, int]:
     """Returns the time at which each snapshot expires, by its id. One with a branch or a tag never does."""
     snapshots = sorted(table.snapshots(), key=lambda snapshot: snapshot.sequence_number or 0)
-    referenced = _referenced_snapshots(table)
-    return {
-        snapshot.snapshot_id: 0 if len(snapshots) - index > MAX_SNAPSHOTS else successor.timestamp_ms + retention_ms
-        for index, (snapshot, successor) in enumerate(pairwise(snapshots))
-        if snapshot.snapshot_id not in referenced
-    }
-
-
-def _to_data_file(path: str, partition: int, file: DataFile) -> avro.DataFile:
-    """Returns Iceberg's entry for a file. With its bounds, an engine skips files by partition, offset and time."""
-    bounds = {
-        system_field_id("partition"): (IntegerType(), partition, partition),
-        system_field_id("offset"): (LongType(), file.start_offset, file.end_offset - 1),
-        system_field_id("timestamp"): (LongType(), file.min_timestamp * 1000, file.max_timestamp * 1000),
-    }
-    return avro.DataFile.from_args(
-        content=avro.DataFileContent.DATA,
-        file_path=path,
-        file_format=avro.FileFormat.PARQUET,
-        partition=Record(),
-        record_count=file.records,
-        file_size_in_bytes=file.size,
-        value_counts=dict.fromkeys(bounds, file.records),
-        null_value_counts=dict.fromkeys(bounds, 0),
-        lower_bounds={field_id: to_bytes(kind, lower) for field_id, (kind, lower, _) in bounds.items()},
-        upper_bounds={field_id: to_bytes(kind, upper) for field_id, (kind, _, upper) in bounds.items()},
-    )
+    referenced, times, replaced_ms = _referenced_snapshots(table), {}, 0
+    for snapshot, successor in pairwise(snapshots):
+        # A reader needs all snapshots after its position, even if their committers' clocks were behind.
+        replaced_ms = max(replaced_ms, successor.timestamp_ms)
+        if snapshot.snapshot_id not in referenced:
+            times[snapshot.snapshot_id] = replaced_ms + retention_ms
+    return times

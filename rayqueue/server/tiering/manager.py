@@ -44,7 +44,7 @@ from rayqueue.metadata.records import RemoteLogRecord
 from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, Topic
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import RemotePointer
+from rayqueue.protocol.controller import METADATA, MetadataRequest, RemotePointer
 from rayqueue.protocol.registry import RESTORE_SCHEMAS, RestoreSchemasRequest
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService
 from rayqueue.server.controller.registry import records_for
@@ -56,6 +56,7 @@ from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.tiering import restore, subjects
 from rayqueue.server.tiering.committer import TableCommitter, check_catalog_on_broker, drop_table
 from rayqueue.server.tiering.group_offsets import GroupProgress
+from rayqueue.server.tiering.remote_files import list_remote_files
 from rayqueue.server.tiering.store_check import check_on_broker
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState, pointer_to
 
@@ -117,6 +118,7 @@ class RemoteLogManager:
         self._wake = asyncio.Event()
         process.server.register(rpc.CHECK_STORE, self._check_store)
         process.server.register(rpc.CHECK_CATALOG, self._check_catalog)
+        process.server.register(rpc.LIST_REMOTE_FILES, self._list_remote_files)
         process.server.register(rpc.RESTORE_TOPIC, self._restore_topic)
 
     def problems(self) -> list[str]:
@@ -371,6 +373,13 @@ class RemoteLogManager:
     async def _check_store(self, request: rpc.CheckStoreRequest) -> Empty:
         await self.run(check_on_broker, request)
         return Empty()
+
+    async def _list_remote_files(self, request: rpc.ListRemoteFilesRequest) -> rpc.ListRemoteFilesResponse:
+        # The listing must include every upload and every deletion that the client may know of.
+        current = await self._process.coordinator.call(METADATA, MetadataRequest([]), COORDINATOR_TIMEOUT_S)
+        if not await self._metadata.wait_for(current.index, METADATA_WAIT_S):
+            raise BrokerNotAvailable(f"The metadata of broker {self._broker_id} is behind. Retry later.")
+        return await list_remote_files(self, request.name)
 
     async def _check_catalog(self, request: rpc.CheckCatalogRequest) -> Empty:
         await self.run_on_catalog(check_catalog_on_broker, request)

@@ -195,7 +195,7 @@ ONLY_NATIVE = {
     *("DescribeHealth", "DescribeProxyPorts", "OpenTunnel", "Tunnel", "ShareMemory", "LocateData", "VerifyBatch"),
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
     *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction"),
-    *("OpenQueue", "QueueSize", "CancelShareFetch"),
+    *("OpenQueue", "QueueSize", "CancelShareFetch", "ListRemoteFiles"),
 }
 ONLY_KAFKA = {"AddPartitionsToTxn", "ListConfigResources"}
 

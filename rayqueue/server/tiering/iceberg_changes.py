@@ -1,0 +1,149 @@
+"""Decides which snapshots lead an Iceberg table from the files that it shows to those of newer manifests.
+
+An incremental reader reads the files that `append` snapshots add, and skips all other snapshots. So every uploaded file
+is appended exactly once, and no other file is. That includes a file which has been merged or has expired since the last
+commit. The manifest still lists it as retired, because an uploader deletes no file that the table has not passed.
+
+This module does no I/O, and it does not need pyiceberg.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Literal, NamedTuple
+
+from rayqueue.format.tiered.manifests import DataFile, Manifest, parse_data_file_name
+
+
+class TableFile(NamedTuple):
+    """A data file of a table. The fields have the same meaning as in `DataFile`."""
+
+    partition: int
+    start_offset: int
+    end_offset: int
+    records: int
+    size: int
+    name: str
+
+    @classmethod
+    def of(cls, partition: int, file: DataFile) -> TableFile:
+        """Returns the description of a file that a manifest lists."""
+        return cls(partition, file.start_offset, file.end_offset, file.records, file.size, file.name)
+
+
+class Change(NamedTuple):
+    """The content of one snapshot.
+
+    Attributes:
+        operation: An `append` adds new records. A `replace` keeps the records and changes their files. A `delete`
+            removes records, and adds the rest of a file that it cuts. An `overwrite` repairs the table.
+    """
+
+    operation: Literal["append", "replace", "delete", "overwrite"]
+    added: Sequence[TableFile] = ()
+    removed: Sequence[TableFile] = ()
+
+
+# Returns a retired file by its partition and its name, or None if the file is lost.
+DescribeRetired = Callable[[int, str], TableFile | None]
+
+
+def current_files(manifests: Sequence[Manifest]) -> list[TableFile]:
+    """Returns the files with records that the manifests of all partitions list."""
+    files = []
+    for partition, manifest in enumerate(manifests):
+        files += [TableFile.of(partition, file) for file in manifest.files if file.records]
+    return files
+
+
+def earlier_files(manifests: Sequence[Manifest], numbers: Sequence[int], describe: DescribeRetired) -> list[TableFile]:
+    """Returns the files with records that the earlier manifests with the given numbers have listed."""
+    files = []
+    for partition, (manifest, number) in enumerate(zip(manifests, numbers, strict=True)):
+        for current in manifest.files:
+            if parse_data_file_name(current.name).sequence <= number:
+                files.append(TableFile.of(partition, current))
+        for retired in manifest.retired:
+            if retired.was_in(number) and (file := describe(partition, retired.name)):
+                files.append(file)
+    return [file for file in files if file.records]
+
+
+def plan_changes(
+    shown: Collection[TableFile], numbers: Sequence[int], manifests: Sequence[Manifest], describe: DescribeRetired
+) -> list[Change]:
+    """Returns the snapshots after which a table has the files of `manifests`.
+
+    The last one is always an `append`, which can be empty. Spark stores the position of a stream only at such a
+    snapshot. The position in an idle topic would otherwise be a replaced snapshot, which expires.
+
+    Args:
+        shown: The files of the table.
+        numbers: For each partition, the number of the manifest that the table shows, or 0.
+        manifests: The newer manifest of each partition.
+        describe: Reads the description of a retired file.
+    """
+    shown_by_partition = _by_partition(shown, len(manifests))
+    uploads: list[TableFile] = []
+    for partition, manifest in enumerate(manifests):
+        end_offset = max((file.end_offset for file in shown_by_partition[partition]), default=0)
+        uploads += _find_uploads(partition, manifest, numbers[partition], end_offset, describe)
+
+    available, wanted = {*shown, *uploads}, set(current_files(manifests))
+    removed = _by_partition(available - wanted, len(manifests))
+    merged: list[TableFile] = []
+    merge_inputs: list[TableFile] = []
+    remainders: list[TableFile] = []
+    has_unseen_records = False
+    for file in sorted(wanted - available):
+        sources = [old for old in removed[file.partition] if _overlap(old, file)]
+        source_records = sum(old.records for old in sources)
+        if source_records == file.records and all(_contains(file, old) for old in sources):
+            merged.append(file)
+            merge_inputs += sources
+        else:
+            remainders.append(file)
+            has_unseen_records |= source_records < file.records
+    deleted = sorted(available - wanted - set(merge_inputs))
+
+    changes = []
+    if not wanted.issuperset(uploads):  # The next snapshots remove some of the uploads.
+        changes.append(Change("append", uploads))
+        uploads = []
+    if deleted or remainders:
+        changes.append(Change("overwrite" if has_unseen_records else "delete", remainders, deleted))
+    if merged:
+        changes.append(Change("replace", merged, merge_inputs))
+    return [*changes, Change("append", uploads)]
+
+
+def _find_uploads(
+    partition: int, manifest: Manifest, number: int, end_offset: int, describe: DescribeRetired
+) -> list[TableFile]:
+    """Returns the files with records that were uploaded after the manifest `number`, which ended at `end_offset`."""
+    current = {file.name: file for file in manifest.files}
+    names = {name: parse_data_file_name(name) for name in [*current, *(file.name for file in manifest.retired)]}
+    uploads = []
+    for name in sorted(names, key=lambda name: names[name].sequence):
+        # A file that starts below the end of an earlier one is a copy of its records.
+        if names[name].sequence > number and names[name].start_offset >= end_offset:
+            file = TableFile.of(partition, current[name]) if name in current else describe(partition, name)
+            if file is not None:
+                uploads.append(file)
+                end_offset = file.end_offset
+    return [file for file in uploads if file.records]
+
+
+def _by_partition(files: Iterable[TableFile], partitions: int) -> list[list[TableFile]]:
+    groups: list[list[TableFile]] = [[] for _ in range(partitions)]
+    for file in sorted(files):
+        groups[file.partition].append(file)
+    return groups
+
+
+def _overlap(first: TableFile, second: TableFile) -> bool:
+    return first.start_offset < second.end_offset and second.start_offset < first.end_offset
+
+
+def _contains(outer: TableFile, inner: TableFile) -> bool:
+    return outer.start_offset <= inner.start_offset and inner.end_offset <= outer.end_offset
