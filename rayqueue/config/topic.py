@@ -291,7 +291,7 @@ class TopicConfig(Config, kind="topic"):
         3_600_000,
         milliseconds(0),
         "Time for which a replaced snapshot of the topic's Iceberg table and its files are kept, in milliseconds. It "
-        "must exceed the duration of a query.",
+        "must exceed the duration of a query, and the longest pause of an incremental or streaming reader.",
     )
     compression_gzip_level: int = _without_effect(-1, _gzip_level, _DEFAULT_LEVEL)
     compression_lz4_level: int = _without_effect(9, integer(1, 17), _DEFAULT_LEVEL)

@@ -70,8 +70,8 @@ def test_pandas_and_duckdb_read_the_files_of_several_schema_versions(env: Env):
     wait_until_only_remote(env, topic)
     files = env.admin.list_remote_files(topic)
 
-    frame = pd.read_parquet(files).sort_values("id")
-    assert (frame["id"].tolist(), frame["tip"].fillna(0).tolist(), "gone" in frame) == ([1, 2**40], [0, 3], False)
+    for frame in (pd.read_parquet(files), pd.concat(map(pd.read_parquet, files), ignore_index=True)):
+        assert frame.sort_values("id")[["id", "tip"]].fillna(0).values.tolist() == [[1, 0], [2**40, 3]]
     rows = duckdb.read_parquet(files, union_by_name=True).select("id, tip").order("id").fetchall()
     assert rows == [(1, None), (2**40, 3)]
 

@@ -25,6 +25,7 @@ from tests.acceptance.tiering_support import (
 )
 from tests.compat import install
 from tests.compat.harness import free_port
+from tests.compat.test_polars import read_with_polars
 
 pytestmark = pytest.mark.compat
 
@@ -84,7 +85,9 @@ def test_topic_is_tiered_merged_restored_and_deleted(bucket: str, tmp_path: Path
         upload_separately(old, topic, files=9, records=1000, size=1000)
         wait_until(lambda: len(parquet_files(uri)) < 8, START_TIMEOUT_S)
         assert [message.offset() for message in read_with_kafka(old, topic, 9000)] == list(range(9000))
-        assert pd.read_parquet(old.admin.list_remote_files(topic))["__offset"].tolist() == list(range(9000))
+        files = old.admin.list_remote_files(topic)
+        assert pd.concat(map(pd.read_parquet, files))["__offset"].tolist() == list(range(9000))
+        assert [row["__offset"] for row in read_with_polars(files, "__offset")] == list(range(9000))
 
     with InProcessCluster(tmp_path / "new", config=config) as cluster, closing(Env(cluster)) as new:
         assert new.admin.restore_topic(topic).partitions[0].end_offset == 9000

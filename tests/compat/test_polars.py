@@ -6,6 +6,7 @@ import json
 import subprocess
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 import pytest
@@ -21,26 +22,34 @@ PROGRAM = """
 import sys
 import polars as pl
 
-files = sys.argv[1:]
+columns, *files = sys.argv[1:]
 frame = pl.concat([pl.scan_parquet(file) for file in files], how="diagonal_relaxed").collect()
-print(frame.sort("id").select("id", "at", "tip").write_json())
+print(frame.sort("__offset").select(columns.split()).write_json())
 """
 
 
+def read_with_polars(files: list[str], columns: str) -> list[dict[str, Any]]:
+    rows: list[dict[str, Any]] = json.loads(subprocess.check_output([install.polars(), "-c", PROGRAM, columns, *files]))
+    return rows
+
+
 def test_polars_reads_a_cut_file_and_several_schema_versions(tmp_path: Path):
-    python, config = install.polars(), SETTINGS | {"remote.storage.uri": tmp_path / "store"}
+    config = SETTINGS | {"remote.storage.uri": tmp_path / "store"}
     schema = pa.schema({"id": pa.int32(), "at": pa.struct({"x": pa.float32()}), "gone": pa.string()})
     with InProcessCluster(tmp_path / "cluster", config=config) as cluster, closing(Env(cluster)) as env:
         topic = env.topic(schema=schema, config=TIERED)
         env.write_table(topic, pa.table({"id": [0, 1], "at": [None, {"x": 0.5}], "gone": ["a", "b"]}, schema))
         env.admin.alter_topic_schema(
-            topic, widen={"id": pa.int64(), "at.x": pa.float64()}, drop=["gone"], add={"tip": pa.int64(), "at.y": pa.int64()}
+            topic,
+            widen={"id": pa.int64(), "at.x": pa.float64()},
+            drop=["gone"],
+            add={"tip": pa.int64(), "at.y": pa.int64()},
         )
         env.write_table(topic, pa.table({"id": [2**40], "at": [{"x": 1.5, "y": 2}], "tip": [3]}))
         wait_until_only_remote(env, topic)
         env.admin.delete_records({(topic, 0): 1})
-        output = subprocess.check_output([python, "-c", PROGRAM, *env.admin.list_remote_files(topic)])
-    assert json.loads(output) == [
+        rows = read_with_polars(env.admin.list_remote_files(topic), "id at tip")
+    assert rows == [
         {"id": 1, "at": {"x": 0.5, "y": None}, "tip": None},
         {"id": 2**40, "at": {"x": 1.5, "y": 2}, "tip": 3},
     ]

@@ -234,7 +234,9 @@ class FileFooter:
 
     def single_value_columns(self) -> list[tuple[int, pa.Field]]:
         """Returns Parquet's columns that are not inside a list or a map, with their positions."""
-        return [(position, field) for position, _, field in _single_value_fields(self.metadata.schema.to_arrow_schema())]
+        return [
+            (position, field) for position, _, field in _single_value_fields(self.metadata.schema.to_arrow_schema())
+        ]
 
 
 class FileReader:

@@ -122,7 +122,8 @@ def _find_uploads(
 ) -> list[TableFile]:
     """Returns the files with records that were uploaded after the manifest `number`, which ended at `end_offset`."""
     current = {file.name: file for file in manifest.files}
-    names = {name: parse_data_file_name(name) for name in [*current, *(file.name for file in manifest.retired)]}
+    retired = [file.name for file in manifest.retired if file.sequence > number]
+    names = {name: parse_data_file_name(name) for name in [*current, *retired]}
     uploads = []
     for name in sorted(names, key=lambda name: names[name].sequence):
         # A file that starts below the end of an earlier one is a copy of its records.

@@ -205,12 +205,12 @@ class IcebergTable:
     def _needed_manifests(self, table: Table) -> tuple[tuple[int, ...], tuple[tuple[int, ...], ...]]:
         """Returns the `oldest_manifests` and the `tagged_manifests` of a `TableState`."""
         tagged_ids = _referenced_snapshots(table) - {table.metadata.current_snapshot_id}
-        untagged: list[list[int]] = []
+        oldest: tuple[int, ...] | None = None
         tagged: set[tuple[int, ...]] = set()
         for snapshot in _own_snapshots(table):
             numbers = _manifest_numbers(snapshot) or []
             if snapshot.snapshot_id not in tagged_ids:
-                untagged.append(numbers)
+                oldest = tuple(numbers if oldest is None else map(min, zip_longest(oldest, numbers, fillvalue=0)))
                 continue
             # A snapshot in the middle of a commit also has files of later manifests.
             needed = [{number} for number in numbers]
@@ -219,7 +219,7 @@ class IcebergTable:
                     sequence = parse_data_file_name(file.name).sequence
                     needed[file.partition].add(max(sequence, numbers[file.partition]))
             tagged.update(zip_longest(*map(sorted, needed), fillvalue=0))
-        return tuple(map(min, zip_longest(*untagged, fillvalue=0))), tuple(sorted(tagged))
+        return oldest or (), tuple(sorted(tagged))
 
     def _existing_manifests(self, snapshot: Snapshot) -> list[_AvroManifest]:
         try:

@@ -86,7 +86,9 @@ async def list_remote_files(services: ManifestServices, name: str) -> ListRemote
     return await services.run(_list_files, RemoteTopic.open(remote.uri), manifests, starts)
 
 
-def _list_files(directory: RemoteTopic, manifests: Sequence[Manifest], starts: Sequence[int]) -> ListRemoteFilesResponse:
+def _list_files(
+    directory: RemoteTopic, manifests: Sequence[Manifest], starts: Sequence[int]
+) -> ListRemoteFilesResponse:
     by_version: dict[int, list[str]] = {}
     cut_partitions = []
     for partition, (manifest, start) in enumerate(zip(manifests, starts, strict=True)):
