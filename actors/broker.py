@@ -35,6 +35,7 @@ from rayqueue.protocol.groups import (
 )
 from rayqueue.protocol.health import DESCRIBE_HEALTH, ClusterReport, ProcessReport
 from rayqueue.protocol.metrics import DiskMetrics, ProcessMetrics
+from rayqueue.protocol.tiering import MissingUpload
 from rayqueue.server.address_book import AddressBook
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
 from rayqueue.server.data_files import read_json, write_json
@@ -47,6 +48,7 @@ from rayqueue.server.options import BrokerOptions
 from rayqueue.server.schema_registry.reader import RegistryReader
 from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from rayqueue.server.tiering.manager import RemoteLogManager
+from rayqueue.server.tiering.shutdown import ShutdownUploader
 from rayqueue.server.tunnels import TunnelService
 
 if TYPE_CHECKING:
@@ -137,6 +139,7 @@ class Broker(BrokerActor):
         await self.register(rpc.REGISTER_BROKER, request)
         # With a block in reserve, new producers can start while no coordinator is active.
         await self.retry(self._cluster.allocate_producer_ids)
+        await self._tiering.delete_marks()
         log.info("Broker %d is listening on port %d", options.broker_id, self.port)
         self.set_running()
         self.spawn(self._tiering.serve())
@@ -192,6 +195,26 @@ class Broker(BrokerActor):
                 await asyncio.sleep(CONTROLLED_SHUTDOWN_RETRY_S)
 
         return self.call_coroutine(move_leaders, timeout_s + 2 * COORDINATOR_TIMEOUT_S)
+
+    def upload_remaining(self, is_last: bool, timeout_s: float) -> list[MissingUpload]:
+        """Runs one round of the uploads before a shutdown of the cluster. Call it from another thread.
+
+        Returns:
+            What the store still lacks.
+
+        Raises:
+            RayQueueError: This broker is not running, or the round did not end in time.
+        """
+        return self.call_coroutine(lambda: self._shutdown_uploader().run_round(is_last), timeout_s)
+
+    def cancel_shutdown(self) -> None:
+        """Lets the cluster accept the writes again that `upload_remaining` has stopped."""
+        self.call_coroutine(lambda: self._shutdown_uploader().cancel())
+
+    def _shutdown_uploader(self) -> ShutdownUploader:
+        self._check_registered()
+        assert self._tiering is not None
+        return self._tiering.shutdown
 
     # The other processes of the node
 
@@ -260,9 +283,8 @@ class Broker(BrokerActor):
 
     def report(self) -> ProcessReport:
         report = super().report()
-        if report.state == "running" and self._tiering is not None and (problems := self._tiering.problems()):
-            others = f" {len(problems) - 1} more operations on the store are failing." if len(problems) > 1 else ""
-            report.problem = problems[0] + others
+        if report.state == "running" and self._tiering is not None:
+            report.problem = self._tiering.problem() or report.problem
         return report
 
     async def add_metrics(self, metrics: ProcessMetrics) -> None:

@@ -139,6 +139,7 @@ COMMAND_APIS: tuple[Api[Any, Any], ...] = (
     tiering.COMMIT_REMOTE_LOG,
     tiering.FINISH_REMOTE_DELETION,
     tiering.ATTACH_TOPIC,
+    tiering.REFRESH_TOPIC,
     registry.SYNC_REGISTRY,
     registry.REGISTER_SCHEMA,
     registry.DELETE_VERSIONS,

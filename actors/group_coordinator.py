@@ -31,6 +31,7 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
+from rayqueue.protocol.tiering import PREPARE_SHUTDOWN
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
 from rayqueue.server.coordinator_runtime.log import max_write_bytes
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Shard
@@ -118,6 +119,7 @@ class GroupCoordinator(BrokerActor):
         self.server.register(transactions.DESCRIBE_TRANSACTION, self._transactions.handle)
         self.server.register(transactions.ABORT_TRANSACTION, self._transactions.abort)
         self.server.register(transactions.LIST_TRANSACTIONS, self._transactions.list_transactions)
+        self.server.register(PREPARE_SHUTDOWN, self._transactions.prepare_shutdown)
         self.start()
 
     async def run(self) -> None:

@@ -27,7 +27,7 @@ from rayqueue.client.admin.descriptions import (
     format_partitions,
 )
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendResult, open_queue_request
-from rayqueue.client.admin.restores import RestoredPartition, TopicRestore
+from rayqueue.client.admin.restores import RestoredPartition, StoredTopic, TopicRestore
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.admin.stages import StageDescription
@@ -62,6 +62,7 @@ __all__ = [
     "RestoredPartition",
     "SchemaVersion",
     "StageDescription",
+    "StoredTopic",
     "SubjectDescription",
     "SubjectSummary",
     "SubjectVersionDescription",
@@ -194,6 +195,20 @@ class AdminClient:
         """
         self._run(AdminCore.delete_topic, name)
 
+    def list_stored_topics(self, uri: str | os.PathLike[str] | None = None) -> list[StoredTopic]:
+        """Returns the topics that can be restored from an object store, in the order of their names.
+
+        The call changes nothing in the store.
+
+        Args:
+            uri: The `remote.storage.uri` of the cluster that wrote the topics. The default is this cluster's.
+
+        Raises:
+            ConfigError: The URI is invalid, or there is no default.
+            RemoteStorageError: The store cannot be reached.
+        """
+        return self._run(AdminCore.list_stored_topics, uri)
+
     def restore_topic(
         self,
         name: str,
@@ -201,11 +216,15 @@ class AdminClient:
         *,
         replication_factor: int | None = None,
         schemas: bool = True,
+        force: bool = False,
+        read_only: bool = False,
     ) -> TopicRestore:
         """Attaches a tiered topic from an object store to this cluster, without copying its records.
 
-        The topic gets its offsets, its schema versions and its settings back. Its groups get the offsets of the last
-        upload. If the cluster that wrote the topic is still running, it can no longer upload to it.
+        The topic gets its offsets, its schema versions, its settings and the offsets of its groups back. If the cluster
+        that owns the files has shut down cleanly, the restore is exact, and this cluster becomes the owner. Otherwise
+        you must pass `read_only` or `force`. The records that were not uploaded are then missing, and a group can
+        repeat records, but it skips none.
 
         Args:
             name: The name of the topic. It can be a new name if `uri` is the topic's own directory.
@@ -213,6 +232,10 @@ class AdminClient:
                 cluster's `remote.storage.uri`.
             replication_factor: The number of replicas. The default is the old one, as far as there are enough brokers.
             schemas: Whether to add the topic's schemas to the schema registry, with their ids.
+            force: Whether to take the files from an owner that has not shut down cleanly, for example because it is
+                lost. If it is still running, it can no longer upload. Deleting the topic here deletes the files.
+            read_only: Whether to leave the files to their owner. This cluster then never writes or deletes one. The
+                topic follows the owner's uploads, and rejects writes with `InvalidTopic`.
 
         Returns:
             How far the records of each partition reach, and which groups were restored.
@@ -220,12 +243,29 @@ class AdminClient:
         Raises:
             UnknownTopicOrPartition: The store has no such topic.
             TopicAlreadyExists: This cluster has a topic with the name, or a topic that uses the same files.
-            ConfigError: The store has several topics with the name. The message lists their directories.
+            ConfigError: The owner may still be running, or the store has several topics with the name.
             SchemaConflict: The schema registry uses one of the topic's ids or versions for another schema.
             RemoteStorageError: The store cannot be reached. You can repeat the call.
-            CorruptRemoteObject: An object of the topic is missing or corrupt.
+            CorruptRemoteObject: An object of the topic is missing or corrupt. Nothing was changed.
+            UnsupportedVersion: A newer release has written the topic, or `read_only` needs a higher feature level.
         """
-        return self._run(AdminCore.restore_topic, name, uri, replication_factor, schemas)
+        return self._run(AdminCore.restore_topic, name, uri, replication_factor, schemas, force, read_only)
+
+    def rebuild_manifests(self, name: str) -> list[int]:
+        """Replaces the lost manifests of a tiered topic, so that its uploads and the reads of its history continue.
+
+        A manifest lists the files of a partition. The new one has the same records, which come from the files in the
+        store and from the leader's disk. The call deletes nothing, and it leaves intact partitions alone.
+
+        Returns:
+            The partitions that have received a new manifest.
+
+        Raises:
+            ConfigError: The topic is not tiered.
+            CorruptRemoteObject: Some records of a partition are lost too. The message explains how to give them up.
+            RemoteStorageError: The store cannot be reached. You can repeat the call.
+        """
+        return self._run(AdminCore.rebuild_manifests, name)
 
     def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic (KIP-195).

@@ -38,7 +38,7 @@ from rayqueue.client.admin.descriptions import (
     UserDescription,
 )
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendResult, open_queue_request
-from rayqueue.client.admin.restores import TopicRestore
+from rayqueue.client.admin.restores import StoredTopic, TopicRestore
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
 from rayqueue.client.admin.stages import StageDescription
@@ -191,6 +191,10 @@ class AdminClient:
         """Permanently deletes a topic and its records. See `rayqueue.AdminClient.delete_topic`."""
         await self._run(AdminCore.delete_topic, name)
 
+    async def list_stored_topics(self, uri: str | os.PathLike[str] | None = None) -> list[StoredTopic]:
+        """Returns the topics in an object store. See `rayqueue.AdminClient.list_stored_topics`."""
+        return await self._run(AdminCore.list_stored_topics, uri)
+
     async def restore_topic(
         self,
         name: str,
@@ -198,9 +202,15 @@ class AdminClient:
         *,
         replication_factor: int | None = None,
         schemas: bool = True,
+        force: bool = False,
+        read_only: bool = False,
     ) -> TopicRestore:
         """Attaches a tiered topic from an object store. See `rayqueue.AdminClient.restore_topic`."""
-        return await self._run(AdminCore.restore_topic, name, uri, replication_factor, schemas)
+        return await self._run(AdminCore.restore_topic, name, uri, replication_factor, schemas, force, read_only)
+
+    async def rebuild_manifests(self, name: str) -> list[int]:
+        """Replaces the lost manifests of a tiered topic. See `rayqueue.AdminClient.rebuild_manifests`."""
+        return await self._run(AdminCore.rebuild_manifests, name)
 
     async def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic. See `rayqueue.AdminClient.create_partitions`."""

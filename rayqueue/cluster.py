@@ -53,6 +53,7 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 DEFAULT_NAME = "default"
+UPLOAD_TIMEOUT_S = 60.0
 
 MOVE_POLL_INTERVAL_S = 0.25
 # The reassignments of one request must fit into one entry of the metadata log.
@@ -114,9 +115,9 @@ class Cluster:
         """Returns the cluster's current state, like `rayqueue.status`."""
         return status(self.name)
 
-    def shutdown(self) -> None:
+    def shutdown(self, timeout_s: float = UPLOAD_TIMEOUT_S) -> None:
         """Stops the cluster and keeps its data, like `rayqueue.shutdown`."""
-        shutdown(self.name)
+        shutdown(self.name, timeout_s)
 
     def add_broker(self, node: str | None = None) -> int:
         """Starts another broker, waits until it is ready, and returns its id.
@@ -526,10 +527,19 @@ def recover_quorum(
     return None if overview is None else Cluster(overview)
 
 
-def shutdown(name: str = DEFAULT_NAME) -> bool:
+def shutdown(name: str = DEFAULT_NAME, timeout_s: float = UPLOAD_TIMEOUT_S) -> bool:
     """Stops a cluster and waits until its processes have exited. The data stays on disk.
 
     If `start` started the Ray instance and no other rayqueue cluster uses it, this function stops Ray too.
+
+    Tiered topics first stop accepting records, and upload the remaining ones together with the offsets of their groups.
+    Another cluster can then restore them exactly. The logger `rayqueue.cluster` shows the progress, and warns of
+    anything that could not be uploaded. The cluster stops in that case too. Ctrl-C during the uploads leaves the
+    cluster running.
+
+    Args:
+        name: The name of the cluster.
+        timeout_s: The maximum time to wait for those uploads, in seconds. 0 skips them.
 
     Returns:
         Whether the cluster was running.
@@ -540,6 +550,7 @@ def shutdown(name: str = DEFAULT_NAME) -> bool:
     named_actors.check_cluster_name(name)
     if not ray_session.try_attach():
         return False
+    lifecycle.upload_remaining(name, timeout_s)
     discovery.forget(name)
     was_running = lifecycle.shut_down_cluster(name)
     if not lifecycle.cluster_names():

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from rayqueue.actors import final_uploads
 from rayqueue.actors.deployment import local_ray, nodes, ray_actors
 from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.nodes import NodeReport
@@ -30,6 +31,7 @@ from rayqueue.metadata.records import SettingsRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import TokenSource
 from rayqueue.protocol.health import ProcessReport
+from rayqueue.protocol.tiering import MissingUpload
 from rayqueue.ray_api import named_actors
 from rayqueue.ray_api.named_actors import ActorName
 from rayqueue.ray_api.private import uses_ray_client
@@ -425,6 +427,56 @@ def request_removal(name: str, request: RemoveBroker, timeout_s: float = START_T
 
 
 # Shutting down
+
+
+def upload_remaining(name: str, timeout_s: float) -> list[MissingUpload]:
+    """Uploads what the tiered topics have only on the disks, and returns what the store still lacks.
+
+    The tiered topics accept no further records, so the caller must shut the cluster down next. After Ctrl-C, they
+    accept records again.
+    """
+    if timeout_s <= 0:
+        return []
+    try:
+        return final_uploads.upload_remaining(partial(_upload_round, name), partial(_tiered_topics, name), timeout_s)
+    except KeyboardInterrupt:
+        log.warning("The shutdown was interrupted, and the cluster keeps running. A timeout of 0 skips the uploads.")
+        _cancel_shutdown(name)
+        raise
+
+
+@on_cluster
+def _tiered_topics(name: str) -> list[str]:
+    try:
+        topics = overview(name, named_actors.OVERVIEW_ATTEMPT_S).metadata.topics
+    except ClusterNotRunning:
+        return []
+    except RayQueueError as error:
+        log.warning("If the cluster has tiered topics, their last records may not be uploaded. %s", error)
+        return []
+    return [topic.name for topic in topics if topic.remote_uri and not topic.is_read_only]
+
+
+def _running_broker(name: str) -> Any:
+    brokers = named_actors.find_all(name, "broker")
+    for actor, report in sorted(ray_actors.reports(brokers).items()):
+        if report.state == "running":
+            return brokers[actor]
+    raise BrokerNotAvailable("No broker is running.")
+
+
+@on_cluster
+def _upload_round(name: str, is_last: bool, timeout_s: float) -> list[MissingUpload]:
+    broker = _running_broker(name)
+    return ray_actors.call(broker, "upload_remaining", is_last, timeout_s, timeout_s=timeout_s + REPORT_TIMEOUT_S)
+
+
+@on_cluster
+def _cancel_shutdown(name: str) -> None:
+    try:
+        ray_actors.call(_running_broker(name), "cancel_shutdown")
+    except RayQueueError as error:
+        log.warning("The tiered topics accept records again within a minute. %s", error)
 
 
 @on_cluster

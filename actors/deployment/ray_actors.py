@@ -25,6 +25,7 @@ from rayqueue.actors.process import set_up_process
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout, UnsupportedVersion
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.health import ProcessReport
+from rayqueue.protocol.tiering import MissingUpload
 from rayqueue.ray_api import private
 from rayqueue.ray_api.named_actors import (
     CALL_TIMEOUT_S,
@@ -155,6 +156,12 @@ class Broker(_RayActor):
 
     def controlled_shutdown(self, timeout_s: float) -> int:
         return self._server.controlled_shutdown(timeout_s)
+
+    def upload_remaining(self, is_last: bool, timeout_s: float) -> list[MissingUpload]:
+        return self._server.upload_remaining(is_last, timeout_s)
+
+    def cancel_shutdown(self) -> None:
+        self._server.cancel_shutdown()
 
     def start_coordinator(self, options: CoordinatorOptions) -> None:
         start_coordinator(dataclasses.replace(options, python_path=self._server.options.python_path), [])

@@ -144,7 +144,7 @@ def start(
         while True:
             signal.pause()
     finally:
-        output.info(_shut_down(cluster)[1])
+        output.info(_shut_down(cluster, api.UPLOAD_TIMEOUT_S)[1])
 
 
 def _print_started(cluster: Cluster, as_json: bool) -> None:
@@ -316,9 +316,20 @@ def _upgrade(cluster: str, timeout_s: float) -> list[str]:
 
 @click.command()
 @name_option
+@click.option(
+    "--timeout",
+    type=click.FloatRange(min=0),
+    default=60,
+    show_default=True,
+    metavar="SECONDS",
+    help="Maximum time to wait for the last uploads of tiered topics, in seconds. 0 skips them.",
+)
 @json_option
-def shutdown(cluster: str, as_json: bool) -> None:
+def shutdown(cluster: str, timeout: float, as_json: bool) -> None:
     """Stop the cluster and keep its data.
+
+    Tiered topics first upload their remaining records and the offsets of their groups, so that
+    another cluster can restore them exactly. The command warns of anything that it could not upload.
 
     The output includes the command that starts the cluster again. If 'rayqueue start' started Ray,
     Ray is stopped too.
@@ -329,14 +340,14 @@ def shutdown(cluster: str, as_json: bool) -> None:
         rayqueue shutdown
     """
     output.reserve_stdout()
-    result, message = _shut_down(cluster)
+    result, message = _shut_down(cluster, timeout)
     if as_json:
         output.write_json(result)
     else:
         output.write(message)
 
 
-def _shut_down(name: str) -> tuple[dict[str, object], str]:
+def _shut_down(name: str, timeout_s: float) -> tuple[dict[str, object], str]:
     """Stop a cluster, and return the result both as JSON fields and as a message."""
     from rayqueue import cluster as api
     from rayqueue.actors.deployment import lifecycle
@@ -344,7 +355,7 @@ def _shut_down(name: str) -> tuple[dict[str, object], str]:
     from rayqueue.ray_api import named_actors, ray_session
 
     named_actors.check_cluster_name(name)
-    overview = None
+    overview, missing = None, []
     if ray_session.try_attach():
         try:
             overview = lifecycle.overview(name, OVERVIEW_TIMEOUT_S)
@@ -352,7 +363,9 @@ def _shut_down(name: str) -> tuple[dict[str, object], str]:
             pass  # `shutdown` below still stops any remaining processes.
         except (BrokerNotAvailable, RequestTimeout) as error:
             output.info(f"Warning: failed to look up the cluster's data directory: {error}")
-    stopped = api.shutdown(name)
+        with show_progress():
+            missing = lifecycle.upload_remaining(name, timeout_s)
+    stopped = api.shutdown(name, timeout_s=0)
 
     options = None if overview is None else overview.options
     command = None if overview is None else _start_command(overview)
@@ -365,7 +378,12 @@ def _shut_down(name: str) -> tuple[dict[str, object], str]:
         if options.settings.token is TokenSource.SUPPLIED:
             message += "\nAdd '-c token=TOKEN' with the token that you configured."
     data_dir = None if options is None else options.data_dir
-    return {"name": name, "stopped": stopped, "data_dir": data_dir, "start_command": command}, message
+    not_uploaded = [
+        {"topic": upload.topic, "partition": upload.partition, "offsets": upload.offsets, "reason": upload.reason}
+        for upload in missing
+    ]
+    result = {"name": name, "stopped": stopped, "data_dir": data_dir, "start_command": command}
+    return {**result, "not_uploaded": not_uploaded}, message
 
 
 def _start_command(overview: ClusterOverview) -> str:

@@ -23,6 +23,7 @@ from rayqueue.cli.options import (
     unique,
 )
 from rayqueue.cli.produce import produce
+from rayqueue.cli.restore import list_stored, rebuild_manifests, restore
 from rayqueue.cli.schema import alter_schema, print_columns, propose_schema, read_schema_options, show_schema
 from rayqueue.config.settings import INT64_MAX
 from rayqueue.errors import InvalidReplicaAssignment, TopicAlreadyExists, TopicAuthorizationFailed
@@ -43,6 +44,9 @@ topic_commands.add_command(produce)
 topic_commands.add_command(consume)
 topic_commands.add_command(show_schema)
 topic_commands.add_command(alter_schema)
+topic_commands.add_command(list_stored)
+topic_commands.add_command(restore)
+topic_commands.add_command(rebuild_manifests)
 
 
 @topic_commands.command("list")
@@ -265,6 +269,8 @@ def _print_topic(topic: TopicDescription) -> None:
 
 def _print_remote_storage(topic: TopicDescription) -> None:
     output.write(f"\nTiered to {topic.remote_uri}: {output.size_text(topic.remote_size)}")
+    if topic.read_only:
+        output.write("The topic is read-only. It follows the uploads of the cluster that owns these files.")
     if topic.iceberg_table is not None:
         output.write(f"Iceberg table {topic.iceberg_table} in the catalog {topic.iceberg_catalog}")
     numeric = ("LOCAL START", "TIERED END", "UPLOAD LAG", "LOCAL SIZE", "REMOTE SIZE")
@@ -322,56 +328,6 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
                 output.write(f"Deleted topic {name}.")
     if as_json:
         output.write_json({"deleted": list(names)})
-
-
-@topic_commands.command()
-@click.argument("name")
-@click.argument("uri", required=False)
-@click.option(
-    "--replication-factor",
-    type=click.IntRange(min=1),
-    help="Number of replicas. The default is the old number, as far as there are enough brokers.",
-)
-@click.option("--no-schemas", is_flag=True, help="Do not add the topic's schemas to the schema registry.")
-@json_option
-@connection_options
-def restore(
-    name: str,
-    uri: str | None,
-    replication_factor: int | None,
-    no_schemas: bool,
-    as_json: bool,
-    connection: ConnectionOptions,
-) -> None:
-    """Attach a tiered topic from an object store to this cluster.
-
-    The topic gets back its offsets, schema versions, settings and group offsets, as of the last upload. URI is the
-    remote.storage.uri of the old cluster, or the topic's directory in it. The default is this cluster's
-    remote.storage.uri. If the old cluster is still running, it can no longer upload to the topic.
-
-    Examples:
-
-    \b
-        rayqueue topic restore clicks s3://events/history
-    """
-    with connection.admin() as admin:
-        restored = admin.restore_topic(name, uri, replication_factor=replication_factor, schemas=not no_schemas)
-    if as_json:
-        output.write_json(restored.to_dict())
-        return
-    output.write(f"Restored topic {name} from {restored.uri}.\n")
-    rows = [(p.partition, p.start_offset, p.end_offset, _time_text(p.uploaded_ms)) for p in restored.partitions]
-    output.table(("PARTITION", "START", "END", "LAST UPLOAD"), rows, right=("START", "END"))
-    if restored.groups:
-        output.write(f"\nRestored the offsets of {', '.join(restored.groups)}.")
-    if restored.subjects:
-        output.write(f"\nRestored the schemas of {', '.join(restored.subjects)}.")
-    for group, reason in restored.skipped_groups.items():
-        output.info(f"Warning: the offsets of group {group} were not restored: {reason}")
-
-
-def _time_text(time_ms: int | None) -> str | None:
-    return None if time_ms is None else time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_ms / 1000))
 
 
 @topic_commands.command("alter-config")

@@ -255,8 +255,9 @@ class TopicConfig(Config, kind="topic"):
     local_retention_ms: int = setting(
         SAME_AS_TOTAL,
         milliseconds(SAME_AS_TOTAL),
-        "Age of its newest record at which an uploaded segment of a tiered topic is deleted from the brokers' disks, "
-        "in milliseconds. -2 means `retention.ms`, and -1 means no limit.",
+        "Age at which an uploaded segment of a tiered topic is deleted from the brokers' disks, in milliseconds. The "
+        "age counts from its newest record or its last write, whichever is earlier. -2 means `retention.ms`, and -1 "
+        "means no limit.",
     )
     local_retention_bytes: int = setting(
         SAME_AS_TOTAL,
@@ -268,7 +269,7 @@ class TopicConfig(Config, kind="topic"):
         False,
         boolean,
         "Whether a tiered topic stops uploading (KIP-950). Its records in the store remain readable until they "
-        "expire, and the local retention settings no longer apply.",
+        "expire. New records stay on the brokers' disks until they exceed `retention.ms` or `retention.records`.",
     )
     remote_log_delete_on_disable: bool = setting(
         False,
@@ -314,11 +315,6 @@ class TopicConfig(Config, kind="topic"):
         return "delete" in self.cleanup_policy and not self.queue_enable
 
     @property
-    def uploads(self) -> bool:
-        """Whether new records are copied to the object store."""
-        return self.remote_storage_enable and not self.remote_log_copy_disable
-
-    @property
     def total_retention(self) -> RetentionLimits:
         """The limits at which records are deleted."""
         if not self.deleted:
@@ -327,9 +323,9 @@ class TopicConfig(Config, kind="topic"):
 
     @property
     def local_retention(self) -> RetentionLimits:
-        """The limits at which records leave the brokers' disks."""
+        """The limits at which records leave the brokers' disks. In a tiered topic, they apply to uploaded records."""
         total = self.total_retention
-        if not self.uploads:
+        if not self.remote_storage_enable:
             return total
         ms = total.ms if self.local_retention_ms == SAME_AS_TOTAL else self.local_retention_ms
         size = total.bytes if self.local_retention_bytes == SAME_AS_TOTAL else self.local_retention_bytes

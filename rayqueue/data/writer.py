@@ -55,6 +55,8 @@ from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.replica import (
     DESCRIBE_PRODUCERS,
     FIND_WRITTEN,
+    TASK_BITS,
+    WRITE_ID_BITS,
     WRITER_PRODUCER_BASE,
     DescribeProducersRequest,
     FindWrittenRequest,
@@ -65,9 +67,6 @@ from rayqueue.protocol.replica import (
 from rayqueue.protocol.transactions import AddWriterRequest
 
 log = logging.getLogger("rayqueue.data")
-
-TASK_BITS = 21
-WRITE_ID_BITS = 39
 
 # The number of consecutive rows without a key that go to one partition. A large task uses all partitions, and a small
 # task uses only one. That matters because a leader keeps a few hundred bytes for each producer for a day.

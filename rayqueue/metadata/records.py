@@ -21,13 +21,15 @@ from rayqueue.protocol.controller import (
     DrainReason,
     TokenSource,
 )
-from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
+from rayqueue.protocol.features import FIRST_LEVEL, LEVEL_OF_0_3, THIS_RELEASE, Release
 from rayqueue.schema_registry.subjects import StoredSchema, SubjectSettings, SubjectVersion
 from rayqueue.security.acls import Acl
 from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.security.scram import ScramCredential
 
 NO_LEADER = -1
+# The generation in which a cluster owns a directory that it has created. A restore starts a later one.
+FIRST_GENERATION = 1
 
 # A replica actor is identified by its broker id and its slot.
 ActorKey = tuple[int, int]
@@ -298,17 +300,32 @@ class RemoteLogRecord(BaseRecord, frozen=True, tag=32):
     """Gives a topic a directory in the object store, or ends its tiering if `uri` is "".
 
     Attributes:
-        generation: The generation in which this cluster owns the directory. See `remote.manifests`.
+        generation: The generation in which this cluster owns the directory. See `format.tiered.manifests`.
     """
 
     topic_id: bytes
     uri: str
     generation: int
 
+    is_read_only: ClassVar[bool] = False
+
     @property
     def store_uri(self) -> str:
         """The root of the store that has the directory."""
         return split_topic_uri(self.uri)[0]
+
+
+class ReadOnlyRemoteLogRecord(RemoteLogRecord, frozen=True, tag=35):
+    """Gives a topic a directory that another cluster owns. `generation` is 0, which no owner has.
+
+    Attributes:
+        has_schemas: Whether the owner's schemas are added to this cluster's schema registry.
+    """
+
+    has_schemas: bool
+
+    is_read_only: ClassVar[bool] = True
+    required_level: ClassVar[int] = LEVEL_OF_0_3
 
 
 class RemotePointerRecord(BaseRecord, frozen=True, tag=33):
@@ -506,6 +523,7 @@ Record = (
     | SubjectSettingsRecord
     | RegistryIdsRecord
     | RemoteLogRecord
+    | ReadOnlyRemoteLogRecord
     | RemotePointerRecord
     | RemoteDeletionRecord
     | RemoveTopicRecord

@@ -77,6 +77,7 @@ def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
         "" if remote is None else remote.uri,
         "" if catalog is None else catalog.uri,
         "" if catalog is None else ".".join(catalog.identifier(topic.name)),
+        state.is_read_only(topic.topic_id),
     )
 
 

@@ -23,6 +23,7 @@ from rayqueue.metadata.records import (
     BROKER,
     CONSOLE,
     COORDINATOR,
+    FIRST_GENERATION,
     GROUPS,
     AclRecord,
     ActorFencingRecord,
@@ -181,6 +182,8 @@ class ClusterState:
         quota_changes: The same for the records that change a quota.
         registry: The schema registry.
         remote_logs: The directory of each tiered topic, by topic id.
+        min_new_producer_id: The ids below this one may appear in a restored topic, so a process must no longer give
+            them out. After a snapshot, it can be higher than necessary.
         remote_deletions: The directories whose files have not been deleted yet, by their location.
         lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
         reassigning: The topic id and number of each partition that is being reassigned.
@@ -226,6 +229,7 @@ class ClusterState:
         self.reassignment_throttle = 0
         self.partition_count = 0
         self.next_producer_id = 0
+        self.min_new_producer_id = 0
         self.descriptions: dict[str, TopicInfo] = {}
 
     def replay(self, record: Record) -> None:
@@ -325,6 +329,8 @@ class ClusterState:
                 self.remote_logs.pop(record.topic_id, None)
                 if record.uri:
                     self.remote_logs[record.topic_id] = record
+                if record.uri and record.generation != FIRST_GENERATION:
+                    self.min_new_producer_id = self.next_producer_id
             case RemotePointerRecord():
                 self._created_topic(record.topic_id).remote_pointers[record.partition] = record
             case RemoteDeletionRecord():
@@ -441,6 +447,8 @@ class ClusterState:
         records += self.group_actors.values()
         records += [self.console] if self.console else []
         records += [RemoveTopicRecord(topic_id) for topic_id in self.deleted]
+        if self.next_producer_id:  # It precedes the topics, whose replay sets `min_new_producer_id`.
+            records.append(ProducerIdsRecord(self.next_producer_id))
         for topic in self.topics.values():
             records.append(TopicRecord(topic.name, topic.topic_id, topic.schema))
             records += [ConfigRecord(topic.topic_id, name, value) for name, value in topic.overrides.items()]
@@ -462,8 +470,6 @@ class ClusterState:
         records += self.lowered_min_isr.values()
         if self.size:
             records.append(ClusterSizeRecord(self.size))
-        if self.next_producer_id:
-            records.append(ProducerIdsRecord(self.next_producer_id))
         if self.reassignment_throttle:
             records.append(ReassignmentThrottleRecord(self.reassignment_throttle))
         return records
@@ -501,6 +507,15 @@ class ClusterState:
         topic = self.topics.get(name)
         remote = None if topic is None else self.remote_logs.get(topic.topic_id)
         return self.config.remote_storage_uri if remote is None else remote.store_uri
+
+    def is_read_only(self, topic_id: bytes) -> bool:
+        """Returns whether a topic shows the files of another cluster."""
+        remote = self.remote_logs.get(topic_id)
+        return remote is not None and remote.is_read_only
+
+    def owned_remote_logs(self) -> list[RemoteLogRecord]:
+        """Returns the directories to which this cluster uploads."""
+        return [remote for remote in self.remote_logs.values() if not remote.is_read_only]
 
     def is_queue(self, name: str) -> bool:
         """Returns whether a topic with this name exists and is a queue. Its share group has the same name."""

@@ -13,7 +13,7 @@ import msgspec
 from rayqueue.format.schema.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.features import THIS_RELEASE, Release
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
 
@@ -125,6 +125,7 @@ class TopicInfo(ApiMessage):
         remote_uri: The topic's directory in the object store, or "" if it is not tiered.
         iceberg_catalog: The URI of the catalog with the topic's Iceberg table, or "" if it has no table.
         iceberg_table: The namespace and the name of that table, joined by a dot.
+        is_read_only: Whether the topic shows the files of another cluster.
     """
 
     name: str
@@ -136,6 +137,7 @@ class TopicInfo(ApiMessage):
     remote_uri: str = ""
     iceberg_catalog: str = ""
     iceberg_table: str = ""
+    is_read_only: Annotated[bool, Since(2, ignorable=True)] = False
 
     @property
     def typed(self) -> bool:

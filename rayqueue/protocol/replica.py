@@ -17,6 +17,9 @@ from rayqueue.protocol.versions import ApiMessage
 GROUP_PRODUCER_BASE = 1 << 62
 # Producer ids from here up to GROUP_PRODUCER_BASE are derived from a Ray Data task, so a retried task has the same id.
 WRITER_PRODUCER_BASE = 1 << 61
+# Such an id contains the id of the write, which is an ordinary producer id, followed by the number of the task.
+WRITE_ID_BITS = 39
+TASK_BITS = 21
 
 # Special values of `OffsetQuery.timestamp`. Kafka uses -1 and -2, but those are times before 1970.
 EARLIEST_TIMESTAMP = -(2**63)

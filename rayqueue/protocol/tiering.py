@@ -1,11 +1,23 @@
-"""The RPCs of tiered storage (KIP-405): uploads, their commits, the checks of a store and a catalog, and restores."""
+"""The RPCs of tiered storage (KIP-405): uploads, their commits, shutdowns, checks of a store, and restores."""
 
 from __future__ import annotations
 
+from typing import Annotated
+
+from rayqueue.errors import InvalidTopic
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.protocol.api import Api, Empty, Name, TopicId
 from rayqueue.protocol.controller import ChangeResponse, RemotePointer, TopicsResponse
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, Since
+
+
+def read_only_error(topic: str, action: str) -> InvalidTopic:
+    """Returns the error for a change of a read-only topic. Kafka's clients know its code, and do not retry."""
+    return InvalidTopic(
+        f"Cannot {action} topic {topic!r}, because it was restored read-only and its files belong to another cluster. "
+        "To take the files over, delete the topic here and restore it without read_only."
+    )
+
 
 # From a broker to its replica actors
 
@@ -28,10 +40,17 @@ class UploadStatus(ApiMessage):
 
 
 class DescribeUploadsResponse(ApiMessage):
-    """Describes the tiered partitions that the replica actor leads, and whether its disk is almost full."""
+    """Describes the tiered partitions that the replica actor leads.
+
+    Attributes:
+        partitions: The partitions whose records this cluster uploads.
+        is_disk_low: Whether the disk is almost full.
+        outdated_topics: The ids of the read-only topics for which a read waits until they have a newer manifest.
+    """
 
     partitions: list[UploadStatus]
     is_disk_low: bool
+    outdated_topics: Annotated[list[bytes], Since(2, ignorable=True)] = []
 
 
 class ReadForUploadRequest(ApiMessage):
@@ -55,6 +74,71 @@ class ReadForUploadResponse(ApiMessage):
 
 DESCRIBE_UPLOADS = Api(10_600, "DescribeUploads", Empty, DescribeUploadsResponse, members_only=True)
 READ_FOR_UPLOAD = Api(10_601, "ReadForUpload", ReadForUploadRequest, ReadForUploadResponse, members_only=True)
+
+# From the broker that prepares a shutdown to all brokers, replica actors and group coordinators
+
+
+class PrepareShutdownRequest(ApiMessage):
+    """Makes a process prepare a shutdown for the next `duration_ms`. See `server.tiering.shutdown`."""
+
+    duration_ms: int
+
+
+class PartitionEnd(ApiMessage):
+    """The end of a leader's log, including the records that are not committed yet."""
+
+    topic_id: bytes
+    partition: int
+    leader_epoch: int
+    end_offset: int
+
+
+class UploadFailure(ApiMessage):
+    """Why the last upload of a partition has failed, and whether another attempt would fail too."""
+
+    topic_id: bytes
+    partition: int
+    message: str
+    is_permanent: bool
+
+
+class PrepareShutdownResponse(ApiMessage):
+    """What a process knows about the work that remains.
+
+    Attributes:
+        ends: From a replica actor, the tiered partitions that it leads.
+        transactions: From a group coordinator, one unfinished transaction of each tiered topic that has any, by
+            topic id.
+        failures: From a broker, the partitions whose uploads are failing.
+    """
+
+    ends: list[PartitionEnd] = []
+    transactions: dict[bytes, str] = {}
+    failures: list[UploadFailure] = []
+
+
+PREPARE_SHUTDOWN = Api(
+    10_602, "PrepareShutdown", PrepareShutdownRequest, PrepareShutdownResponse, members_only=True, min_version=2
+)
+
+
+class MissingUpload(ApiMessage):
+    """A part of a tiered topic that the store lacks at a shutdown.
+
+    Attributes:
+        topic: The name of the topic.
+        partition: The partition whose records are missing, or None if the topic's offsets or its mark are missing.
+        offsets: The number of offsets that are not uploaded, or None if it is unknown.
+        reason: The cause, in full sentences.
+        is_permanent: Whether waiting does not help.
+    """
+
+    topic: str
+    partition: int | None
+    offsets: int | None
+    reason: str
+    is_permanent: bool = False
+
 
 # To the controller
 
@@ -90,7 +174,12 @@ class AttachTopicRequest(ApiMessage):
 
     Attributes:
         replication_factor: The number of replicas, or -1 for the default.
+        generation: The generation in which this cluster owns the files, or 0 for a read-only topic.
         validate_only: Whether to check only that the topic can be created.
+        next_producer_id: The producer ids below this one may appear in the files. A controller of release 0.2 does not
+            reserve them.
+        is_read_only: Whether another cluster keeps the files.
+        has_schemas: For a read-only topic, whether the owner's later schemas are added to the schema registry.
     """
 
     name: str
@@ -102,6 +191,23 @@ class AttachTopicRequest(ApiMessage):
     generation: int
     partitions: list[RestoredPointer]
     validate_only: bool = False
+    next_producer_id: Annotated[int, Since(2, ignorable=True)] = 0
+    is_read_only: Annotated[bool, Since(2)] = False
+    has_schemas: Annotated[bool, Since(2, ignorable=True)] = True
+
+
+class RefreshTopicRequest(ApiMessage):
+    """Moves a read-only topic on to the owner's newer manifests, schema versions and partitions.
+
+    Nothing ever moves back, so a repeated or delayed request changes nothing.
+
+    Attributes:
+        pointers: The newest manifest of each partition.
+    """
+
+    topic_id: bytes
+    schema: SchemaDefinition
+    pointers: list[RemotePointer]
 
 
 COMMIT_REMOTE_LOG = Api(10_610, "CommitRemoteLog", CommitRemoteLogRequest, ChangeResponse, members_only=True)
@@ -109,15 +215,21 @@ FINISH_REMOTE_DELETION = Api(
     10_611, "FinishRemoteDeletion", FinishRemoteDeletionRequest, ChangeResponse, members_only=True
 )
 ATTACH_TOPIC = Api(10_612, "AttachTopic", AttachTopicRequest, TopicsResponse, members_only=True)
+REFRESH_TOPIC = Api(10_613, "RefreshTopic", RefreshTopicRequest, ChangeResponse, members_only=True, min_version=2)
 
 # To a broker
 
 
 class CheckStoreRequest(ApiMessage):
-    """Checks that the broker can use a store, and that it sees the object which the coordinator has written there."""
+    """Checks that the broker can use a store, and that it sees the object which the coordinator has written there.
+
+    Attributes:
+        is_read_only: Whether `uri` is the directory of a topic that the broker must only read. `key` is then unused.
+    """
 
     uri: str
     key: str
+    is_read_only: Annotated[bool, Since(2)] = False
 
 
 class CheckCatalogRequest(ApiMessage):
@@ -143,6 +255,8 @@ class RestoreTopicRequest(ApiMessage):
         topic_id: 16 random bytes, which make a retry idempotent.
         replication_factor: The number of replicas, or -1 to keep the topic's as far as there are enough brokers.
         schemas: Whether to add its schemas to the schema registry.
+        force: Whether to take the files from an owner that may still be running. A broker of release 0.2 always does.
+        read_only: Whether to leave the files to their owner.
     """
 
     name: Name
@@ -150,6 +264,8 @@ class RestoreTopicRequest(ApiMessage):
     topic_id: TopicId
     replication_factor: int = -1
     schemas: bool = True
+    force: Annotated[bool, Since(2, ignorable=True)] = False
+    read_only: Annotated[bool, Since(2)] = False
 
 
 class RestoreTopicResponse(ChangeResponse):
@@ -160,14 +276,59 @@ class RestoreTopicResponse(ChangeResponse):
         pointers: The state of each partition.
         groups: For each group in the store, the reason why its offsets were not restored, or "".
         subjects: The subjects of the schema registry that were stored with it.
+        is_exact: Whether the owner had shut down cleanly, so that no record and no commit is missing.
     """
 
     uri: str
     pointers: list[RemotePointer]
     groups: dict[str, str]
     subjects: list[str] = []
+    is_exact: Annotated[bool, Since(2, ignorable=True)] = False
+
+
+class ListStoredTopicsRequest(ApiMessage):
+    """Lists the topics of a store. `uri` is that of `RestoreTopicRequest`."""
+
+    uri: Name
+
+
+class StoredTopicInfo(ApiMessage):
+    """A topic in a store.
+
+    Attributes:
+        uri: The topic's directory.
+        uploaded_ms: The time of the last upload in milliseconds since the epoch, or -1.
+        has_shut_down: Whether the owner has shut down cleanly.
+        problem: The reason why the directory cannot be read, or "". The other numbers are then 0 and -1.
+    """
+
+    name: str
+    uri: str
+    partitions: int = 0
+    size: int = 0
+    uploaded_ms: int = -1
+    has_shut_down: bool = False
+    problem: str = ""
+
+
+class ListStoredTopicsResponse(ApiMessage):
+    topics: list[StoredTopicInfo]
+
+
+class RebuildManifestsRequest(ApiMessage):
+    """Replaces the lost manifests of a topic's partitions that this broker leads."""
+
+    name: Name
+
+
+class RebuildManifestsResponse(ApiMessage):
+    """Has the partitions that were checked, each with whether it needed a new manifest."""
+
+    partitions: dict[int, bool]
 
 
 CHECK_STORE = Api(10_620, "CheckStore", CheckStoreRequest, Empty, members_only=True)
 RESTORE_TOPIC = Api(10_621, "RestoreTopic", RestoreTopicRequest, RestoreTopicResponse)
 CHECK_CATALOG = Api(10_622, "CheckCatalog", CheckCatalogRequest, Empty, members_only=True)
+LIST_STORED_TOPICS = Api(10_623, "ListStoredTopics", ListStoredTopicsRequest, ListStoredTopicsResponse, min_version=2)
+REBUILD_MANIFESTS = Api(10_624, "RebuildManifests", RebuildManifestsRequest, RebuildManifestsResponse, min_version=2)

@@ -313,7 +313,9 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     controller.CREATE_PARTITIONS: Permission(_named_topic(ALTER), audit=_fields("name", "partitions", "validate_only")),
     controller.ALTER_SCHEMA: Permission(_named_topic(ALTER), audit=_fields("name", "base_version", "validate_only")),
     controller.ALTER_CONFIG: Permission(_named_topic(ALTER_CONFIGS), audit=_setting_names("name")),
-    tiering.RESTORE_TOPIC: Permission(_restore_topic, audit=_fields("name")),
+    tiering.RESTORE_TOPIC: Permission(_restore_topic, audit=_fields("name", "force", "read_only")),
+    tiering.LIST_STORED_TOPICS: Permission(_cluster(ALTER)),  # The brokers read any location with their credentials.
+    tiering.REBUILD_MANIFESTS: Permission(_named_topic(ALTER), audit=_fields("name")),
     # The schema registry. The handlers apply the rules of `server.registry.access`.
     registry.GET_SCHEMA: Permission(_nothing),
     registry.LIST_SUBJECTS: Permission(_nothing),

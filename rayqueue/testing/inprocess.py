@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from rayqueue._internal.files import OsFiles
+from rayqueue.actors import final_uploads
 from rayqueue.actors.actor import Actor, ConnectorFactory
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
@@ -51,6 +52,7 @@ from rayqueue.testing.waiting import POLL_INTERVAL_S
 
 HOST = "127.0.0.1"
 START_TIMEOUT_S = 20.0
+UPLOAD_TIMEOUT_S = 10.0
 GROUP_COORDINATOR_SLOT = -1
 
 
@@ -197,8 +199,31 @@ class InProcessCluster:
             self._launch_console(self._brokers[0].options)  # The broker would start it up to a second later.
             _wait_until_ready(self._consoles[0], timeout_s)
 
-    def stop(self) -> None:
-        """Stops the cluster cleanly and keeps its files. You can start it again."""
+    def stop(self, timeout_s: float = UPLOAD_TIMEOUT_S) -> None:
+        """Stops the cluster cleanly and keeps its files. You can start it again.
+
+        Args:
+            timeout_s: The maximum time for which the remaining records of tiered topics are uploaded first, in seconds.
+                With 0, the object store stays as it would be after the loss of the cluster.
+        """
+        try:
+            if timeout_s > 0:
+                self._upload_remaining(timeout_s)
+        finally:
+            self._stop_servers()
+
+    def _upload_remaining(self, timeout_s: float) -> None:
+        running = [broker for broker in self._brokers.values() if broker.ready.is_set() and not broker.stopping]
+        if not running:
+            return
+
+        def tiered_topics() -> list[str]:
+            state = running[0].metadata.state
+            return [state.topics_by_id[remote.topic_id].name for remote in state.owned_remote_logs()]
+
+        final_uploads.upload_remaining(running[0].upload_remaining, tiered_topics, timeout_s)
+
+    def _stop_servers(self) -> None:
         # The coordinators stop first, so that they do not elect new leaders during the shutdown.
         for coordinator in sorted(self._coordinators.values(), key=lambda one: one.active):
             coordinator.stop()

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import duckdb
@@ -22,6 +20,8 @@ from tests.acceptance.tiering_support import (
     TIERED,
     data_files,
     directory_of,
+    newest_object,
+    outage,
     problems,
     read_with_kafka,
     upload_separately,
@@ -43,18 +43,6 @@ def everything_about(messages: list[rayqueue.Message]) -> list[tuple[Any, ...]]:
 
 def everything_from_kafka(env: Env, topic: str, count: int) -> list[tuple[Any, ...]]:
     return [(m.offset(), m.key(), m.value(), m.headers(), m.timestamp()) for m in read_with_kafka(env, topic, count)]
-
-
-@contextmanager
-def outage(store: Path) -> Iterator[None]:
-    """Replaces the store with a file, so that every operation fails."""
-    moved = store.rename(store.with_name("moved"))
-    store.write_text("")
-    try:
-        yield
-    finally:
-        store.unlink()
-        moved.rename(store)
 
 
 # Reading
@@ -272,6 +260,49 @@ def test_turning_tiering_off_needs_a_choice(env: Env):
     wait_until(lambda: not directory.exists(), TIMEOUT)
 
 
+def wait_for_retention(env: Env) -> None:
+    """Waits until retention has checked every partition, by waiting for two of its deletions in another topic."""
+    probe = env.topic(config={"retention.ms": 1})
+    for end in (1, 2):
+        env.fill(probe, 1)
+        wait_until(lambda end=end: env.partition(probe).start_offset == end, TIMEOUT)
+
+
+def test_pausing_the_uploads_deletes_nothing(env: Env):
+    topic = env.topic(config=TIERED | {"retention.bytes": 20_000, "segment.bytes": 5_000})
+    env.fill(topic, 5, size=1000)
+    wait_until_only_remote(env, topic)
+    env.admin.alter_topic_config(topic, {"remote.log.copy.disable": True})
+    env.fill_batches(topic, 40, start=5, size=1000)  # They exceed the limit on the disk, but not as Parquet.
+    wait_for_retention(env)
+    assert env.read_numbers(topic) == list(range(45))
+
+    env.admin.alter_topic_config(topic, {"remote.log.copy.disable": False})
+    wait_until_only_remote(env, topic)
+    assert env.read_numbers(topic) == list(range(45))
+
+
+def test_paused_topic_expires_its_records_in_their_order(env: Env):
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 5)
+    wait_until_only_remote(env, topic)
+    env.admin.alter_topic_config(topic, {"remote.log.copy.disable": True, "retention.ms": 3_600_000})
+    env.fill(topic, 5, start=5, timestamp=1000)  # They have expired, but the history before them has not.
+    wait_for_retention(env)
+    assert env.read_numbers(topic) == list(range(10))
+
+    env.admin.alter_topic_config(topic, {"retention.ms": 1})
+    wait_until(lambda: env.partition(topic).start_offset == 10, TIMEOUT)
+
+
+def test_future_timestamp_does_not_keep_an_uploaded_segment_on_the_disk(env: Env):
+    settings = {"local.retention.bytes": -1, "local.retention.ms": 1, "message.timestamp.after.max.ms": 2**62}
+    topic = env.topic(config=TIERED | settings)
+    env.fill(topic, 5, timestamp=2**42)
+    wait_until_only_remote(env, topic)
+    assert env.read_numbers(topic) == list(range(5))
+
+
 # Settings
 
 
@@ -324,6 +355,7 @@ def test_upload_to_an_unmounted_directory_is_not_committed(start_tiered, store):
     env.fill(topic, 5, start=5)
     wait_until(lambda: f"{topic}-0" in problems(env), TIMEOUT)
     assert env.partition(topic).tiered_offset == 5
+    env.cluster.stop(timeout_s=0)
 
 
 @pytest.mark.parametrize("damage", ["missing", "page", "footer"])
@@ -340,6 +372,58 @@ def test_damaged_file_is_an_error_that_names_it(env: Env, damage):
     with pytest.raises(errors.CorruptRemoteObject) as caught:
         env.consumer(topic).poll(TIMEOUT)
     assert path.name in str(caught.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loss", ["newest manifest", "corrupt manifest", "all manifests", "last upload"])
+def test_lost_manifest_is_reported_and_can_be_rebuilt(start_tiered, loss):
+    env = start_tiered()
+    topic = env.topic(2, schema=pa.schema({"n": pa.int32()}), config=TIERED)
+    for number in range(3):
+        if number == 2:
+            env.admin.alter_topic_schema(topic, add={"note": pa.string()})
+            if loss == "last upload":  # The leader keeps the records, as it does after the store's backup was restored.
+                env.admin.alter_topic_config(topic, {"local.retention.bytes": -1})
+        env.write_table(topic, pa.table({"n": pa.array([number], pa.int32())}), partition=0)
+        wait_until(lambda end=number + 1: env.partition(topic).tiered_offset == end, TIMEOUT)
+    assert env.admin.rebuild_manifests(topic) == []
+
+    manifests = directory_of(env, topic) / "manifests" / "0"
+    if loss == "corrupt manifest":
+        newest_object(manifests).write_bytes(b"{}")
+    else:
+        for path in list(manifests.iterdir()) if loss == "all manifests" else [newest_object(manifests)]:
+            path.unlink()
+    if loss == "last upload":
+        data_files(env, topic)[-1].unlink()
+    if loss != "newest manifest":  # The uploader of an idle partition notices the loss a few seconds later.
+        env.restart_replica(0)
+    wait_until(lambda: f"rebuild-manifests {topic}" in problems(env), TIMEOUT)
+    env.write_table(topic, pa.table({"n": pa.array([3], pa.int32())}), partition=0)
+
+    assert Cli(env.servers).json("topic", "rebuild-manifests", topic)["rebuilt_partitions"] == [0]
+    env.admin.alter_topic_config(topic, {"local.retention.bytes": 0})
+    wait_until_only_remote(env, topic)
+    assert [message.value["n"] for message in env.read(topic)] == [0, 1, 2, 3]
+    wait_until(lambda: not problems(env), TIMEOUT)
+
+
+@pytest.mark.slow
+def test_rebuild_gives_up_lost_records_only_after_delete_records(start_tiered):
+    env = start_tiered()
+    topic = env.topic(config=TIERED)
+    upload_separately(env, topic, files=3, records=5)
+    newest_object(directory_of(env, topic) / "manifests" / "0").unlink()
+    data_files(env, topic)[1].unlink()
+    with pytest.raises(errors.CorruptRemoteObject, match="offsets 5 to 9"):
+        env.admin.rebuild_manifests(topic)
+    assert len(data_files(env, topic)) == 2
+
+    env.admin.delete_records({(topic, 0): 10})
+    assert env.admin.rebuild_manifests(topic) == [0]
+    env.fill(topic, 5, start=15)
+    wait_until_only_remote(env, topic)
+    assert env.read_numbers(topic) == list(range(10, 20))
 
 
 @pytest.mark.slow
@@ -377,85 +461,3 @@ def test_restart_keeps_the_history(start_tiered):
     env.fill(topic, 10, start=10)
     wait_until_only_remote(env, topic)
     assert env.read_numbers(topic) == list(range(20))
-
-
-# Restores
-
-
-@pytest.mark.slow
-def test_restore_brings_back_offsets_schemas_settings_and_groups(start_tiered, start_cluster, store, group):
-    old = start_tiered()
-    topic = old.topic(2, schema=pa.schema({"n": pa.int64()}), config=TIERED | {"max.message.bytes": 5000})
-    old.write_table(topic, pa.table({"n": range(10)}), partition=0)
-    old.admin.delete_records({(topic, 0): 2})
-    old.admin.alter_topic_schema(topic, rename={"n": "number"})
-    old.admin.reset_group_offsets(group, {(topic, 0): 7})
-    wait_until_only_remote(old, topic)
-    directory = directory_of(old, topic)
-    wait_until(lambda: group in max(directory.glob("topic/*.json")).read_text(), TIMEOUT)
-    old.cluster.stop()
-
-    new = start_cluster(brokers=3, config=SETTINGS)
-    restored = Cli(new.servers).json("topic", "restore", topic, store, "--replication-factor", 3)
-    assert [(one["start_offset"], one["end_offset"]) for one in restored["partitions"]] == [(2, 10), (0, 0)]
-    assert restored["groups"] == [group]
-    described = new.admin.describe_topic(topic)
-    assert (described.schema_version, described.configs["max.message.bytes"]) == (2, "5000")
-
-    new.write_table(topic, pa.table({"number": [10]}), partition=0)
-    wait_until_only_remote(new, topic)
-    assert [(m.offset, m.value["number"]) for m in new.read(topic)] == [(n, n) for n in range(2, 11)]
-    assert take(new.consumer(topic, group_id=group), 1)[0].offset == 7
-    new.wait_for_isr(topic)
-
-
-@pytest.mark.slow
-def test_restore_keeps_the_retention_that_was_a_default_of_the_old_cluster(start_tiered, start_cluster, store):
-    old = start_tiered()
-    topic = old.topic(config=TIERED)
-    old.fill(topic, 5, timestamp=1000)
-    wait_until_only_remote(old, topic)
-    old.cluster.stop()
-
-    new = start_cluster(config=SETTINGS | {"retention.ms": 60_000})
-    new.admin.restore_topic(topic, store)
-    new.fill(topic, 1, start=5)
-    wait_until_only_remote(new, topic)
-    assert new.admin.describe_topic(topic).configs["retention.ms"] == "-1"
-    assert new.read_numbers(topic) == list(range(6))
-
-
-@pytest.mark.slow
-def test_restore_fences_the_old_cluster(start_tiered):
-    old, new = start_tiered(), start_tiered()
-    topic = old.topic(config=TIERED)
-    old.fill(topic, 5)
-    wait_until_only_remote(old, topic)
-    new.admin.restore_topic(topic)
-
-    old.fill(topic, 5, start=100)
-    wait_until(lambda: "Another cluster" in problems(old), TIMEOUT)
-    assert old.partition(topic).tiered_offset == 5
-    old.admin.delete_topic(topic)
-    wait_until(lambda: not problems(old), TIMEOUT)
-
-    new.fill(topic, 5, start=5)
-    wait_until_only_remote(new, topic)
-    assert new.read_numbers(topic) == list(range(10))
-
-
-@pytest.mark.slow
-def test_rejected_restore_leaves_the_owner_alone(start_tiered):
-    old, new = start_tiered(), start_tiered()
-    topic = old.topic(config=TIERED)
-    old.fill(topic, 5)
-    wait_until_only_remote(old, topic)
-    with pytest.raises(errors.UnknownTopicOrPartition):
-        new.admin.restore_topic("unknown")
-    with pytest.raises(errors.TopicAlreadyExists):
-        old.admin.restore_topic("copy", directory_of(old, topic))
-    new.admin.create_topic(topic)
-    with pytest.raises(errors.TopicAlreadyExists):
-        new.admin.restore_topic(topic)
-    old.fill(topic, 5, start=5)
-    wait_until_only_remote(old, topic)

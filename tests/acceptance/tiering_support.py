@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -54,3 +55,26 @@ def read_with_kafka(env: Env, topic: str, count: int) -> list[Any]:
         wait_until(lambda: messages.extend(consumer.consume(count, 0.1)) or len(messages) >= count, TIMEOUT)
     assert not any(message.error() for message in messages)
     return messages
+
+
+@contextmanager
+def outage(store: Path) -> Iterator[None]:
+    """Replaces the store with a file, so that every operation fails."""
+    moved = store.rename(store.with_name("moved"))
+    store.write_text("")
+    try:
+        yield
+    finally:
+        store.unlink()
+        moved.rename(store)
+
+
+def newest_object(directory: Path) -> Path:
+    """Returns the newest entry of a journal, such as the directory `topic` or `manifests/0` of a tiered topic."""
+    return max(directory.glob("*.json"))
+
+
+def contents(store: Path) -> dict[Path, bytes | int]:
+    """Returns all objects, and the times of the directories, which show an object that was deleted again."""
+    paths = [store, *store.rglob("*")]
+    return {path: path.read_bytes() if path.is_file() else path.stat().st_mtime_ns for path in paths}

@@ -36,7 +36,7 @@ from rayqueue.client.admin.descriptions import (
     TopicDescription,
 )
 from rayqueue.client.admin.queues import DeadLetterBacklog, QueueDescription
-from rayqueue.client.admin.restores import TopicRestore, describe_restore
+from rayqueue.client.admin.restores import StoredTopic, TopicRestore, describe_restore, describe_stored_topic
 from rayqueue.client.admin.schema_changes import (
     SchemaEdit,
     SchemaVersion,
@@ -181,7 +181,15 @@ from rayqueue.protocol.share import (
     ShareStateRequest,
     StartOffset,
 )
-from rayqueue.protocol.tiering import RESTORE_TOPIC, RestoreTopicRequest
+from rayqueue.protocol.tiering import (
+    LIST_STORED_TOPICS,
+    REBUILD_MANIFESTS,
+    RESTORE_TOPIC,
+    ListStoredTopicsRequest,
+    RebuildManifestsRequest,
+    RestoreTopicRequest,
+    read_only_error,
+)
 from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.schema_registry.subjects import resolve
 from rayqueue.security.acls import Acl, AclFilter, check_user_name
@@ -203,6 +211,7 @@ CHANGE_MARGIN_S = 5.0
 RESTORE_TIMEOUT_S = 600.0  # A restore makes several requests to the object store for each partition.
 # The time that a broker has to replay a change before the client stops waiting for it.
 PROPAGATION_TIMEOUT_S = 2.0
+LEADER_WAIT_S = 10.0
 # The time after which a description reports a leader as unavailable.
 DESCRIBE_TIMEOUT_S = 3.0
 # The number of queues, groups or transactions that are looked up at the same time.
@@ -266,24 +275,67 @@ class AdminCore:
         with contextlib.suppress(UnknownTopicOrPartition):
             _check_results(response.results, "delete")
 
+    async def list_stored_topics(self, uri: str | os.PathLike[str] | None) -> list[StoredTopic]:
+        request = ListStoredTopicsRequest(_store_uri(uri))
+        response = await self._network.call(await self._first_broker(), LIST_STORED_TOPICS, request, RESTORE_TIMEOUT_S)
+        return list(map(describe_stored_topic, response.topics))
+
     async def restore_topic(
-        self, name: str, uri: str | os.PathLike[str] | None, replication_factor: int | None, schemas: bool
+        self,
+        name: str,
+        uri: str | os.PathLike[str] | None,
+        replication_factor: int | None,
+        schemas: bool,
+        force: bool,
+        read_only: bool,
     ) -> TopicRestore:
+        if force and read_only:
+            raise ConfigError("Pass either force or read_only. A read-only restore never takes the files.")
         request = RestoreTopicRequest(
             check_text(name, "The name of the topic"),
-            "" if uri is None else check_text(os.fspath(uri) if isinstance(uri, os.PathLike) else uri, "The URI"),
+            _store_uri(uri),
             uuid.uuid4().bytes,
             -1 if replication_factor is None else positive_int(replication_factor, "replication_factor"),
             bool(schemas),
+            bool(force),
+            bool(read_only),
         )
-        # All clients choose the same broker, which runs one restore at a time.
+        response = await self._network.call(await self._first_broker(), RESTORE_TOPIC, request, RESTORE_TIMEOUT_S)
+        await self._await_brokers(response.index)
+        return describe_restore(name, response)
+
+    async def _first_broker(self) -> Endpoint:
+        """Returns the same broker in all clients. It runs one restore at a time."""
         alive = [broker for broker in (await self._refresh([])).brokers if broker.alive]
         if not alive:
             raise BrokerNotAvailable("No broker is available. Run `rayqueue status` to check the cluster.")
-        endpoint = Endpoint(-1, alive[0].host, alive[0].port, "")
-        response = await self._network.call(endpoint, RESTORE_TOPIC, request, RESTORE_TIMEOUT_S)
-        await self._await_brokers(response.index)
-        return describe_restore(name, response)
+        return Endpoint(-1, alive[0].host, alive[0].port, "")
+
+    async def rebuild_manifests(self, name: str) -> list[int]:
+        topic = await self._topic(name)
+        if not topic.remote_uri:
+            raise ConfigError(f"Topic {name!r} has no manifests, because it is not tiered.")
+        if topic.is_read_only:
+            raise read_only_error(name, "rebuild the manifests of")
+        unchecked, rebuilt = set(range(len(topic.partitions))), set()
+        deadline_s = self._scheduler.now() + LEADER_WAIT_S
+        while True:
+            leaders = {topic.partitions[number].leader for number in unchecked}
+            for broker in (await self._refresh([])).brokers:
+                if broker.alive and broker.broker_id in leaders:
+                    endpoint, request = Endpoint(-1, broker.host, broker.port, ""), RebuildManifestsRequest(name)
+                    response = await self._network.call(endpoint, REBUILD_MANIFESTS, request, RESTORE_TIMEOUT_S)
+                    unchecked -= response.partitions.keys()
+                    rebuilt.update(number for number, was_lost in response.partitions.items() if was_lost)
+            if not unchecked:
+                return sorted(rebuilt)
+            if self._scheduler.now() >= deadline_s:
+                raise NotLeaderOrFollower(
+                    f"The partitions {sorted(unchecked)} of topic {name!r} were not checked, because they have no "
+                    "leader. Repeat the call when `rayqueue status` shows them online."
+                )
+            await self._scheduler.sleep(self._network.backoff(1))
+            topic = await self._topic(name)
 
     async def create_partitions(self, name: str, partitions: int) -> None:
         current = len((await self._topic(name)).partitions)
@@ -1187,3 +1239,8 @@ def _acl_filter(fields: Mapping[str, Any]) -> AclFilter:
     if unknown := sorted(fields.keys() - AclFilter.__struct_fields__):
         raise ConfigError(f"An ACL has no field {unknown[0]!r}. Use one of {', '.join(AclFilter.__struct_fields__)}.")
     return AclFilter(**fields)
+
+
+def _store_uri(uri: str | os.PathLike[str] | None) -> str:
+    """Returns the location of a store for a request, in which "" stands for the cluster's own store."""
+    return "" if uri is None else check_text(os.fspath(uri) if isinstance(uri, os.PathLike) else uri, "The URI")

@@ -137,6 +137,7 @@ class TopicDescription:
         remote_uri: The topic's directory in the object store, or `None` if the topic is not tiered.
         iceberg_catalog: The URI of the catalog with the topic's Iceberg table, or `None` without `iceberg.enable`.
         iceberg_table: The name of that table with its namespace, such as `rayqueue.rides`, or `None`.
+        read_only: Whether the topic was restored read-only, so that it shows the files of another cluster.
     """
 
     name: str
@@ -150,6 +151,7 @@ class TopicDescription:
     remote_uri: str | None = None
     iceberg_catalog: str | None = None
     iceberg_table: str | None = None
+    read_only: bool = False
 
     @property
     def replication_factor(self) -> int:
@@ -191,6 +193,7 @@ class TopicDescription:
             "remote_uri": self.remote_uri,
             "iceberg_catalog": self.iceberg_catalog,
             "iceberg_table": self.iceberg_table,
+            "read_only": self.read_only,
             "remote_size": self.remote_size,
             "schema": None if self.schema is None else {f.name: str(ColumnType(f)) for f in self.schema},
             "schema_version": self.schema_version,
@@ -641,6 +644,7 @@ def describe_topic(topic: TopicInfo, logs: Logs, skipped: Skipped) -> TopicDescr
         remote_uri=topic.remote_uri or None,
         iceberg_catalog=topic.iceberg_catalog or None,
         iceberg_table=topic.iceberg_table or None,
+        read_only=topic.is_read_only,
     )
 
 

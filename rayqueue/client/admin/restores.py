@@ -1,11 +1,39 @@
-"""The result of `AdminClient.restore_topic`."""
+"""The results of `AdminClient.list_stored_topics` and `AdminClient.restore_topic`."""
 
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from rayqueue.protocol.tiering import RestoreTopicResponse
+from rayqueue.protocol.tiering import RestoreTopicResponse, StoredTopicInfo
+
+
+@dataclass(frozen=True)
+class StoredTopic:
+    """A topic in an object store.
+
+    Attributes:
+        name: The name of the topic.
+        uri: The topic's directory. Pass it to `restore_topic` if the store has several topics with the name.
+        partitions: The number of partitions.
+        size: The size of its Parquet files, in bytes.
+        uploaded_ms: The time of its last upload in milliseconds since the epoch, or `None`.
+        has_shut_down: Whether the cluster that owns it has shut down cleanly. Otherwise that cluster may be running,
+            and a restore needs `read_only` or `force`.
+        error: The reason why the topic cannot be read, or `None`. With an error, only `name` and `uri` are known.
+    """
+
+    name: str
+    uri: str
+    partitions: int
+    size: int
+    uploaded_ms: int | None
+    has_shut_down: bool
+    error: str | None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return asdict(self)
 
 
 @dataclass(frozen=True)
@@ -37,6 +65,8 @@ class TopicRestore:
         groups: The groups whose offsets were restored.
         skipped_groups: For each other group in the store, the reason. A group that has members rejects the offsets.
         subjects: The subjects whose schemas were added to the schema registry with their ids, unless it had them.
+        is_exact: Whether the owner had shut down cleanly. Otherwise its last records can be missing, and the groups
+            can repeat some records.
     """
 
     name: str
@@ -45,6 +75,7 @@ class TopicRestore:
     groups: list[str]
     skipped_groups: dict[str, str]
     subjects: list[str]
+    is_exact: bool = False
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
@@ -65,4 +96,13 @@ def describe_restore(name: str, response: RestoreTopicResponse) -> TopicRestore:
         groups=[group for group, reason in response.groups.items() if not reason],
         skipped_groups={group: reason for group, reason in response.groups.items() if reason},
         subjects=response.subjects,
+        is_exact=response.is_exact,
+    )
+
+
+def describe_stored_topic(info: StoredTopicInfo) -> StoredTopic:
+    """Converts an item of a broker's response."""
+    uploaded_ms = None if info.uploaded_ms < 0 else info.uploaded_ms
+    return StoredTopic(
+        info.name, info.uri, info.partitions, info.size, uploaded_ms, info.has_shut_down, info.problem or None
     )

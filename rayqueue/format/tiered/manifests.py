@@ -8,6 +8,7 @@
             topic/<sequence>.json                   `TopicDescriptor`: the owner, the settings and the group offsets
             manifests/<partition>/<sequence>.json   `Manifest`: the files of one partition
             data/<partition>/<first offset>-<sequence>-<random id>.parquet
+            shutdown/<generation>.json              `ShutdownMark`: the owner has uploaded everything, and has stopped
             subjects/<sequence>.json                `StoredSubjects`: its schemas from the schema registry
             skipped-subjects/<sequence>.json        the `StoredSubjects` that restores have left out
             iceberg/<sequence>.json                 `TableState`: the Iceberg table's name, and the files that it needs
@@ -19,7 +20,8 @@ a conditional write, so it has always seen the previous entry. Only the newest e
 Ownership
 ---------
 A cluster owns the files in one *generation*. A restore starts a new generation, and adds an entry to every journal. The
-next write of the old cluster then fails, and it finds out that it is fenced.
+next write of the old cluster then fails, and it finds out that it is fenced. A restore needs the operator's consent for
+this unless the owner has left a `ShutdownMark`. A read-only restore has no generation, and writes nothing.
 
 Deletion
 --------
@@ -182,6 +184,24 @@ class TopicDescriptor(_Stored, frozen=True):
     version: int = VERSION
 
 
+class ShutdownMark(_Stored, frozen=True):
+    """Records that the owner has shut down after it had stored all records and offsets of the topic.
+
+    The owner deletes the mark when it starts again. Release 0.2 does not, so a mark counts only while the descriptor
+    and the manifests are still the ones that it describes.
+
+    Attributes:
+        sequence: The generation of the owner. A cluster therefore never deletes the mark of another one.
+        descriptor: The number of the last descriptor.
+        end_offsets: The end of each partition.
+    """
+
+    sequence: int
+    descriptor: int
+    end_offsets: tuple[int, ...]
+    version: int = VERSION
+
+
 class StoredSubjects(_Stored, frozen=True):
     """The schemas that the records of a topic can have. See `server.tiering.subjects`.
 
@@ -228,7 +248,7 @@ class TableState(_Stored, frozen=True):
         return file.sequence > self.oldest_manifest(partition) or self.is_tagged(partition, file)
 
 
-Entry = TypeVar("Entry", Manifest, TopicDescriptor, StoredSubjects, TableState)
+Entry = TypeVar("Entry", Manifest, TopicDescriptor, ShutdownMark, StoredSubjects, TableState)
 
 
 class Journal(Generic[Entry]):
@@ -278,10 +298,10 @@ class Journal(Generic[Entry]):
         Raises:
             ObjectExists: Another writer has used the number. The caller must read the newest entry again.
         """
-        line, key = msgspec.json.encode(entry), self._key(entry.sequence)
-        self._store.create(key, b"%b\n%08x\n" % (line, google_crc32c.value(line)))
+        self.create(entry)
+        key = self._key(entry.sequence)
         # The number is also free if its entry has been pruned, which a writer that was paused would not notice.
-        sequences = self._sequences()
+        sequences = self.sequences()
         if max(sequences, default=0) > entry.sequence:
             raise ObjectExists(f"{self._store.uri}/{key} has a successor.")
         if entry.sequence > 1 and entry.sequence - 1 not in sequences:
@@ -292,18 +312,28 @@ class Journal(Generic[Entry]):
                 "is mounted on this node."
             )
 
+    def create(self, entry: Entry) -> None:
+        """Writes an entry that needs no predecessor. Raises `ObjectExists` if its number is in use."""
+        line = msgspec.json.encode(entry)
+        self._store.create(self._key(entry.sequence), b"%b\n%08x\n" % (line, google_crc32c.value(line)))
+
+    def delete(self, sequence: int) -> None:
+        """Deletes an entry if it exists."""
+        self._store.delete(self._key(sequence))
+
     def prune(self, current: int) -> None:
         """Deletes the entries that are more than `KEPT_ENTRIES` older than the entry with the number `current`."""
         for name, sequence in own_objects(self._store, self._directory, _ENTRY_NAME):
             if sequence < current - KEPT_ENTRIES:
                 self._store.delete(f"{self._directory}/{name}")
 
-    def _sequences(self) -> set[int]:
+    def sequences(self) -> set[int]:
+        """Returns the numbers of the entries that exist."""
         names = self._store.list_objects(self._directory)
         return {int(match["sequence"]) for match in map(_ENTRY_NAME.fullmatch, names) if match}
 
     def _newest_sequence(self) -> int:
-        return max(self._sequences(), default=0)
+        return max(self.sequences(), default=0)
 
     def _key(self, sequence: int) -> str:
         return f"{self._directory}/{sequence:020d}.json"
@@ -314,7 +344,9 @@ class RemoteTopic:
 
     Attributes:
         uri: The location of the directory.
+        name_prefix: The topic's name as the directory has it, which is only the start of a long name.
         descriptors: The journal of the topic.
+        shutdown_marks: The marks of its owners, by generation.
         subjects: The journal of its schemas from the schema registry. It is empty if it has never had any.
         skipped_subjects: The entries of `subjects` that a restore has left out. They may be the only copy of their
             schemas, so this journal is never pruned.
@@ -324,7 +356,9 @@ class RemoteTopic:
     def __init__(self, store: ObjectStore, directory: str) -> None:
         self.store = store
         self.uri = f"{store.uri}/{directory}"
+        self.name_prefix = directory.rpartition("-")[0]
         self.descriptors = Journal(store, f"{directory}/topic", TopicDescriptor)
+        self.shutdown_marks = Journal(store, f"{directory}/shutdown", ShutdownMark)
         self.subjects = Journal(store, f"{directory}/subjects", StoredSubjects)
         self.skipped_subjects = Journal(store, f"{directory}/skipped-subjects", StoredSubjects)
         self.table_states = Journal(store, f"{directory}/iceberg", TableState)
@@ -349,6 +383,11 @@ class RemoteTopic:
         if not _DATA_NAME.fullmatch(name):
             raise CorruptRemoteObject(f"A manifest in {self.uri} has the invalid file name {name!r}.")
         return f"{self._directory}/data/{partition}/{name}"
+
+    def stored_files(self, partition: int) -> dict[str, int]:
+        """Returns the name of each complete data file, with the number of the manifest that was meant to add it."""
+        matches = map(_DATA_NAME.fullmatch, self.store.list_objects(f"{self._directory}/data/{partition}"))
+        return {match[0]: int(match["sequence"]) for match in matches if match}
 
     def table_key(self, table_id: str) -> str:
         """Returns the key of the directory that is the location of a table. Each new table has a new random id."""
@@ -431,7 +470,7 @@ class RemoteTopic:
         for partition in self.stored_partitions():
             self._delete_directory(f"{self._directory}/manifests/{partition}", _ENTRY_NAME)
             self._delete_directory(f"{self._directory}/data/{partition}", _DATA_NAME)
-        for journal in ("subjects", "skipped-subjects", "topic"):
+        for journal in ("shutdown", "subjects", "skipped-subjects", "topic"):
             self._delete_directory(f"{self._directory}/{journal}", _ENTRY_NAME)
         for directory in (f"{self._directory}/manifests", f"{self._directory}/data", self._directory):
             self.store.delete_directory(directory)
@@ -465,12 +504,16 @@ def is_topic_directory(uri: str) -> bool:
     return bool(_TOPIC_DIRECTORY.fullmatch(split_topic_uri(uri)[1]))
 
 
+def topic_directories(store: ObjectStore) -> list[RemoteTopic]:
+    """Returns the directories of a store that have the form of a topic's directory, without reading them."""
+    return [RemoteTopic(store, name) for name in store.list_directories("") if _TOPIC_DIRECTORY.fullmatch(name)]
+
+
 def find_topics(store: ObjectStore, name: str) -> list[RemoteTopic]:
     """Returns the directories of a store that have a topic with this name."""
     found = []
-    for directory in filter(_TOPIC_DIRECTORY.fullmatch, store.list_directories("")):
-        if name.startswith(directory.rpartition("-")[0]):  # A directory has only the start of a long name.
-            topic = RemoteTopic(store, directory)
+    for topic in topic_directories(store):
+        if name.startswith(topic.name_prefix):
             descriptor = topic.descriptors.newest()
             if descriptor is not None and descriptor.name == name and not descriptor.is_deleted:
                 found.append(topic)

@@ -154,23 +154,7 @@ class FileWriter:
             self._writer.add_key_value_metadata({_INDEX_KEY: msgspec.json.encode(index)})
             self._writer.close()
         data = memoryview(self._sink.getvalue()).cast("B")
-        footer_size = int.from_bytes(data[-_TRAILER_BYTES:-4], "little") + _TRAILER_BYTES
-        file = DataFile(
-            name=name,
-            start_offset=self.start_offset,
-            end_offset=self.end_offset,
-            records=sum(group.records for group in index),
-            size=len(data),
-            arrow_bytes=self.arrow_bytes,
-            min_timestamp=min(self._min_timestamps, default=-1),
-            max_timestamp=max(group.max_timestamp for group in index),
-            created_ms=created_ms,
-            schema_version=self.layout.log_schema.version,
-            has_raw_times=self.layout.has_raw_times,
-            footer_size=footer_size,
-            footer_crc=google_crc32c.value(bytes(data[-footer_size:])),
-        )
-        return file, data
+        return _data_file(name, data, self.layout, index, self._min_timestamps, created_ms), data
 
 
 @contextlib.contextmanager
@@ -210,6 +194,12 @@ class FileReader:
             self._leaves[field.name] = range(position, position + _count_leaves(field.type))
             position = self._leaves[field.name].stop
 
+    def producer_id_ranges(self) -> list[tuple[int, int]]:
+        """Returns the smallest and the largest producer id of each row group with records, from the footer."""
+        (leaf,) = self._leaves[self.layout.names.producer_id]
+        groups = map(self._metadata.row_group, range(self._metadata.num_row_groups))
+        return [(group.column(leaf).statistics.min, group.column(leaf).statistics.max) for group in groups]
+
     def row_groups_between(self, start: int, end: int) -> range:
         """Returns the numbers of the row groups that cover any offset from `start` up to `end`."""
         first = bisect_right(self.row_groups, start, key=attrgetter("end_offset"))
@@ -247,17 +237,76 @@ class FileReader:
             ranges.append((start, end))
         return ranges
 
-    @contextlib.contextmanager
-    def _corruption(self) -> Iterator[None]:
-        try:
-            yield
-        except RayQueueError:
-            raise
-        except (pa.ArrowException, OSError, ValueError) as error:
-            raise CorruptRemoteObject(
-                f"The object {self._store.uri}/{self._key} is corrupt: {str(error).strip(' .')}. Restore it from a "
-                "backup of the store."
-            ) from error
+    def _corruption(self) -> contextlib.AbstractContextManager[None]:
+        return _corruption(self._store, self._key)
+
+
+def describe_file(store: ObjectStore, key: str, schemas: SchemaHistory, created_ms: int) -> DataFile:
+    """Reads a whole file, and returns its entry for a manifest. This recovers an entry whose manifest is lost.
+
+    Raises:
+        CorruptRemoteObject: The file is missing or corrupt, or it has the columns of none of the schema's versions.
+        RemoteStorageError: The store has failed.
+    """
+    data = store.read(key)
+    with _corruption(store, key):
+        parquet = pq.ParquetFile(pa.BufferReader(pa.py_buffer(data)), page_checksum_verification=True)
+        layout = _find_layout(parquet.schema, schemas)
+        index = msgspec.json.decode(parquet.metadata.metadata[_INDEX_KEY], type=list[RowGroup])
+        min_timestamps = []
+        for number in range(parquet.num_row_groups):
+            table = parquet.read_row_group(number, use_threads=False)
+            columns = [
+                convert(column.combine_chunks(), field.type)
+                for column, field in zip(table.columns, layout.schema, strict=True)
+            ]
+            rows = pa.RecordBatch.from_arrays(columns, schema=layout.schema)
+            min_timestamps.append(int(int64_values(layout.timestamps(rows)).min()))
+    return _data_file(key.rpartition("/")[2], data, layout, index, min_timestamps, created_ms)
+
+
+def _find_layout(columns: pq.ParquetSchema, schemas: SchemaHistory) -> FileLayout:
+    """Returns the newest layout whose files have these columns."""
+    for version in range(schemas.latest, 0, -1) if schemas.definition.typed else [schemas.latest]:
+        for has_raw_times in (False, True):
+            layout = file_layout(schemas.version(version), has_raw_times)
+            _, empty_file = FileWriter(layout, 0).finish("", 0)
+            if pq.read_metadata(pa.BufferReader(pa.py_buffer(empty_file))).schema.equals(columns):
+                return layout
+    raise ValueError("its columns match no version of the topic's schema")
+
+
+def _data_file(
+    name: str, data: Bytes, layout: FileLayout, index: list[RowGroup], min_timestamps: list[int], created_ms: int
+) -> DataFile:
+    footer_size = int.from_bytes(data[-_TRAILER_BYTES:-4], "little") + _TRAILER_BYTES
+    return DataFile(
+        name=name,
+        start_offset=index[0].start_offset,
+        end_offset=index[-1].end_offset,
+        records=sum(group.records for group in index),
+        size=len(data),
+        arrow_bytes=sum(group.arrow_bytes for group in index),
+        min_timestamp=min(min_timestamps, default=-1),
+        max_timestamp=max(group.max_timestamp for group in index),
+        created_ms=created_ms,
+        schema_version=layout.log_schema.version,
+        has_raw_times=layout.has_raw_times,
+        footer_size=footer_size,
+        footer_crc=google_crc32c.value(bytes(data[-footer_size:])),
+    )
+
+
+@contextlib.contextmanager
+def _corruption(store: ObjectStore, key: str) -> Iterator[None]:
+    try:
+        yield
+    except RayQueueError:
+        raise
+    except (pa.ArrowException, OSError, ValueError) as error:
+        raise CorruptRemoteObject(
+            f"The object {store.uri}/{key} is corrupt: {str(error).strip(' .')}. Restore it from a backup of the store."
+        ) from error
 
 
 def _count_leaves(kind: pa.DataType) -> int:

@@ -210,6 +210,7 @@ COMMANDS: dict[type, _Handler] = {
     tiering_messages.CommitRemoteLogRequest: _with_state(tiering.commit_remote_log),
     tiering_messages.FinishRemoteDeletionRequest: _with_state(tiering.finish_remote_deletion),
     tiering_messages.AttachTopicRequest: _with_context(tiering.attach_topic),
+    tiering_messages.RefreshTopicRequest: _with_state(tiering.refresh_topic),
     security_messages.AlterUserRequest: _with_state(security.alter_user),
     security_messages.DeleteUserRequest: _with_state(security.delete_user),
     security_messages.DescribeUsersRequest: _with_state(security.describe_users),

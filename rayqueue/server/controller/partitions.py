@@ -85,6 +85,11 @@ def _with_leader(partition: PartitionRecord, leader: int) -> PartitionRecord:
     return replace(partition, leader=leader, leader_epoch=highest + 1)
 
 
+def with_next_leader_epoch(partition: PartitionRecord) -> PartitionRecord:
+    """Makes the same leader start another epoch."""
+    return _with_leader(_changed(partition), partition.leader)
+
+
 def _with_possible_loss(partition: PartitionRecord) -> PartitionRecord:
     """Records that the new leader's log is the truth, even if it lacks records that a follower knows as committed."""
     return replace(partition, loss_epoch=partition.leader_epoch)

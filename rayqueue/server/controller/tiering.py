@@ -9,13 +9,28 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rayqueue.errors import FencedLeaderEpoch, TopicAlreadyExists
-from rayqueue.metadata.records import PartitionRecord, Record, RemoteLogRecord, RemotePointerRecord
+from rayqueue.errors import FencedLeaderEpoch, TopicAlreadyExists, UnsupportedVersion
+from rayqueue.metadata.records import (
+    NO_LEADER,
+    PartitionRecord,
+    ProducerIdsRecord,
+    ReadOnlyRemoteLogRecord,
+    Record,
+    RemoteLogRecord,
+    RemotePointerRecord,
+    SchemaRecord,
+)
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import ChangeResponse, NamedError, RemotePointer, TopicSpec, TopicsResponse
-from rayqueue.protocol.tiering import AttachTopicRequest, CommitRemoteLogRequest, FinishRemoteDeletionRequest
+from rayqueue.protocol.tiering import (
+    AttachTopicRequest,
+    CommitRemoteLogRequest,
+    FinishRemoteDeletionRequest,
+    RefreshTopicRequest,
+)
+from rayqueue.server.controller.partitions import with_next_leader_epoch
 from rayqueue.server.controller.result import ControllerResult
-from rayqueue.server.controller.topics import ControllerContext, TopicCreator, await_leaders
+from rayqueue.server.controller.topics import ControllerContext, TopicCreator, added_partitions, await_leaders
 
 
 def commit_remote_log(state: ClusterState, request: CommitRemoteLogRequest) -> ControllerResult:
@@ -42,31 +57,46 @@ def finish_remote_deletion(state: ClusterState, request: FinishRemoteDeletionReq
     return ControllerResult([] if pending is None else [replace(pending, is_finished=True)], ChangeResponse(-1))
 
 
+def check_attachable(state: ClusterState, name: str, uri: str, is_read_only: bool) -> None:
+    """Raises a `RayQueueError` if the cluster cannot restore a directory under a name, whatever it contains."""
+    if is_read_only and state.feature_level < ReadOnlyRemoteLogRecord.required_level:
+        raise UnsupportedVersion(
+            f"A read-only restore needs feature level {ReadOnlyRemoteLogRecord.required_level}, but the cluster has "
+            f"level {state.feature_level}. Run 'rayqueue upgrade --finalize' first, or restore into a new cluster."
+        )
+    for owned in state.owned_remote_logs():
+        if owned.uri == uri and not is_read_only:
+            owner = state.topics_by_id[owned.topic_id].name
+            raise TopicAlreadyExists(f"The files in {uri} already belong to the topic {owner!r}.")
+    if uri in state.remote_deletions:
+        raise TopicAlreadyExists(f"The files in {uri} belong to a topic that has been deleted.")
+    if name in state.topics:
+        raise TopicAlreadyExists(
+            f"Topic {name!r} already exists. To restore the topic under another name, pass that name and the URI {uri}."
+        )
+
+
 def attach_topic(state: ClusterState, request: AttachTopicRequest, context: ControllerContext) -> ControllerResult:
     """Creates a restored topic. The response waits until its leaders have applied the change.
 
     Raises:
         RayQueueError: The topic cannot be created.
     """
-    for remote in state.remote_logs.values():
-        if remote.uri == request.uri:
-            name = state.topics_by_id[remote.topic_id].name
-            raise TopicAlreadyExists(f"The files in {request.uri} already belong to the topic {name!r}.")
-    if request.uri in state.remote_deletions:
-        raise TopicAlreadyExists(f"The files in {request.uri} belong to a topic that has been deleted.")
-    if request.name in state.topics:
-        raise TopicAlreadyExists(
-            f"Topic {request.name!r} already exists. To restore the topic under another name, pass that name and the "
-            f"URI {request.uri}."
-        )
+    check_attachable(state, request.name, request.uri, request.is_read_only)
     count, topic_id = len(request.partitions), request.topic_id
     spec = TopicSpec(request.name, count, request.replication_factor, request.overrides, b"", "", topic_id)
     creator = TopicCreator(state, context)
-    creator.restore(spec, request.schema, RemoteLogRecord(topic_id, request.uri, request.generation))
+    remote = RemoteLogRecord(topic_id, request.uri, request.generation)
+    if request.is_read_only:
+        remote = ReadOnlyRemoteLogRecord(topic_id, request.uri, 0, request.has_schemas)
+    creator.restore(spec, request.schema, remote)
     results = [NamedError(request.name)]
     if request.validate_only:
         return ControllerResult([], TopicsResponse(-1, results))
-    records: list[Record] = [
+    records: list[Record] = []
+    if request.next_producer_id > state.next_producer_id:
+        records.append(ProducerIdsRecord(request.next_producer_id))
+    records += [
         replace(record, leader_epoch=request.partitions[record.partition].leader_epoch)
         if isinstance(record, PartitionRecord)
         else record
@@ -74,6 +104,36 @@ def attach_topic(state: ClusterState, request: AttachTopicRequest, context: Cont
     ]
     records += [_pointer_record(topic_id, number, one.pointer) for number, one in enumerate(request.partitions)]
     return await_leaders(records, results, creator.waits, timeout_ms=30_000)
+
+
+def refresh_topic(state: ClusterState, request: RefreshTopicRequest) -> ControllerResult:
+    """Moves a read-only topic on to the owner's newer state. A topic that has been deleted is ignored."""
+    if not state.is_read_only(request.topic_id):
+        return ControllerResult([], ChangeResponse(-1))
+    topic = state.topics_by_id[request.topic_id]
+    new_updates = request.schema.updates[len(topic.schema.updates) :]
+    records: list[Record] = [SchemaRecord(topic.topic_id, update) for update in new_updates]
+    if len(request.pointers) > len(topic.partitions):
+        records += added_partitions(state, topic, len(request.pointers))
+    for number, pointer in enumerate(request.pointers):
+        old = topic.remote_pointer(number)
+        if not is_successor(pointer, old):
+            continue
+        start = max(old.start_offset, pointer.start_offset)
+        records.append(_pointer_record(topic.topic_id, number, replace(pointer, start_offset=start)))
+        # A leader moves its empty log to the end of the files when its epoch starts.
+        partition = topic.partitions[number] if number < len(topic.partitions) else None
+        if partition is not None and partition.leader != NO_LEADER and pointer.end_offset > old.end_offset:
+            records.append(with_next_leader_epoch(partition))
+    return ControllerResult(records, ChangeResponse(-1))
+
+
+def is_successor(pointer: RemotePointer, old: RemotePointer) -> bool:
+    """Returns whether a read-only partition can move on to a manifest.
+
+    A later manifest can end earlier than one that its owner has never committed. The partition then waits for the next.
+    """
+    return pointer.sequence > old.sequence and pointer.end_offset >= old.end_offset
 
 
 def _pointer_record(topic_id: bytes, partition: int, pointer: RemotePointer) -> RemotePointerRecord:

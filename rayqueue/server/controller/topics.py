@@ -42,6 +42,7 @@ from rayqueue.format.schema.schema_changes import (
     SchemaUpdate,
 )
 from rayqueue.metadata.records import (
+    FIRST_GENERATION,
     ActorKey,
     ConfigRecord,
     GroupConfigRecord,
@@ -69,6 +70,7 @@ from rayqueue.protocol.controller import (
     TopicSpec,
     TopicsResponse,
 )
+from rayqueue.protocol.tiering import read_only_error
 from rayqueue.server.controller.brokers import SessionTimeouts
 from rayqueue.server.controller.partitions import check_min_insync, clear_elrs
 from rayqueue.server.controller.placement import ReplicaPlacer
@@ -286,7 +288,8 @@ def _new_remote_log(state: ClusterState, name: str, topic_id: bytes, context: Co
             f"Topic {name!r} cannot be tiered, because the cluster has no object store. Run `rayqueue config set "
             "remote.storage.uri=URI` with a directory or a bucket."
         )
-    return RemoteLogRecord(topic_id, f"{root}/{name[:MAX_TOPIC_NAME_IN_URI]}-{context.new_topic_id().hex()}", 1)
+    uri = f"{root}/{name[:MAX_TOPIC_NAME_IN_URI]}-{context.new_topic_id().hex()}"
+    return RemoteLogRecord(topic_id, uri, FIRST_GENERATION)
 
 
 def _check_new_table(
@@ -353,6 +356,8 @@ def create_partitions(state: ClusterState, request: CreatePartitionsRequest) -> 
             raise InvalidTopic(f"Cannot add partitions to the internal topic {topic.name!r}. Its groups would move.")
         if state.is_queue(topic.name):
             raise InvalidPartitions(f"Cannot add partitions to the queue {topic.name!r}, which must keep its order.")
+        if state.is_read_only(topic.topic_id):
+            raise read_only_error(topic.name, "add partitions to")
         current = len(topic.partitions)
         if request.partitions == current:
             return _unchanged(state, topic, request.timeout_ms)
@@ -361,17 +366,23 @@ def create_partitions(state: ClusterState, request: CreatePartitionsRequest) -> 
                 f"Topic {topic.name!r} has {current} partitions. The new total must be greater than that, not "
                 f"{request.partitions}."
             )
-        _check_new_partitions(request.partitions - current, state.partition_count, state.config.max_partitions)
-        _check_request_size(request.partitions - current)
-        numbers = range(current, request.partitions)
-        placer = ReplicaPlacer(state)
-        records = _new_partitions(placer, topic.topic_id, numbers, topic.replication_factor, request.assignments)
+        records = added_partitions(state, topic, request.partitions, request.assignments)
     except RayQueueError as error:
         return _failed(request.name, error)
     if request.validate_only:
         return _validated([NamedError(topic.name)])
     waits = {topic.name: partial(_leader_actors, state, topic.topic_id, first=current)}
     return await_leaders(records, [NamedError(topic.name)], waits, request.timeout_ms)
+
+
+def added_partitions(
+    state: ClusterState, topic: Topic, total: int, assignments: list[ReplicaAssignment] | None = None
+) -> list[Record]:
+    """Returns the records that increase the number of a topic's partitions to `total`."""
+    numbers = range(len(topic.partitions), total)
+    _check_new_partitions(len(numbers), state.partition_count, state.config.max_partitions)
+    _check_request_size(len(numbers))
+    return _new_partitions(ReplicaPlacer(state), topic.topic_id, numbers, topic.replication_factor, assignments)
 
 
 def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> ControllerResult:
@@ -399,7 +410,7 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
             continue
         waits[name] = _hosting_actors(state, topic).copy
         records.append(RemoveTopicRecord(topic.topic_id))
-        if (remote := state.remote_logs.get(topic.topic_id)) is not None:
+        if (remote := state.remote_logs.get(topic.topic_id)) is not None and not remote.is_read_only:
             records.append(RemoteDeletionRecord(remote.uri, remote.generation))
         if state.is_queue(name):
             records.append(GroupConfigRecord(name, {}))
@@ -469,6 +480,11 @@ def _tiering_records(
 ) -> list[Record]:
     """Returns the records that start or end the tiering of a topic whose settings become `configs` (KIP-950)."""
     remote = state.remote_logs.get(topic.topic_id)
+    if remote is not None and remote.is_read_only:
+        if configs.get(REMOTE_STORAGE_ENABLE) != "true":
+            raise read_only_error(topic.name, "end the tiering of")
+        if configs.get(ICEBERG_ENABLE) == "true":
+            raise read_only_error(topic.name, "create an Iceberg table for")
     if configs.get(REMOTE_STORAGE_ENABLE) == "true":
         return [] if remote else [_new_remote_log(state, topic.name, topic.topic_id, context)]
     if remote is None:
@@ -512,6 +528,8 @@ def _schema_records(
     state: ClusterState, topic: Topic, request: AlterSchemaRequest, context: ControllerContext
 ) -> list[Record]:
     schema = topic.schema
+    if state.is_read_only(topic.topic_id):
+        raise read_only_error(topic.name, "change the schema of")
     if not schema.typed:
         raise IncompatibleSchema(f"Topic {topic.name!r} is untyped. Create a topic with a schema instead.")
     if request.base_version != schema.version:

@@ -105,6 +105,8 @@ class ReplicaContext:
         throttle: The limit for replicas that a reassignment is adding, or None.
         cached_bytes: The size of the recent batches that the partitions keep in memory.
         counters: The metrics that all partitions share.
+        shutdown_until_s: The time of the loop until which the cluster prepares its shutdown. Tiered partitions then
+            accept only the records of transactions. See `tiering.shutdown`.
     """
 
     def __init__(
@@ -132,6 +134,7 @@ class ReplicaContext:
         self.loop = asyncio.get_running_loop()
         self.throttle: TokenBucket | None = None
         self.cached_bytes = 0
+        self.shutdown_until_s = 0.0
         self.counters = ReplicationCounters()
         self.check_queue_room = check_queue_room
         self.on_queue_leadership = on_queue_leadership

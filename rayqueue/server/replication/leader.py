@@ -273,9 +273,15 @@ class Leader:
                 raise InvalidTransactionState(
                     f"Producer {batch.producer_id} has an open transaction, so it cannot write outside of it."
                 )
+        if duplicate is None and self._partition.remote is not None and not batch.transactional_id:
+            self._check_not_shutting_down()
         if duplicate is None and self._partition.config.queue_enable:
             self._context.check_queue_room(batch.topic_id, offset, batch.record_count)
         return duplicate
+
+    def _check_not_shutting_down(self) -> None:
+        if self._context.loop.time() < self._context.shutdown_until_s:
+            raise NotLeaderOrFollower(f"Partition {self._partition} rejects records during the cluster's shutdown.")
 
     def _describe_small_isr(self) -> str:
         size, required = len(self.tracker.isr), self._partition.config.min_insync_replicas

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from operator import attrgetter
 from typing import NamedTuple
 
+from rayqueue.config.topic import RetentionLimits
 from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError
+from rayqueue.protocol.controller import RemotePointer
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.disk_operations import DiskOperations
 from rayqueue.server.replication.log_health import LogHealth
@@ -89,20 +92,30 @@ class LogRetention:
         return self.find_deletion(log, is_low), is_low
 
     def find_deletion(self, log: Log, is_disk_low: bool) -> Deletion:
-        """Returns what retention deletes from the disk. It changes nothing, and it can block.
-
-        While a topic uploads its records, only those that are in the store can expire. A disk that is almost full keeps
-        none of them, because they remain readable.
-        """
+        """Returns what retention deletes from the disk. It changes nothing, and it can block."""
         # The loop can change the settings meanwhile. The local limits must never apply without the end of the uploads.
-        config, remote, limit = self._partition.config, self._partition.remote, self._unified.high_watermark
-        if config.uploads:
-            limit = min(limit, 0 if remote is None else remote.pointer.end_offset)
-        if config.uploads and is_disk_low:
-            return Deletion(limit, "they are in the object store, and the disk is almost full")
-        expiry = find_expired(log, self._context.wall_ms(), limit, is_disk_low, config.local_retention)
-        if remote is not None and min(limit, remote.pointer.start_offset) > expiry.offset:
-            return Deletion(min(limit, remote.pointer.start_offset), "they were deleted from the object store")
+        config, remote, committed = self._partition.config, self._partition.remote, self._unified.high_watermark
+        if not config.remote_storage_enable:
+            return self._exceeding(log, config.local_retention, committed, is_disk_low)
+        pointer = RemotePointer() if remote is None else remote.pointer
+        uploaded = min(committed, pointer.end_offset)
+        if is_disk_low:
+            deletions = [Deletion(uploaded, "they are in the object store, and the disk is almost full")]
+        else:
+            deletions = [
+                self._exceeding(log, config.local_retention, uploaded, is_uploaded=True),
+                Deletion(min(uploaded, pointer.start_offset), "they were deleted from the object store"),
+            ]
+        if config.remote_log_copy_disable and pointer.start_offset >= pointer.end_offset:
+            # During a pause, a record expires when it would have expired in the store, which is after all older ones.
+            # `retention.bytes` counts Parquet files, so it does not apply.
+            deletions.append(self._exceeding(log, config.total_retention._replace(bytes=-1), committed, is_disk_low))
+        return max(deletions, key=attrgetter("offset"))
+
+    def _exceeding(
+        self, log: Log, limits: RetentionLimits, end_offset: int, by_batch: bool = False, is_uploaded: bool = False
+    ) -> Deletion:
+        expiry = find_expired(log, self._context.wall_ms(), end_offset, by_batch, limits, is_uploaded)
         return Deletion(expiry.offset, f"they exceeded {' and '.join(expiry.limits)}")
 
     async def _trim_first_segment(self, log: Log) -> None:

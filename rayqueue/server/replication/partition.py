@@ -47,7 +47,7 @@ from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import NO_LEADER, PartitionRecord
 from rayqueue.protocol.controller import RemotePointer
 from rayqueue.protocol.replica import LogDescription, ProduceBatch
-from rayqueue.protocol.tiering import CommitRemoteLogRequest
+from rayqueue.protocol.tiering import CommitRemoteLogRequest, read_only_error
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.disk_operations import DiskOperations
@@ -486,7 +486,7 @@ class Partition:
         """Deletes the records below `offset` on all in-sync replicas, and returns the new start offset (KIP-107).
 
         Raises:
-            InvalidTopic: The topic is internal.
+            InvalidTopic: The topic is internal or read-only.
             OffsetOutOfRange: The offset is above the high watermark.
             RequestTimeout: A replica has not deleted the records yet. They would reappear if it became the leader.
         """
@@ -494,6 +494,8 @@ class Partition:
             raise InvalidTopic(
                 f"Cannot delete records of the internal topic {self.topic.name}. Delete a group or its offsets instead."
             )
+        if self.remote is not None and self.remote.is_read_only:
+            raise read_only_error(self.topic.name, "delete records of")
         log = self.leader_log()
         if not 0 <= offset <= self.high_watermark:
             raise OffsetOutOfRange(
@@ -595,7 +597,8 @@ class Partition:
     def _skips_to_remote_end(self) -> bool:
         """Starts to empty a log that ends before the records in the store do, and returns whether it does.
 
-        This happens after a restore or an unclean election. The leader would otherwise assign those offsets again.
+        This happens after a restore or an unclean election, when the leader would otherwise assign those offsets again.
+        It also happens when a read-only topic receives its owner's new records.
         """
         log = self.log
         if log is None or self.remote is None or log.end_offset >= self.remote.pointer.end_offset:
@@ -609,7 +612,8 @@ class Partition:
         try:
             async with self._disk.lock:
                 await self._disk.run(log.reset, offset)
-            logger.info("Partition %s continues at offset %d, where its records in the store end", self, offset)
+            level = logging.DEBUG if self.remote is not None and self.remote.is_read_only else logging.INFO
+            logger.log(level, "Partition %s continues at offset %d, where its records in the store end", self, offset)
         except StorageError as error:
             self.health.handle_disk_error(log, "reset the log", error)
             await asyncio.sleep(self._context.config.replica_fetch_backoff_ms / 1000)

@@ -28,10 +28,15 @@ class TopicMetadata(msgspec.Struct, frozen=True):
 
 
 class RemoteState(msgspec.Struct, frozen=True):
-    """The directory of a tiered topic, and the committed state of one partition in it."""
+    """The directory of a tiered topic, and the committed state of one partition in it.
+
+    Attributes:
+        is_read_only: Whether another cluster owns the directory. The local log then stays empty.
+    """
 
     uri: str
     pointer: RemotePointer
+    is_read_only: bool = False
 
 
 class Assignment(msgspec.Struct, frozen=True):

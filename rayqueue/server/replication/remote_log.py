@@ -18,9 +18,10 @@ from typing import TypeVar
 from rayqueue.errors import CorruptRemoteObject, OffsetOutOfRange, RayQueueError, RemoteStorageError
 from rayqueue.format.tiered.manifests import RemoteTopic
 from rayqueue.format.tiered.reader import MetadataCache, RemoteBatches, RemoteLogReader
+from rayqueue.format.tiered.store import ObjectMissing
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.expiring_cache import ExpiringCache
-from rayqueue.server.replication.partition_state import PartitionState
+from rayqueue.server.replication.partition_state import PartitionState, RemoteState
 
 logger = logging.getLogger(__name__)
 
@@ -29,6 +30,7 @@ T = TypeVar("T")
 MAX_CACHED_BYTES = 256 << 20
 CACHE_LIFETIME_S = 10.0
 READ_TIMEOUT_S = 20.0
+REFRESH_POLL_INTERVAL_S = 0.02
 # For this time, the readers of an offset receive the error of its last download instead of starting another one.
 FAILURE_LIFETIME_S = 1.0
 # `status` reports a failed read for this time, unless a later read succeeds.
@@ -53,9 +55,15 @@ class RemoteCache:
 
 
 class RemoteLog:
-    """Reads the tiered records of one partition. All methods must be called on the event loop."""
+    """Reads the tiered records of one partition. All methods must be called on the event loop.
+
+    Attributes:
+        reads_awaiting_refresh: The number of reads of a read-only partition that need an object which the owner has
+            deleted. The broker notices them, and moves the topic on to the owner's newest manifests.
+    """
 
     def __init__(self, context: ReplicaContext, partition: PartitionState, cache: RemoteCache) -> None:
+        self.reads_awaiting_refresh = 0
         self._context = context
         self._partition = partition
         self._cache = cache
@@ -93,6 +101,8 @@ class RemoteLog:
                     raise RemoteStorageError(f"Failed to read from {remote.uri} within {timeout_s:g} s.")
                 result = running.result()
             except (CorruptRemoteObject, RemoteStorageError) as error:
+                if isinstance(error, ObjectMissing) and remote.is_read_only:
+                    await self._await_refresh(remote, timeout_s)
                 if isinstance(error, CorruptRemoteObject) and partition.remote != remote:
                     continue  # A merge or retention may have deleted the object.
                 if str(error) != self.problem:
@@ -103,6 +113,26 @@ class RemoteLog:
                 running.cancel()
             self._problem = "", 0.0
             return result
+
+    async def _await_refresh(self, remote: RemoteState, timeout_s: float) -> None:
+        """Waits until the partition has moved on from `remote`, if the owner has written a newer manifest.
+
+        Raises:
+            RemoteStorageError: The partition has not moved on in time. A consumer tries again.
+        """
+        loop, journal = self._context.loop, self._cache.open_topic(remote.uri).manifests(self._partition.key[1])
+        deadline_s = loop.time() + timeout_s
+        sequences = await loop.run_in_executor(self._context.remote_pool, journal.sequences)
+        if max(sequences, default=0) <= remote.pointer.sequence:
+            return
+        self.reads_awaiting_refresh += 1
+        try:
+            while self._partition.remote == remote:
+                if loop.time() >= deadline_s:
+                    raise RemoteStorageError(f"Partition {self._partition} is behind the manifests in {remote.uri}.")
+                await asyncio.sleep(REFRESH_POLL_INTERVAL_S)
+        finally:
+            self.reads_awaiting_refresh -= 1
 
     def prepare(self, offset: int, on_ready: Callable[[], None]) -> bool:
         """Returns whether `row_group` would end immediately. Otherwise it calls `on_ready` when that is the case."""

@@ -55,6 +55,7 @@ from rayqueue.protocol.replica import (
     ProduceBatch,
     ProduceResult,
 )
+from rayqueue.protocol.tiering import read_only_error
 from rayqueue.protocol.transactions import PartitionMarker
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Caller
@@ -256,6 +257,8 @@ class ReplicaManager:
                         caller.require(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, batch.transactional_id)
                 key = batch.topic_id, batch.partition
                 partition = self.partitions.get(key) or self.get_partition(*key)  # This saves a call for each batch.
+                if partition.remote is not None and partition.remote.is_read_only:
+                    raise read_only_error(partition.topic.name, "write to")
                 pending = PendingBatch(request, index, batch, origin, None)
                 if partition.topic.name in INTERNAL_TOPICS:
                     if origin not in (AppendOrigin.MEMBER, AppendOrigin.COORDINATOR):
@@ -301,6 +304,11 @@ class ReplicaManager:
             partition = self.get_partition(target.topic_id, target.partition)
         except RayQueueError as error:
             request.fail(index, error)
+            return
+        if partition.remote is not None and partition.remote.is_read_only:
+            # The transaction has no record here, and a marker would take an offset that the owner assigns.
+            request.results[index] = ProduceResult(-1, -1)
+            request.complete()
             return
         marker, schemas, wall_ms = target.marker, partition.topic.schemas, self.context.wall_ms()
         batch = ProduceBatch(
@@ -716,7 +724,7 @@ def _endpoints(state: ClusterState, record: PartitionRecord) -> dict[int, Endpoi
 
 def _remote_state(state: ClusterState, topic: Topic, partition: int) -> RemoteState | None:
     remote = state.remote_logs.get(topic.topic_id)
-    return None if remote is None else RemoteState(remote.uri, topic.remote_pointer(partition))
+    return None if remote is None else RemoteState(remote.uri, topic.remote_pointer(partition), remote.is_read_only)
 
 
 def _retention_due(context: ReplicaContext, partitions: Iterable[Partition]) -> list[Partition]:

@@ -1,4 +1,4 @@
-"""The RPCs with which the broker of a replica actor reads the records that it uploads."""
+"""The RPCs with which a broker reads the records that it uploads, and stops the writes before a shutdown."""
 
 from __future__ import annotations
 
@@ -24,19 +24,34 @@ class UploadApis:
         """Starts to serve the requests."""
         server.register(rpc.DESCRIBE_UPLOADS, self.describe_uploads)
         server.register(rpc.READ_FOR_UPLOAD, self.read_for_upload)
+        server.register(rpc.PREPARE_SHUTDOWN, self.prepare_shutdown)
 
     async def describe_uploads(self, _: Empty) -> rpc.DescribeUploadsResponse:
         """Describes the tiered partitions that this process leads."""
         context, statuses = self._manager.context, []
+        outdated_topics = set()
         async for partition in in_steps(self._manager.partitions.values()):
-            if partition.remote is not None and partition.leader is not None and (log := partition.log) is not None:
+            if partition.remote is None or partition.leader is None or (log := partition.log) is None:
+                continue
+            if not partition.remote.is_read_only:
                 limit = partition.read_bounds(FetchIsolation.TXN_COMMITTED).limit
                 pending = _size_between(log, partition.remote.pointer.end_offset, limit)
                 statuses.append(
                     rpc.UploadStatus(*partition.key, partition.leader_epoch, log.start_offset, limit, pending)
                 )
+            elif partition.remote_log.reads_awaiting_refresh:
+                outdated_topics.add(partition.topic.topic_id)
         is_disk_low = await context.loop.run_in_executor(context.read_pool, context.disk_space.is_low)
-        return rpc.DescribeUploadsResponse(statuses, is_disk_low)
+        return rpc.DescribeUploadsResponse(statuses, is_disk_low, sorted(outdated_topics))
+
+    async def prepare_shutdown(self, request: rpc.PrepareShutdownRequest) -> rpc.PrepareShutdownResponse:
+        """Stops the writes to tiered partitions, and returns the ends of those that this process leads."""
+        context, ends = self._manager.context, []
+        context.shutdown_until_s = context.loop.time() + request.duration_ms / 1000
+        async for partition in in_steps(self._manager.partitions.values()):
+            if partition.remote is not None and partition.leader is not None and (log := partition.log) is not None:
+                ends.append(rpc.PartitionEnd(*partition.key, partition.leader_epoch, log.end_offset))
+        return rpc.PrepareShutdownResponse(ends=ends)
 
     async def read_for_upload(self, request: rpc.ReadForUploadRequest) -> rpc.ReadForUploadResponse:
         """Reads batches and checks them, so that a replica with a corrupt batch resigns as it does for a consumer."""

@@ -35,7 +35,12 @@ class _Span(NamedTuple):
 
 
 def find_expired(
-    log: Log, now_ms: int, high_watermark: int, by_batch: bool = False, retention: RetentionLimits | None = None
+    log: Log,
+    now_ms: int,
+    high_watermark: int,
+    by_batch: bool = False,
+    retention: RetentionLimits | None = None,
+    is_uploaded: bool = False,
 ) -> Expiry:
     """Returns the offset below which retention deletes the records, and the reason.
 
@@ -49,6 +54,8 @@ def find_expired(
         high_watermark: No record from this offset on expires.
         by_batch: Whether batches can expire in the first segment that does not expire as a whole.
         retention: The limits. The default is the local retention in the log's settings.
+        is_uploaded: Whether the object store keeps the expired records. A segment is then at least as old as its last
+            write, so a timestamp in the future does not keep it on the disk.
 
     Raises:
         StorageError: The log has failed or is closed.
@@ -73,7 +80,7 @@ def find_expired(
     for segment in segments:
         next_offset, size = segment.next_offset, segment.size
         has_age = retention.ms >= 0 and next_offset <= high_watermark
-        if expire(_Span(next_offset, size, _newest_timestamp(log, segment) if has_age else now_ms)):
+        if expire(_Span(next_offset, size, _newest_timestamp(log, segment, is_uploaded) if has_age else now_ms)):
             continue
         if by_batch:
             for batch in _batches(log, start, now_ms):
@@ -83,10 +90,12 @@ def find_expired(
     return Expiry(start, list(limits))
 
 
-def _newest_timestamp(log: Log, segment: Segment) -> int:
+def _newest_timestamp(log: Log, segment: Segment, is_uploaded: bool) -> int:
     def read(current: Segment) -> int:
         largest = current.load_timestamps().largest
-        return largest if largest >= 0 else current.last_write_ms()
+        if largest < 0:
+            return current.last_write_ms()
+        return min(largest, current.last_write_ms()) if is_uploaded else largest
 
     try:
         return log.with_segment(segment.next_offset - 1, read)

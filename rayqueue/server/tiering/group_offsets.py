@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import RayQueueError, from_code
@@ -15,6 +16,20 @@ from rayqueue.server.shard_client import ShardClient
 
 # All topics that are published within this time share one reading of the groups.
 READING_LIFETIME_S = 0.5
+RESTORE_TIMEOUT_S = 20.0
+RESTORE_RETRY_S = 0.25
+
+
+@dataclass(frozen=True)
+class GroupReading:
+    """The progress of all groups by topic id, and the time of the loop at which the last group had been read."""
+
+    by_topic: dict[bytes, list[GroupOffsets]]
+    finished_s: float
+
+    def of_topic(self, topic_id: bytes) -> tuple[GroupOffsets, ...]:
+        """Returns the progress of every group that has any in a topic, in the order of the group ids."""
+        return tuple(sorted(self.by_topic.get(topic_id, ()), key=lambda group: group.group_id))
 
 
 class GroupProgress:
@@ -29,21 +44,20 @@ class GroupProgress:
         self._coordinators = coordinators
         self._state = state
         self._lock = asyncio.Lock()
-        self._reading: dict[bytes, list[GroupOffsets]] = {}
-        self._valid_until_s = 0.0
+        self._reading: GroupReading | None = None
 
-    async def of_topic(self, topic_id: bytes) -> tuple[GroupOffsets, ...]:
-        """Returns the progress of every group that has any in a topic.
+    async def read(self, lifetime_s: float = READING_LIFETIME_S) -> GroupReading:
+        """Returns the progress of all groups, from a reading that has ended at most `lifetime_s` ago.
 
         Raises:
             RayQueueError: A group coordinator is not available.
         """
         loop = asyncio.get_running_loop()
         async with self._lock:
-            if loop.time() >= self._valid_until_s:
-                self._reading = await self._read_all()
-                self._valid_until_s = loop.time() + READING_LIFETIME_S
-        return tuple(sorted(self._reading.get(topic_id, ()), key=lambda group: group.group_id))
+            if self._reading is None or loop.time() >= self._reading.finished_s + lifetime_s:
+                by_topic = await self._read_all()
+                self._reading = GroupReading(by_topic, loop.time())
+            return self._reading
 
     async def _read_all(self) -> dict[bytes, list[GroupOffsets]]:
         offsets_topic = self._state().topics.get(GROUPS_TOPIC)
@@ -76,7 +90,23 @@ class GroupProgress:
                     by_topic[one.topic_id].metadata[one.partition] = one.metadata
         return dict(by_topic)
 
-    async def restore(self, topic_id: bytes, group: GroupOffsets) -> str:
+    async def restore_all(self, topic_id: bytes, stored: Iterable[GroupOffsets]) -> dict[str, str]:
+        """Commits the stored offsets. Returns for each group why it has rejected them, or ""."""
+        loop, outcomes = asyncio.get_running_loop(), {}
+        for group in stored:
+            deadline_s = loop.time() + RESTORE_TIMEOUT_S
+            while group.group_id not in outcomes:
+                try:
+                    outcomes[group.group_id] = await self._restore(topic_id, group)
+                except RayQueueError:  # The coordinators of a new cluster are still loading their shards.
+                    if loop.time() >= deadline_s:
+                        raise
+                    await asyncio.sleep(RESTORE_RETRY_S)
+        async with self._lock:
+            self._reading = None  # A descriptor with that reading would lose the restored groups.
+        return outcomes
+
+    async def _restore(self, topic_id: bytes, group: GroupOffsets) -> str:
         """Commits a group's offsets, unless it already has progress in the topic.
 
         Returns:

@@ -2,7 +2,8 @@
 
 A broker uploads the partitions that its replica actors lead. The work is done in the broker's own process, so it does
 not compete with the record path for the interpreter. The broker that leads partition 0 of a topic also publishes the
-topic's descriptor, and commits its Iceberg table. The broker with the lowest id deletes the files of deleted topics.
+topic's descriptor and commits its Iceberg table, or refreshes the topic if it is read-only. The broker with the lowest
+id deletes the files of deleted topics. When a broker starts, it deletes the marks of the last shutdown.
 
 Each of these is a *job* that is derived from the metadata. A job that fails is tried again, and `status` reports it.
 """
@@ -19,16 +20,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from msgspec.structs import replace
-
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import wall_ms
 from rayqueue.config.iceberg import catalog_location
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.config.settings import storage_uri
 from rayqueue.errors import (
     BrokerNotAvailable,
-    ConfigError,
     CorruptRemoteObject,
     RayQueueError,
     RemoteLogFenced,
@@ -36,28 +33,27 @@ from rayqueue.errors import (
     SchemaMismatch,
     SchemaRegistryError,
     UnsupportedVersion,
-    from_code,
 )
-from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, TopicDescriptor
+from rayqueue.format.tiered.manifests import RemoteTopic, ShutdownMark
 from rayqueue.format.tiered.store import ObjectExists
-from rayqueue.metadata.records import RemoteLogRecord
-from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, Topic
+from rayqueue.metadata.records import ReadOnlyRemoteLogRecord, RemoteLogRecord
+from rayqueue.metadata.state import ClusterState, Topic
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import RemotePointer
-from rayqueue.protocol.registry import RESTORE_SCHEMAS, RestoreSchemasRequest
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService
-from rayqueue.server.controller.registry import records_for
 from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import lower_thread_priority
 from rayqueue.server.shard_client import ShardClient
-from rayqueue.server.tiering import restore, subjects
+from rayqueue.server.tiering import subjects
 from rayqueue.server.tiering.committer import TableCommitter, check_catalog_on_broker, drop_table
 from rayqueue.server.tiering.group_offsets import GroupProgress
+from rayqueue.server.tiering.publisher import DescriptorPublisher, first_descriptor
+from rayqueue.server.tiering.restorer import TopicRestorer
+from rayqueue.server.tiering.shutdown import ShutdownUploader, delete_mark
 from rayqueue.server.tiering.store_check import check_on_broker
-from rayqueue.server.tiering.uploader import PartitionUploader, UploadState, pointer_to
+from rayqueue.server.tiering.uploader import PartitionUploader, UploadState
 
 log = logging.getLogger(__name__)
 
@@ -66,8 +62,8 @@ T = TypeVar("T")
 POLL_INTERVAL_S = 0.25
 REPLICA_TIMEOUT_S = 5.0
 READ_TIMEOUT_S = 30.0
-ATTACH_TIMEOUT_S = 40.0
-GROUPS_TIMEOUT_S = 20.0
+# A broker delays its start by at most this time to delete the marks. After that, it keeps trying in the background.
+MARK_DELETION_WAIT_S = 3.0
 MIN_BACKOFF_S = 0.25
 MAX_BACKOFF_S = 10.0
 # Each upload or merge holds one file in memory.
@@ -78,22 +74,35 @@ CATALOG_THREADS = 2
 SLOW_OPERATION_S = 30.0
 
 # The other errors are normal while leaders change, or another part of `status` reports their cause.
-_REPORTED_ERRORS = (RemoteStorageError, CorruptRemoteObject, RemoteLogFenced, SchemaMismatch, UnsupportedVersion)
+_PERMANENT_ERRORS = (CorruptRemoteObject, RemoteLogFenced, SchemaMismatch, SchemaRegistryError, UnsupportedVersion)
+_REPORTED_ERRORS = (RemoteStorageError, *_PERMANENT_ERRORS)
 
 
 @dataclass
 class _Failure:
-    """The failed attempts of a job. `problem` is the text for `status`, or ""."""
+    """The failed attempts of a job.
+
+    Attributes:
+        problem: The text for `status`, or "".
+        message: The message of the last error.
+        is_permanent: Whether that error needs an operator.
+    """
 
     count: int
     retry_s: float
     problem: str
+    message: str = ""
+    is_permanent: bool = False
 
 
 class RemoteLogManager:
-    """Runs the jobs of a broker, and serves restores. It must be used on the loop.
+    """Runs the jobs of a broker. It must be used on the loop.
 
     It implements `UploadServices` and `CommitServices`.
+
+    Attributes:
+        publisher: Writes the descriptors.
+        shutdown: Prepares a shutdown of the cluster.
     """
 
     def __init__(self, process: ServerProcess, cluster: ClusterService) -> None:
@@ -102,25 +111,35 @@ class RemoteLogManager:
         self._broker_id = process.options.broker_id
         self._peers = PeerConnections(process)
         coordinators = ShardClient(process, cluster, self._peers, GROUPS_TOPIC)
-        self._groups = GroupProgress(coordinators, lambda: process.metadata.state)
+        groups = GroupProgress(coordinators, lambda: process.metadata.state)
         self._subjects = subjects.SubjectUploader(process.metadata, self.run)
+        self._restorer = TopicRestorer(process, groups, self.run)
+        self.publisher = DescriptorPublisher(
+            process, self._peers, groups, self._subjects, self.run, self._is_shutting_down
+        )
+        self.shutdown = ShutdownUploader(process, self._peers, groups, self.publisher, self.run)
         self._pool = ThreadPoolExecutor(THREADS, "tiering", initializer=lower_thread_priority)
         self._catalog_pool = ThreadPoolExecutor(CATALOG_THREADS, "iceberg", initializer=lower_thread_priority)
         self._upload_slots = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS)
         self._uploaders: dict[tuple[bytes, int], PartitionUploader] = {}
-        self._published: dict[str, tuple[TopicDescriptor, float]] = {}  # By location, with the time of the next check.
+        self._marked: set[RemoteLogRecord] = set()  # The directories that may have a mark of this cluster.
+        self._shutdown_until_s = 0.0
+        self._next_refreshes_s: dict[RemoteLogRecord, float] = {}
+        self._outdated_topics: set[bytes] = set()
+        self._pause_problem = ""
+        self._offsets_problem = ""
         self._committers: dict[RemoteLogRecord, TableCommitter] = {}
         self._running: set[Hashable] = set()
         self._operations: dict[asyncio.Future[Any], float] = {}  # What the pool is doing, with the start times.
         self._failures: dict[Hashable, _Failure] = {}
-        self._restoring = asyncio.Lock()
         self._wake = asyncio.Event()
         process.server.register(rpc.CHECK_STORE, self._check_store)
         process.server.register(rpc.CHECK_CATALOG, self._check_catalog)
-        process.server.register(rpc.RESTORE_TOPIC, self._restore_topic)
+        process.server.register(rpc.PREPARE_SHUTDOWN, self._prepare_shutdown)
+        process.server.register(rpc.REBUILD_MANIFESTS, self._rebuild_manifests)
 
-    def problems(self) -> list[str]:
-        """Returns one description for each job that is failing, with the uploads first. Any thread may call it."""
+    def problem(self) -> str:
+        """Returns the text for `status`, or "". It names one of the failing jobs. Any thread may call it."""
         failures = sorted(self._failures.copy().items(), key=lambda item: item[0] not in self._uploaders)
         problems = [failure.problem for _, failure in failures if failure.problem]
         now_s = time.monotonic()
@@ -129,7 +148,17 @@ class RemoteLogManager:
                 f"An operation on the object store has been running for more than {SLOW_OPERATION_S:g} s. Records that "
                 "are not uploaded stay on the local disks. Check the store and the network."
             )
-        return problems
+        if len(problems) > 1:
+            problems[1:] = [f"{len(problems) - 1} more operations on the store are failing."]
+        return " ".join(filter(None, [*problems, self._pause_problem, self._offsets_problem]))
+
+    async def delete_marks(self) -> None:
+        """Starts to delete the marks of the last shutdown, and waits briefly. Call it before `serve`."""
+        self._marked = set(self._metadata.state.owned_remote_logs())
+        deadline_s = self._process.loop.time() + MARK_DELETION_WAIT_S
+        self._schedule_mark_deletions()
+        while self._running and self._process.loop.time() < deadline_s:
+            await asyncio.sleep(POLL_INTERVAL_S / 10)
 
     async def serve(self) -> None:
         """Starts the jobs that are due, until the task is cancelled."""
@@ -137,12 +166,16 @@ class RemoteLogManager:
             while True:
                 state = self._metadata.state
                 if not (state.remote_logs or state.remote_deletions or self._failures or self._uploaders):
+                    self._pause_problem = self._offsets_problem = ""
                     await self._metadata.wait_for(self._metadata.index + 1, MAX_BACKOFF_S)
                     continue
                 jobs = {*await self._schedule_uploads(), *self._schedule_descriptors()}
                 jobs.update(self._schedule_tables(), self._schedule_deletions())
+                jobs.update(self._schedule_refreshes(), self._schedule_mark_deletions())
                 self._failures = {key: failure for key, failure in self._failures.items() if key in jobs}
+                self._offsets_problem = self.publisher.problem()
                 self._subjects.forget_other_topics()
+                self._restorer.forget_other_topics()
                 timer = self._process.loop.call_later(POLL_INTERVAL_S, self._wake.set)
                 await self._wake.wait()
                 self._wake.clear()
@@ -169,7 +202,9 @@ class RemoteLogManager:
             problem = f"Failed to {action}: {error}"
             log.log(logging.WARNING if is_reported and not previous.problem else logging.DEBUG, "%s", problem)
             retry_s = self._process.loop.time() + doubled(MIN_BACKOFF_S, previous.count, MAX_BACKOFF_S)
-            self._failures[key] = _Failure(previous.count + 1, retry_s, problem if is_reported else previous.problem)
+            problem = problem if is_reported else previous.problem
+            is_permanent = isinstance(error, _PERMANENT_ERRORS)
+            self._failures[key] = _Failure(previous.count + 1, retry_s, problem, str(error), is_permanent)
         else:
             self._failures.pop(key, None)
         finally:
@@ -197,29 +232,59 @@ class RemoteLogManager:
     # Uploads
 
     async def _schedule_uploads(self) -> list[Hashable]:
-        actors = [one for one in self._metadata.state.replica_actors.values() if one.broker_id == self._broker_id]
-        calls = (self._peers.call(actor, rpc.DESCRIBE_UPLOADS, Empty(), REPLICA_TIMEOUT_S) for actor in actors)
         uploaders: dict[tuple[bytes, int], PartitionUploader] = {}
-        for response in await asyncio.gather(*calls, return_exceptions=True):
-            if isinstance(response, RayQueueError):
-                log.debug("Failed to ask a replica actor for its uploads: %s", response)
-                continue
-            if isinstance(response, BaseException):
-                raise response
+        outdated_topics: set[bytes] = set()
+        pause_problem = ""
+        for response in await self._describe_uploads():
+            outdated_topics.update(response.outdated_topics)
             async for status in in_steps(response.partitions):
                 if (uploader := self._schedule_upload(status, response.is_disk_low)) is not None:
                     uploaders[status.topic_id, status.partition] = uploader
-        self._uploaders = uploaders
+                    if response.is_disk_low and status.pending_bytes:
+                        pause_problem = pause_problem or self._describe_pause(status.topic_id)
+        self._uploaders, self._outdated_topics, self._pause_problem = uploaders, outdated_topics, pause_problem
         return list(uploaders)
 
-    def _schedule_upload(self, status: rpc.UploadStatus, is_disk_low: bool) -> PartitionUploader | None:
-        """Returns the uploader of a partition, or None if the metadata does not agree with its leader yet."""
-        key, state = (status.topic_id, status.partition), self._metadata.state
+    async def _describe_uploads(self) -> list[rpc.DescribeUploadsResponse]:
+        """Returns the responses of this broker's replica actors."""
+        actors = [actor for actor in self._metadata.state.replica_actors.values() if actor.broker_id == self._broker_id]
+        calls = (self._peers.call(actor, rpc.DESCRIBE_UPLOADS, Empty(), REPLICA_TIMEOUT_S) for actor in actors)
+        responses = []
+        for response in await asyncio.gather(*calls, return_exceptions=True):
+            if isinstance(response, RayQueueError):
+                log.debug("Failed to ask a replica actor for its uploads: %s", response)
+            elif isinstance(response, BaseException):
+                raise response
+            else:
+                responses.append(response)
+        return responses
+
+    def _describe_pause(self, topic_id: bytes) -> str:
+        topic = self._metadata.state.topics_by_id[topic_id]
+        if not self._metadata.state.topic_config(topic).remote_log_copy_disable:
+            return ""
+        return (
+            f"The disk is almost full, and topic {topic.name} keeps its new records there because its uploads are "
+            "paused. Set remote.log.copy.disable=false on it."
+        )
+
+    def _find_topic(self, status: rpc.UploadStatus) -> tuple[Topic, RemoteLogRecord] | None:
+        """Returns the topic of a partition, or None if the metadata does not agree with its leader yet."""
+        state = self._metadata.state
         topic, remote = state.topics_by_id.get(status.topic_id), state.remote_logs.get(status.topic_id)
-        if topic is None or remote is None or status.partition >= len(topic.partitions):
+        if topic is None or remote is None or remote.is_read_only or status.partition >= len(topic.partitions):
             return None
-        if topic.partitions[status.partition].leader_epoch != status.leader_epoch:
+        return (topic, remote) if topic.partitions[status.partition].leader_epoch == status.leader_epoch else None
+
+    def _upload_state(self, topic: Topic, status: rpc.UploadStatus, is_urgent: bool) -> UploadState:
+        state, pointer = self._metadata.state, topic.remote_pointer(status.partition)
+        return UploadState(state.topic_config(topic), pointer, first_descriptor(state, topic), status, is_urgent)
+
+    def _schedule_upload(self, status: rpc.UploadStatus, is_disk_low: bool) -> PartitionUploader | None:
+        """Returns the uploader of a partition, or None if it cannot have one yet."""
+        if (found := self._find_topic(status)) is None:
             return None
+        key, (topic, remote) = (status.topic_id, status.partition), found
         uploader = self._uploaders.get(key)
         if uploader is None or (uploader.topic.uri, uploader.leader_epoch) != (remote.uri, status.leader_epoch):
             try:
@@ -228,8 +293,7 @@ class RemoteLogManager:
                 log.debug("Failed to open the store of topic %s: %s", topic.name, error)
                 return None
         if key not in self._running:
-            pointer, descriptor = topic.remote_pointer(status.partition), _first_descriptor(self._metadata.state, topic)
-            current = UploadState(state.topic_config(topic), pointer, descriptor, status, is_disk_low)
+            current = self._upload_state(topic, status, is_disk_low or self._is_shutting_down())
             if uploader.has_work(current):
                 action = f"upload partition {topic.name}-{status.partition}, whose records stay on the local disks"
                 self._start(key, action, partial(self._upload, topic, remote, uploader, current))
@@ -273,42 +337,66 @@ class RemoteLogManager:
     # Descriptors
 
     def _schedule_descriptors(self) -> list[Hashable]:
-        state, now_s = self._metadata.state, self._process.loop.time()
-        published, self._published = self._published, {}
-        jobs: list[Hashable] = []
-        for topic_id, remote in state.remote_logs.items():
-            topic = state.topics_by_id[topic_id]
-            if topic.partitions[0].leader != self._broker_id:
-                continue
-            jobs.append(remote)
-            if remote.uri in published:
-                described, next_check_s = self._published[remote.uri] = published[remote.uri]
-                if now_s < next_check_s and described == _first_descriptor(self._metadata.state, topic):
-                    continue
-            job = partial(self._write_to, remote, partial(self._publish, topic, remote))
-            self._start(remote, f"store the settings and the group offsets of topic {topic.name}", job)
-        return jobs
+        state = self._metadata.state
+        remotes = [remote for remote in state.owned_remote_logs() if self._leads_first_partition(remote)]
+        self.publisher.set_topics(remotes)
+        for remote in remotes:
+            topic = state.topics_by_id[remote.topic_id]
+            if self.publisher.has_work(topic, remote):
+                job = partial(self._write_to, remote, partial(self.publisher.publish, topic, remote))
+                self._start(remote, f"store the settings and the group offsets of topic {topic.name}", job)
+        return list(remotes)
 
-    async def _publish(self, topic: Topic, remote: RemoteLogRecord) -> None:
-        """Appends a descriptor if the topic or the progress of its groups has changed."""
-        directory, described = RemoteTopic.open(remote.uri), _first_descriptor(self._metadata.state, topic)
-        interval_s = self._metadata.state.topic_config(topic).remote_upload_interval_ms / 1000
-        stored = await self.run(directory.check_owner, remote.generation, described)
-        if stored.has_pending_groups:
-            await self._restore_groups(topic.topic_id, stored)
-            groups = stored.groups
-        else:
-            try:
-                groups = await self._groups.of_topic(topic.topic_id)
-            except RayQueueError as error:
-                log.info("The store keeps the previous group offsets of topic %s: %s", topic.name, error)
-                groups = stored.groups
-        await self._subjects.upload(topic, remote, described)
-        wanted = replace(described, sequence=stored.sequence, generation=stored.generation, groups=groups)
-        if wanted != stored:
-            await self.run(directory.descriptors.append, replace(wanted, sequence=stored.sequence + 1))
-            await self.run(directory.descriptors.prune, stored.sequence + 1)
-        self._published[remote.uri] = described, self._process.loop.time() + interval_s
+    def _leads_first_partition(self, remote: RemoteLogRecord) -> bool:
+        return self._metadata.state.topics_by_id[remote.topic_id].partitions[0].leader == self._broker_id
+
+    # Read-only topics
+
+    def _schedule_refreshes(self) -> list[Hashable]:
+        state, now_s = self._metadata.state, self._process.loop.time()
+        previous, self._next_refreshes_s = self._next_refreshes_s, {}
+        for remote in state.remote_logs.values():
+            is_outdated = remote.topic_id in self._outdated_topics
+            if isinstance(remote, ReadOnlyRemoteLogRecord) and (is_outdated or self._leads_first_partition(remote)):
+                topic, next_s = state.topics_by_id[remote.topic_id], previous.get(remote, now_s)
+                if is_outdated or now_s >= next_s or remote in self._failures:
+                    next_s = now_s + state.topic_config(topic).remote_upload_interval_ms / 1000
+                    job = partial(self._restorer.refresh, topic, remote)
+                    self._start(remote, f"refresh the read-only topic {topic.name}", job)
+                self._next_refreshes_s[remote] = next_s
+        return list(self._next_refreshes_s)
+
+    # Shutdowns
+
+    def _is_shutting_down(self) -> bool:
+        return self._process.loop.time() < self._shutdown_until_s
+
+    async def _prepare_shutdown(self, request: rpc.PrepareShutdownRequest) -> rpc.PrepareShutdownResponse:
+        if not self._is_shutting_down():
+            self._failures = {}  # Every job gets another attempt immediately.
+        self._shutdown_until_s = self._process.loop.time() + request.duration_ms / 1000
+        self._marked.update(self._metadata.state.owned_remote_logs())
+        self._wake.set()
+        failures = []
+        for key in self._uploaders:
+            if (failure := self._failures.get(key)) is not None:
+                failures.append(rpc.UploadFailure(*key, failure.message, failure.is_permanent))
+        return rpc.PrepareShutdownResponse(failures=failures)
+
+    def _schedule_mark_deletions(self) -> list[Hashable]:
+        state = self._metadata.state
+        self._marked = {remote for remote in self._marked if state.remote_logs.get(remote.topic_id) == remote}
+        if self._is_shutting_down():
+            return []
+        for remote in self._marked:
+            action = f"record in the store that topic {state.topic_name(remote.topic_id)} is in use again"
+            self._start((ShutdownMark, remote), action, partial(self._delete_mark, remote))
+        return [(ShutdownMark, remote) for remote in self._marked]
+
+    async def _delete_mark(self, remote: RemoteLogRecord) -> None:
+        await self.run(delete_mark, remote)
+        if not self._is_shutting_down():
+            self._marked.discard(remote)
 
     # Iceberg tables
 
@@ -317,7 +405,7 @@ class RemoteLogManager:
         for topic_id, remote in state.remote_logs.items():
             topic = state.topics_by_id[topic_id]
             # The job for the descriptor checks first that the cluster owns the directory, and reports if it does not.
-            if remote.uri not in self._published or remote in self._failures:
+            if not self.publisher.has_published(remote) or remote in self._failures:
                 continue
             committer = committers[remote] = self._committers.get(remote) or TableCommitter(self, remote)
             if committer.has_work():
@@ -376,151 +464,20 @@ class RemoteLogManager:
         await self.run_on_catalog(check_catalog_on_broker, request)
         return Empty()
 
-    async def _restore_topic(self, request: rpc.RestoreTopicRequest) -> rpc.RestoreTopicResponse:
-        if not self._process.registered:
-            raise BrokerNotAvailable(f"Broker {self._broker_id} is starting. Retry later.")
-        # A restore continues if its client disconnects, because it may already have fenced the old cluster.
-        outcome = await asyncio.shield(self._process.spawn(self._run_restore(request)))
-        if isinstance(outcome, RayQueueError):
-            raise outcome
-        return outcome
-
-    async def _run_restore(self, request: rpc.RestoreTopicRequest) -> rpc.RestoreTopicResponse | RayQueueError:
-        try:
-            async with self._restoring:
-                is_retry = request.topic_id in self._metadata.state.remote_logs
-                restored_subjects = [] if is_retry else await self._attach(request)
-                return replace(await self._finish_restore(request.topic_id), subjects=restored_subjects)
-        except RayQueueError as error:
-            return error
-
-    async def _attach(self, request: rpc.RestoreTopicRequest) -> list[str]:
-        """Creates the topic, and returns its restored subjects."""
-        uri = request.uri or self._metadata.state.config.remote_storage_uri
-        if not uri:
-            raise ConfigError("This cluster has no remote.storage.uri. Pass the URI of the store that has the topic.")
-        try:
-            uri = storage_uri(uri)
-        except ValueError as error:
-            raise ConfigError(f"The URI must be {error}.") from None
-        directory = await self.run(restore.locate_topic, uri, request.name)
-        # Nothing may fence the old cluster before it is clear that this one can take its place.
-        stored = await self.run(restore.describe_stored, directory)
-        await self._create_topic(request, directory, stored, [Manifest()] * stored.partitions, validate_only=True)
-        await self._for_each_partition(stored, partial(restore.check_files, directory))
-        await self._restore_schemas(request, directory, stored.name)
-        taken = await self.run(restore.take_topic, directory)
-        take = partial(restore.take_partition, directory, generation=taken.generation)
-        manifests = await self._for_each_partition(taken, take)
-        descriptor = replace(restore.with_manifests(taken, manifests), sequence=taken.sequence + 1)
-        await self.run(directory.descriptors.append, descriptor)
-        # The old cluster may have stored more schemas for the records that it has uploaded in the meantime.
-        restored_subjects = await self._restore_schemas(request, directory, stored.name)
-        if not request.schemas:
-            await self.run(subjects.keep_skipped, directory)
-        await self._create_topic(request, directory, descriptor, manifests, validate_only=False)
-        log.info("Restored topic %s from %s", request.name, directory.uri)
-        return restored_subjects
-
-    async def _restore_schemas(
-        self, request: rpc.RestoreTopicRequest, directory: RemoteTopic, old_name: str
-    ) -> list[str]:
-        """Adds the stored schemas that the registry lacks, and returns the subjects of all stored schemas."""
-        stored = await self.run(directory.subjects.newest) if request.schemas else None
-        if stored is None:
-            return []
-        extract = await self.run(subjects.with_new_name, stored.extract, old_name, request.name)
-        try:
-            records_for(self._metadata.state, extract)  # A conflict must not leave a part of the schemas behind.
-            for part in subjects.split(extract):
-                change = RestoreSchemasRequest(part, stored.next_id)
-                response = await self._process.coordinator.call(RESTORE_SCHEMAS, change, ATTACH_TIMEOUT_S)
-                await self._metadata.wait_for(response.index, METADATA_WAIT_S)
-        except SchemaRegistryError as error:
-            raise type(error)(
-                f"Failed to restore the schemas of topic {request.name!r}. {error} Restore the topic in a new cluster. "
-                "If its records do not need the schemas, pass schemas=False or --no-schemas instead."
-            ) from error
-        return sorted({version.subject for version in extract.versions})
-
-    async def _for_each_partition(self, descriptor: TopicDescriptor, function: Callable[[int], T]) -> list[T]:
-        results: list[T] = []
-        for first in range(0, descriptor.partitions, THREADS):
-            numbers = range(first, min(first + THREADS, descriptor.partitions))
-            results += await asyncio.gather(*(self.run(function, number) for number in numbers))
-        return results
-
-    async def _create_topic(
-        self,
-        request: rpc.RestoreTopicRequest,
-        directory: RemoteTopic,
-        descriptor: TopicDescriptor,
-        manifests: list[Manifest],
-        validate_only: bool,
-    ) -> None:
-        factor, overrides = request.replication_factor, restore.overrides_for(self._metadata.state, descriptor)
-        if factor == -1:
-            factor = max(1, min(descriptor.replication_factor, len(self._metadata.state.brokers_in_service())))
-        if int(overrides.get(MIN_INSYNC_REPLICAS, 0)) > factor:
-            overrides[MIN_INSYNC_REPLICAS] = str(factor)
-        attach = rpc.AttachTopicRequest(
-            name=request.name,
-            topic_id=request.topic_id,
-            schema=descriptor.schema,
-            overrides=overrides,
-            replication_factor=factor,
-            uri=directory.uri,
-            generation=descriptor.generation,
-            partitions=[rpc.RestoredPointer(pointer_to(one), max(0, one.leader_epoch)) for one in manifests],
-            validate_only=validate_only,
-        )
-        response = await self._process.coordinator.call(rpc.ATTACH_TOPIC, attach, ATTACH_TIMEOUT_S)
-        await self._metadata.wait_for(response.index, METADATA_WAIT_S)
-        for result in response.results:
-            if result.error:
-                raise from_code(result.error, result.message)
-
-    async def _finish_restore(self, topic_id: bytes) -> rpc.RestoreTopicResponse:
-        state = self._metadata.state
-        topic, remote = state.topics_by_id.get(topic_id), state.remote_logs.get(topic_id)
-        if topic is None or remote is None:
-            raise BrokerNotAvailable(f"Broker {self._broker_id} has not learned of the restored topic yet.")
-        pointers: list[RemotePointer] = [topic.remote_pointer(number) for number in range(len(topic.partitions))]
-        directory = RemoteTopic.open(remote.uri)
-        descriptor = await self.run(
-            directory.check_owner, remote.generation, _first_descriptor(self._metadata.state, topic)
-        )
-        groups = await self._restore_groups(topic_id, descriptor)
-        return rpc.RestoreTopicResponse(self._metadata.index, remote.uri, pointers, groups)
-
-    async def _restore_groups(self, topic_id: bytes, descriptor: TopicDescriptor) -> dict[str, str]:
-        """Commits the stored offsets. Returns for each group why it has rejected them, or ""."""
-        loop, outcomes = self._process.loop, {}
-        for group in descriptor.groups:
-            deadline_s = loop.time() + GROUPS_TIMEOUT_S
-            while group.group_id not in outcomes:
-                try:
-                    outcomes[group.group_id] = await self._groups.restore(topic_id, group)
-                except RayQueueError:  # The coordinators of a new cluster are still loading their shards.
-                    if loop.time() >= deadline_s:
-                        raise
-                    await asyncio.sleep(MIN_BACKOFF_S)
-        return outcomes
-
-
-def _first_descriptor(state: ClusterState, topic: Topic) -> TopicDescriptor:
-    """Returns the descriptor of a topic that is new in the store."""
-    configs = state.configs(topic)
-    return TopicDescriptor(
-        sequence=1,
-        generation=1,
-        name=topic.name,
-        partitions=len(topic.partitions),
-        replication_factor=topic.replication_factor,
-        schema=topic.schema,
-        overrides=dict(topic.overrides),
-        retention={name: configs[name] for name in restore.RETENTION_SETTINGS},
-    )
+    async def _rebuild_manifests(self, request: rpc.RebuildManifestsRequest) -> rpc.RebuildManifestsResponse:
+        """Runs a separate uploader for each partition. It can overlap with the regular one, as a new leader's can."""
+        rebuilt = {}
+        for response in await self._describe_uploads():
+            for status in response.partitions:
+                found = self._find_topic(status)
+                if found is None or found[0].name != request.name:
+                    continue
+                topic, remote = found
+                uploader = PartitionUploader(self, RemoteTopic.open(remote.uri), remote.generation, status)
+                async with self._upload_slots:
+                    rebuilt[status.partition] = await uploader.rebuild(self._upload_state(topic, status, True))
+                self._failures.pop((status.topic_id, status.partition), None)
+        return rpc.RebuildManifestsResponse(rebuilt)
 
 
 def _is_cancelling() -> bool:

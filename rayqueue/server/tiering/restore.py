@@ -1,21 +1,51 @@
-"""Takes the ownership of a topic's files for a restore. The functions block.
+"""Inspects a topic in a store, and takes the ownership of its files for a restore. The functions block.
 
-A restore first appends a descriptor with a new generation, and then a manifest for each partition. The old cluster can
-upload to a partition until that manifest exists, and the restore then includes the upload.
+A restore first checks everything that it needs. It then appends a descriptor with a new generation, and a manifest for
+each partition. The old cluster can upload to a partition until that manifest exists, and the restore then includes the
+upload.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 
+import numpy as np
 from msgspec.structs import replace
 
-from rayqueue.errors import ConfigError, CorruptRemoteObject, UnknownTopicOrPartition
-from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, TopicDescriptor, find_topics, is_topic_directory
-from rayqueue.format.tiered.store import ObjectExists, open_store
+from rayqueue._internal.clock import wall_ms
+from rayqueue.errors import ConfigError, CorruptRemoteObject, UnknownTopicOrPartition, UnsupportedVersion
+from rayqueue.format.log.batches import int64_values
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.format.tiered.manifests import (
+    DataFile,
+    GroupOffsets,
+    Manifest,
+    RemoteTopic,
+    TopicDescriptor,
+    find_topics,
+    is_topic_directory,
+    topic_directories,
+)
+from rayqueue.format.tiered.parquet_files import FileReader
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
 from rayqueue.metadata.state import ClusterState, effective_configs
+from rayqueue.protocol.replica import TASK_BITS, WRITE_ID_BITS, WRITER_PRODUCER_BASE
+from rayqueue.protocol.tiering import StoredTopicInfo
+from rayqueue.server.tiering.file_recovery import FileRecovery
 
 RETENTION_SETTINGS = ("cleanup.policy", "retention.ms", "retention.bytes", "retention.records")
+# No cluster allocates this many producer ids. A client can invent a larger one, and a restore must not reserve that.
+_INVENTED_PRODUCER_IDS = 1 << (WRITE_ID_BITS - 1)
+
+
+# Finding topics
+
+
+def directories_at(uri: str) -> list[RemoteTopic]:
+    """Returns the directories of a store, or the directory that `uri` names."""
+    return [RemoteTopic.open(uri)] if is_topic_directory(uri) else topic_directories(open_store(uri))
 
 
 def locate_topic(uri: str, name: str) -> RemoteTopic:
@@ -30,7 +60,8 @@ def locate_topic(uri: str, name: str) -> RemoteTopic:
     found = find_topics(open_store(uri), name)
     if not found:
         raise UnknownTopicOrPartition(
-            f"The store {uri} has no topic {name!r}. Pass the remote.storage.uri of the cluster that wrote the topic."
+            f"The store {uri} has no topic {name!r}. Pass the remote.storage.uri of the cluster that wrote the topic. "
+            "'rayqueue topic list-stored URI' lists the topics of a store."
         )
     if len(found) > 1:
         choices = ", ".join(topic.uri for topic in found)
@@ -43,12 +74,173 @@ def describe_stored(topic: RemoteTopic) -> TopicDescriptor:
 
     Raises:
         UnknownTopicOrPartition: The directory has no topic.
+        CorruptRemoteObject: The directory has records, but no descriptor.
     """
-    descriptor = topic.descriptors.newest()
+    descriptor, stored_partitions = topic.descriptors.newest(), topic.stored_partitions()
+    if descriptor is None and any(topic.stored_files(number) for number in stored_partitions):
+        raise CorruptRemoteObject(
+            f"The objects in {topic.uri}/topic are missing. Restore them from a backup of the store."
+        )
     if descriptor is None or descriptor.is_deleted:
         raise UnknownTopicOrPartition(f"{topic.uri} has no topic, or the topic has been deleted.")
-    partitions = max([descriptor.partitions, *(number + 1 for number in topic.stored_partitions())])
+    partitions = max([descriptor.partitions, *(number + 1 for number in stored_partitions)])
     return replace(descriptor, partitions=partitions)
+
+
+def newest_manifest(topic: RemoteTopic, partition: int) -> Manifest:
+    """Returns the newest manifest of a partition, or an empty one if nothing has been uploaded."""
+    return topic.manifests(partition).newest() or Manifest()
+
+
+def summarize(topic: RemoteTopic) -> StoredTopicInfo | None:
+    """Describes a directory for the list of a store's topics. Returns None if it has no topic."""
+    try:
+        descriptor = describe_stored(topic)
+        manifests = [newest_manifest(topic, number) for number in range(descriptor.partitions)]
+        is_clean = has_shut_down(topic, descriptor, manifests)
+    except UnknownTopicOrPartition:
+        return None
+    except (CorruptRemoteObject, UnsupportedVersion) as error:
+        return StoredTopicInfo(topic.name_prefix, topic.uri, problem=str(error))
+    size = sum(file.size for manifest in manifests for file in manifest.files)
+    return StoredTopicInfo(descriptor.name, topic.uri, len(manifests), size, _last_upload_ms(manifests), is_clean)
+
+
+# The owner
+
+
+def has_shut_down(topic: RemoteTopic, descriptor: TopicDescriptor, manifests: Sequence[Manifest]) -> bool:
+    """Returns whether the owner has shut down cleanly, and has stored nothing since then."""
+    try:
+        mark = topic.shutdown_marks.read(descriptor.generation)
+    except CorruptRemoteObject:  # Without a readable mark, the owner may be running.
+        return False
+    end_offsets = tuple(manifest.end_offset for manifest in manifests)
+    return (mark.descriptor, mark.end_offsets) == (descriptor.sequence, end_offsets)
+
+
+def running_owner_error(topic: RemoteTopic, name: str, manifests: Sequence[Manifest]) -> ConfigError:
+    """Returns the error that refuses a restore."""
+    uploads = "It has not uploaded any records yet."
+    if (uploaded_ms := _last_upload_ms(manifests)) >= 0:
+        uploads = time.strftime("Its last upload was at %Y-%m-%d %H:%M:%S UTC.", time.gmtime(uploaded_ms / 1000))
+    return ConfigError(
+        f"The cluster that owns topic {name!r} in {topic.uri} has not shut down cleanly, so it may still be running. "
+        f"{uploads} To test the backup or to read the history, pass read_only=True (--read-only), which changes "
+        "nothing in the store. If that cluster is lost, pass force=True (--force). This cluster then takes the files "
+        "away from it, and deleting the topic here deletes them."
+    )
+
+
+def _last_upload_ms(manifests: Sequence[Manifest]) -> int:
+    return max((manifest.files[-1].created_ms for manifest in manifests if manifest.files), default=-1)
+
+
+# Checking and taking the files
+
+
+class StoredPartition:
+    """A partition that is being restored. One thread at a time may use it.
+
+    Attributes:
+        next_producer_id: An id above those of all producers that have records in the checked files.
+    """
+
+    def __init__(self, topic: RemoteTopic, number: int, schema: SchemaDefinition) -> None:
+        self.next_producer_id = 0
+        self._topic = topic
+        self._number = number
+        self._journal = topic.manifests(number)
+        self._schemas = SchemaHistory(schema)
+        self._checked: set[str] = set()
+
+    def check(self, recovers: bool = True) -> Manifest:
+        """Returns the newest manifest, after reading the footers of its files.
+
+        Args:
+            recovers: Whether to add the files whose manifest is lost or was never written. The published offsets of
+                the groups can depend on their records.
+
+        Raises:
+            CorruptRemoteObject: An object is missing or corrupt.
+        """
+        newest = newest_manifest(self._topic, self._number)
+        while True:
+            self._schemas.update(newest.schema)
+            manifest = newest
+            if recovers:
+                recovered = FileRecovery(self._topic, self._number, self._schemas, wall_ms()).continue_newest(newest)
+                if recovered.end_offset >= newest.end_offset:
+                    manifest = replace(recovered, schema=self._schemas.definition)
+            try:
+                for file in manifest.files:
+                    self._check_file(file)
+                return manifest
+            except ObjectMissing:  # The owner may have merged the file in the meantime.
+                previous, newest = newest, newest_manifest(self._topic, self._number)
+                if newest == previous:
+                    raise
+
+    def take(self, generation: int) -> Manifest:
+        """Appends a manifest of the new generation, with a leader epoch above all stored ones, and returns it.
+
+        Raises:
+            RemoteLogFenced: Another restore has started in the meantime.
+        """
+        while True:
+            newest = self.check()
+            if newest.generation > generation:
+                raise self._topic.fenced_error()
+            manifest = replace(
+                newest, sequence=newest.sequence + 1, generation=generation, leader_epoch=newest.leader_epoch + 1
+            )
+            try:
+                self._journal.append(manifest)
+            except ObjectExists:
+                continue
+            return manifest
+
+    def _check_file(self, file: DataFile) -> None:
+        if file.name in self._checked:
+            return
+        reader = FileReader(self._topic.store, self._topic.data_key(self._number, file.name), file, self._schemas)
+        for number, (smallest, largest) in enumerate(reader.producer_id_ranges()):
+            producer_ids = [largest]
+            has_both_kinds = smallest < WRITER_PRODUCER_BASE <= largest
+            if has_both_kinds or _allocated_id(largest) >= _INVENTED_PRODUCER_IDS:
+                column = reader.read(number, [reader.layout.names.producer_id]).column(0)
+                producer_ids = np.unique(int64_values(column)).tolist()
+            for allocated in map(_allocated_id, producer_ids):
+                if allocated < _INVENTED_PRODUCER_IDS:
+                    self.next_producer_id = max(self.next_producer_id, allocated + 1)
+        self._checked.add(file.name)
+
+
+def _allocated_id(producer_id: int) -> int:
+    """Returns the id that the controller has allocated for a producer. The tasks of a write derive theirs from one."""
+    return producer_id if producer_id < WRITER_PRODUCER_BASE else (producer_id - WRITER_PRODUCER_BASE) >> TASK_BITS
+
+
+def take_topic(topic: RemoteTopic, stored: TopicDescriptor, force: bool) -> TopicDescriptor | None:
+    """Starts a new generation, and returns its descriptor.
+
+    Without `force`, it returns None instead if another cluster has written a descriptor after `stored`.
+    """
+    while True:
+        sequence = stored.sequence + 1
+        descriptor = replace(stored, sequence=sequence, generation=sequence, has_pending_groups=True)
+        try:
+            topic.descriptors.append(descriptor)
+        except ObjectExists:
+            if not force:
+                return None
+            stored = describe_stored(topic)
+        else:
+            topic.shutdown_marks.delete(stored.generation)
+            return descriptor
+
+
+# The restored topic
 
 
 def overrides_for(state: ClusterState, descriptor: TopicDescriptor) -> dict[str, str]:
@@ -59,67 +251,28 @@ def overrides_for(state: ClusterState, descriptor: TopicDescriptor) -> dict[str,
     } | descriptor.overrides
 
 
-def take_topic(topic: RemoteTopic) -> TopicDescriptor:
-    """Starts a new generation, and returns its descriptor."""
-    while True:
-        stored = describe_stored(topic)
-        sequence = stored.sequence + 1
-        descriptor = replace(stored, sequence=sequence, generation=sequence, has_pending_groups=True)
-        try:
-            topic.descriptors.append(descriptor)
-        except ObjectExists:
-            continue  # The old cluster is still running.
-        return descriptor
+def newest_schema(descriptor: TopicDescriptor, manifests: Sequence[Manifest]) -> SchemaDefinition:
+    """Returns the schema with all stored versions. A manifest can be newer than the descriptor."""
+    return max([descriptor.schema, *(manifest.schema for manifest in manifests)], key=lambda schema: schema.version)
 
 
-def take_partition(topic: RemoteTopic, partition: int, generation: int) -> Manifest:
-    """Appends a manifest of the new generation, with a leader epoch above all stored ones, and returns it.
+def with_manifests(descriptor: TopicDescriptor, manifests: Sequence[Manifest], is_exact: bool) -> TopicDescriptor:
+    """Returns a descriptor that agrees with the manifests, which can be newer or older than it."""
+    groups = tuple(_restored_offsets(group, manifests, is_exact) for group in descriptor.groups)
+    return replace(descriptor, schema=newest_schema(descriptor, manifests), groups=groups)
 
-    Raises:
-        RemoteLogFenced: Another restore has started in the meantime.
+
+def _restored_offsets(group: GroupOffsets, manifests: Sequence[Manifest], is_exact: bool) -> GroupOffsets:
+    """Gives a group an offset in every partition, so that `auto.offset.reset` cannot make it skip records.
+
+    After a clean shutdown, an offset below the start stays, because the group really has missed those records.
+    Otherwise the stored offset is only old.
     """
-    journal = topic.manifests(partition)
-    while True:
-        newest = journal.newest() or Manifest()
-        if newest.generation > generation:
-            raise topic.fenced_error()
-        manifest = replace(
-            newest, sequence=newest.sequence + 1, generation=generation, leader_epoch=newest.leader_epoch + 1
-        )
-        try:
-            journal.append(manifest)
-        except ObjectExists:
-            continue
-        return manifest
-
-
-def check_files(topic: RemoteTopic, partition: int) -> None:
-    """Raises `CorruptRemoteObject` if the newest manifest of a partition lists a file that does not exist."""
-    journal = topic.manifests(partition)
-    manifest = journal.newest()
-    while manifest is not None and manifest.files:
-        keys = [topic.data_key(partition, file.name) for file in manifest.files]
-        directory = keys[0].rpartition("/")[0]
-        existing = {f"{directory}/{name}" for name in topic.store.list_objects(directory)}
-        missing = [key for key in keys if key not in existing]
-        if not missing:
-            return
-        previous, manifest = manifest, journal.newest()  # The old cluster may have merged the file in the meantime.
-        if manifest == previous:
-            raise CorruptRemoteObject(
-                f"The object {topic.store.uri}/{missing[0]} is missing. Restore it from a backup of the store."
-            )
-
-
-def with_manifests(descriptor: TopicDescriptor, manifests: Sequence[Manifest]) -> TopicDescriptor:
-    """Returns a descriptor that agrees with the manifests, which can be newer or older than it.
-
-    It has the newest schema, and no group is beyond the end of a partition.
-    """
-    schema = max([descriptor.schema, *(manifest.schema for manifest in manifests)], key=lambda one: one.version)
-    ends = dict(enumerate(manifest.end_offset for manifest in manifests))
-    groups = tuple(
-        replace(group, offsets={n: min(at, ends[n]) for n, at in group.offsets.items() if n in ends})
-        for group in descriptor.groups
-    )
-    return replace(descriptor, schema=schema, groups=groups)
+    offsets, metadata = {}, {}
+    for number, manifest in enumerate(manifests):
+        stored = group.offsets.get(number)
+        offset = manifest.start_offset if stored is None else min(stored, manifest.end_offset)
+        offsets[number] = offset if is_exact else max(offset, manifest.start_offset)
+        if offsets[number] == stored and number in group.metadata:
+            metadata[number] = group.metadata[number]
+    return replace(group, offsets=offsets, metadata=metadata)

@@ -11,7 +11,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.iceberg import catalog_location
 from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import ConfigError, RemoteStorageError, StorageError
-from rayqueue.format.tiered.manifests import mark_store
+from rayqueue.format.tiered.manifests import RemoteTopic, mark_store
 from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
 from rayqueue.metadata.state import ICEBERG_ENABLE, ClusterState
 from rayqueue.protocol.api import Api, Empty
@@ -57,11 +57,20 @@ async def check_topic_request(state: ClusterState, request: Any, ask_brokers: As
     """Checks the store and the catalog if a request makes a topic use them. It raises `ConfigError`."""
     if isinstance(request, AttachTopicRequest) and request.validate_only:  # The old cluster is not fenced yet.
         store_uri, _ = split_topic_uri(request.uri)
-        await _check_store(store_uri, f"the store {store_uri}", ask_brokers)
+        if not request.is_read_only:
+            await _check_store(store_uri, f"the store {store_uri}", ask_brokers)
+        elif problem := await ask_brokers(CHECK_STORE, CheckStoreRequest(request.uri, "", is_read_only=True)):
+            raise ConfigError(f"Cannot use the store {store_uri}. {problem}")
+    if isinstance(request, AlterConfigRequest) and _is_read_only(state, request.name):
+        return  # The checks write to the store. The controller rejects the settings that would need them.
     if (uri := state.config.remote_storage_uri) and _topics_that_enable(request, "remote.storage.enable"):
         await _check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
     if topics := _topics_that_enable(request, ICEBERG_ENABLE):
         await _check_catalogs(state, state.config, topics, ask_brokers)
+
+
+def _is_read_only(state: ClusterState, name: str) -> bool:
+    return name in state.topics and state.is_read_only(state.topics[name].topic_id)
 
 
 def _topics_that_enable(request: object, setting: str) -> list[str]:
@@ -104,7 +113,7 @@ async def _check_catalogs(
     state: ClusterState, config: BrokerConfig, topics: list[str], ask_brokers: AskBrokers
 ) -> None:
     """Checks that the brokers can create the tables of topics. Topics in several directories have several catalogs."""
-    own_uris = [*state.remote_deletions, *(remote.uri for remote in state.remote_logs.values())]
+    own_uris = [*state.remote_deletions, *(remote.uri for remote in state.owned_remote_logs())]
     for uri in filter(None, map(state.store_uri, topics)):
         if set(uri) & set("#?%"):  # Iceberg's libraries parse each location as a URI, and do not agree on escaping.
             raise ConfigError(f"An Iceberg table cannot be in {uri}. Use a store without #, ? and % in its location.")
@@ -124,14 +133,19 @@ def check_on_broker(request: CheckStoreRequest) -> None:
     Raises:
         RemoteStorageError: The check has failed.
     """
+    invisible = RemoteStorageError(
+        "Its node does not see the files of the other nodes. Use a bucket, or a directory that every node mounts at "
+        "the same path."
+    )
+    if request.is_read_only:
+        if not RemoteTopic.open(request.uri).descriptors.sequences():
+            raise invisible
+        return
     store, key = open_store(request.uri), _new_key()
     try:
         store.read(request.key)
     except ObjectMissing:
-        raise RemoteStorageError(
-            "Its node does not see the files of the other nodes. Use a bucket, or a directory that every node mounts "
-            "at the same path."
-        ) from None
+        raise invisible from None
     store.create(key, _CONTENT)
     store.list_objects("")
     store.delete(key)

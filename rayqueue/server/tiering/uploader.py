@@ -39,6 +39,7 @@ from rayqueue.format.tiered.manifests import (
 from rayqueue.format.tiered.parquet_files import FileReader, FileWriter, rows_between, to_file_rows
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.controller import RemotePointer
+from rayqueue.server.tiering.file_recovery import FileRecovery
 from rayqueue.server.tiering.policies import choose_merge, count_expired
 
 logger = logging.getLogger(__name__)
@@ -52,6 +53,13 @@ READ_BYTES = 4 << 20
 UPLOAD_START_FRACTION = 0.75
 # An uploader that has been replaced can still write objects. Its successor finds them when it loads the manifest again.
 RELOAD_INTERVAL_MS = 3_600_000
+# An uploader checks that the store still has its manifest after this many upload intervals without a new one.
+INTERVALS_PER_CHECK = 5
+SHORTEST_CHECK_INTERVAL_MS = 5_000
+
+
+class LostManifest(CorruptRemoteObject):
+    """The store lacks the committed manifest of a partition. Other processes receive `CorruptRemoteObject`."""
 
 
 class UploadServices(Protocol):
@@ -80,13 +88,14 @@ class UploadState:
     Attributes:
         pointer: The committed pointer. It is from metadata that has the uploader's leader epoch.
         descriptor: The first descriptor of the topic, in case the store has none yet.
+        is_urgent: Whether new records must not wait for the interval, because of a full disk or a shutdown.
     """
 
     config: TopicConfig
     pointer: RemotePointer
     descriptor: TopicDescriptor
     status: rpc.UploadStatus
-    is_disk_low: bool
+    is_urgent: bool
 
 
 class PartitionUploader:
@@ -109,6 +118,7 @@ class PartitionUploader:
         self._schemas = SchemaHistory()
         self._manifest: Manifest | None = None  # The committed manifest, or None if it must be loaded.
         self._loaded_ms = 0
+        self._checked_ms = 0  # When the store was last known to have that manifest.
         self._next_sequence = 0
         self._has_orphans = False  # Whether a failed attempt has left files that only the next commit makes garbage.
         self._may_merge = True  # Whether the files or the settings have changed since the last search for a merge.
@@ -133,6 +143,7 @@ class PartitionUploader:
             self._waiting_since_ms = now_ms
         return (
             manifest is None
+            or self._is_check_due(state)
             or self._has_orphans
             or self._may_merge
             or self._is_upload_due(manifest, state)
@@ -149,7 +160,8 @@ class PartitionUploader:
         """
         self._schemas.update(state.descriptor.schema)
         manifest, self._manifest = self._manifest, None
-        manifest = manifest or await self._load(state)
+        if manifest is None or (self._is_check_due(state) and not await self._is_stored(manifest)):
+            manifest = await self._load(state)
         # The table outlives iceberg.enable until it has been dropped, so a deletion always checks whether there is one.
         may_delete = any(self._may_delete(file, state) for file in manifest.retired[:1])
         if self._is_table_read_due(manifest, state) or (may_delete and self._table is None):
@@ -175,22 +187,26 @@ class PartitionUploader:
     async def _load(self, state: UploadState) -> Manifest:
         run, committed = self._services.run, state.pointer.sequence
         await run(self.topic.check_owner, self.generation, state.descriptor)
-        newest = await run(self._journal.newest) or Manifest()
+        try:
+            newest = await run(self._journal.newest) or Manifest()
+        except CorruptRemoteObject as error:
+            raise self._lost_manifest_error(state) from error
         if newest.generation > self.generation:
             raise self.topic.fenced_error()
         if (newest.generation, newest.leader_epoch) > (self.generation, self.leader_epoch):
             raise FencedLeaderEpoch(f"A later leader has written to partition {self._partition} in {self.topic.uri}.")
         if newest.sequence < committed:
-            raise CorruptRemoteObject(
-                f"Manifest {committed} of partition {self._partition} is missing from {self.topic.uri}. Restore it "
-                "from a backup of the store."
-            )
+            raise self._lost_manifest_error(state)
         manifest = newest
         if newest.sequence > committed:
             if (newest.generation, newest.leader_epoch) == (self.generation, self.leader_epoch):
                 await self._commit(newest)
             else:
-                manifest = await run(self._journal.read, committed) if committed else Manifest()
+                try:
+                    manifest = await run(self._journal.read, committed) if committed else Manifest()
+                except CorruptRemoteObject as error:
+                    raise self._lost_manifest_error(state) from error
+        self._checked_ms = self._services.wall_ms()
         self._next_sequence, self._loaded_ms = newest.sequence + 1, self._services.wall_ms()
         await run(self._journal.prune, manifest.sequence)
         await self._collect_garbage(manifest)
@@ -199,16 +215,20 @@ class PartitionUploader:
         return manifest
 
     async def _append(self, changed: Manifest) -> Manifest:
-        manifest = replace(
-            changed,
+        manifest = self._as_next(changed)
+        await self._services.run(self._journal.append, manifest)
+        self._next_sequence += 1
+        self._checked_ms = self._services.wall_ms()
+        return manifest
+
+    def _as_next(self, manifest: Manifest) -> Manifest:
+        return replace(
+            manifest,
             sequence=self._next_sequence,
             generation=self.generation,
             leader_epoch=self.leader_epoch,
             schema=self._schemas.definition,
         )
-        await self._services.run(self._journal.append, manifest)
-        self._next_sequence += 1
-        return manifest
 
     async def _commit(self, manifest: Manifest) -> None:
         await self._services.commit(
@@ -220,13 +240,69 @@ class PartitionUploader:
     async def _collect_garbage(self, committed: Manifest) -> None:
         self._has_orphans = await self._services.run(self.topic.collect_garbage, self._partition, committed)
 
+    # Lost manifests
+
+    def _is_check_due(self, state: UploadState) -> bool:
+        interval_ms = max(SHORTEST_CHECK_INTERVAL_MS, INTERVALS_PER_CHECK * state.config.remote_upload_interval_ms)
+        return abs(self._services.wall_ms() - self._checked_ms) >= interval_ms
+
+    async def _is_stored(self, manifest: Manifest) -> bool:
+        self._checked_ms = self._services.wall_ms()
+        try:
+            if manifest.sequence:
+                await self._services.run(self._journal.read, manifest.sequence)
+        except CorruptRemoteObject:
+            return False
+        return True
+
+    def _lost_manifest_error(self, state: UploadState) -> LostManifest:
+        return LostManifest(
+            f"The newest manifest of partition {self._partition} in {self.topic.uri} is missing or corrupt. Put it "
+            f"back from a backup of the store, or run 'rayqueue topic rebuild-manifests {state.descriptor.name}'."
+        )
+
+    async def rebuild(self, state: UploadState) -> bool:
+        """Replaces a lost manifest with one that has the same records, and returns whether that was necessary.
+
+        The records come from an older manifest, from the files that were written after it, and from the leader's disk.
+
+        Raises:
+            CorruptRemoteObject: Some records are in none of these places. No manifest was written.
+            RayQueueError: The change has failed, or its outcome is unknown.
+        """
+        self._schemas.update(state.descriptor.schema)
+        try:
+            await self._load(state)
+            return False
+        except LostManifest as error:
+            logger.warning("Rebuilding a manifest: %s", error)
+        run, pointer = self._services.run, state.pointer
+        self._next_sequence = max(pointer.sequence, *await run(self._journal.sequences), 0) + 1
+        recovery = FileRecovery(self.topic, self._partition, self._schemas, self._services.wall_ms())
+        manifest = await run(recovery.replace_committed, pointer, self._next_sequence)
+        while manifest.end_offset < pointer.end_offset:
+            end, local_start = manifest.end_offset, state.status.local_start_offset
+            if end >= local_start:
+                manifest = await self._upload(manifest, state)
+            if manifest.end_offset == end:
+                resume = min(recovery.next_start_after(end, default=pointer.end_offset), max(local_start, end + 1))
+                raise CorruptRemoteObject(
+                    f"The offsets {end} to {resume - 1} of partition {self._partition} are neither in {self.topic.uri} "
+                    "nor on the leader's disk. Put their file back from a backup of the store. Or give up the records "
+                    f"before offset {resume} with delete_records, and then rebuild the manifests again."
+                )
+        manifest = self._as_next(manifest)
+        await run(self._journal.create, manifest)
+        await self._commit(manifest)
+        return True
+
     # Retention
 
     def _start_offset(self, manifest: Manifest, state: UploadState) -> int:
         """Returns the offset below which a client or retention has deleted the records."""
         status, start = state.status, max(manifest.start_offset, state.pointer.start_offset)
         if status.local_start_offset > manifest.end_offset:
-            # Retention has deleted later records while nothing was being uploaded, so the earlier ones have expired.
+            # The records in between were deleted before the topic was tiered, or during a pause after all earlier ones.
             return max(start, status.local_start_offset)
         expired = count_expired(manifest.files, state.config, status.last_stable_offset, self._services.wall_ms())
         return max(start, manifest.files[expired - 1].end_offset) if expired else start
@@ -288,7 +364,7 @@ class PartitionUploader:
         max_pending = min(UPLOAD_BYTES, local_limit // 2) if local_limit > 0 else UPLOAD_BYTES
         waited_ms = 0 if self._waiting_since_ms is None else self._services.wall_ms() - self._waiting_since_ms
         return (
-            state.is_disk_low
+            state.is_urgent
             or status.pending_bytes >= max_pending
             or waited_ms >= config.remote_upload_interval_ms * UPLOAD_START_FRACTION
         )

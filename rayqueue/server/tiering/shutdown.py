@@ -1,0 +1,244 @@
+"""`ShutdownUploader`, which gets everything into the store before the cluster stops, and leaves the marks.
+
+One broker does this for the whole cluster, in rounds. Each round sends `PrepareShutdown` to all processes:
+
+1. The group coordinators let no further transaction write to a tiered topic. Those that have done so can finish.
+2. The replica actors reject all other records for tiered partitions with a retriable error, and return their ends.
+3. The brokers upload without waiting for the interval, and no longer write descriptors.
+
+When the uploads have reached the ends, the broker writes the last descriptors. A topic gets its `ShutdownMark` only if
+the store has all of its records and the current offsets of its groups.
+
+The request holds for `PREPARATION_S`, and every round renews it. If the caller dies before it has stopped the cluster,
+the cluster therefore accepts writes again, and the brokers delete the marks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from rayqueue.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.errors import RayQueueError, RemoteLogFenced, RemoteStorageError, UnsupportedVersion
+from rayqueue.format.tiered.manifests import RemoteTopic, ShutdownMark, check_marker
+from rayqueue.metadata.records import PartitionRecord, RemoteLogRecord
+from rayqueue.metadata.state import Topic
+from rayqueue.protocol import tiering as rpc
+from rayqueue.protocol.controller import RemotePointer
+from rayqueue.protocol.tiering import MissingUpload
+from rayqueue.server.peers import Peer, PeerConnections
+from rayqueue.server.process import ServerProcess
+from rayqueue.server.tiering.checkpoints import Groups, PartitionKey
+from rayqueue.server.tiering.group_offsets import GroupProgress
+from rayqueue.server.tiering.publisher import DescriptorPublisher
+from rayqueue.server.tiering.restore import newest_manifest
+
+PREPARATION_S = 60.0
+PEER_TIMEOUT_S = 5.0
+CONCURRENT_TOPICS = 4
+
+_Responses = dict[str, rpc.PrepareShutdownResponse | RayQueueError]  # By the incarnation of the process.
+
+
+@dataclass
+class _Round:
+    """What the processes have reported in one round."""
+
+    coordinators: _Responses
+    replicas: _Responses
+    transactions: dict[bytes, str] = field(default_factory=dict)
+    ends: dict[PartitionKey, rpc.PartitionEnd] = field(default_factory=dict)
+    failures: dict[PartitionKey, rpc.UploadFailure] = field(default_factory=dict)
+
+    def add(self, response: rpc.PrepareShutdownResponse) -> None:
+        self.transactions.update(response.transactions)
+        for end in response.ends:
+            known = self.ends.setdefault((end.topic_id, end.partition), end)
+            if end.leader_epoch > known.leader_epoch:
+                self.ends[end.topic_id, end.partition] = end
+        self.failures.update({(failure.topic_id, failure.partition): failure for failure in response.failures})
+
+
+class ShutdownUploader:
+    """Prepares the shutdown of the cluster from one broker. It must be used on the loop.
+
+    Args:
+        process: The broker.
+        peers: Its connections to the other processes.
+        groups: Reads the offsets.
+        publisher: Writes the descriptors.
+        run: Runs a blocking function on another thread.
+    """
+
+    def __init__(
+        self,
+        process: ServerProcess,
+        peers: PeerConnections,
+        groups: GroupProgress,
+        publisher: DescriptorPublisher,
+        run: Callable[..., Awaitable[Any]],
+    ) -> None:
+        self._process = process
+        self._metadata = process.metadata
+        self._peers = peers
+        self._groups = groups
+        self._publisher = publisher
+        self._run = run
+
+    async def run_round(self, is_last: bool) -> list[MissingUpload]:
+        """Returns what the store lacks. It also writes the marks, unless it is worth waiting for another round."""
+        state = self._metadata.state
+        remotes = [(state.topics_by_id[remote.topic_id], remote) for remote in state.owned_remote_logs()]
+        if not remotes:
+            return []
+        renew_s = self._process.loop.time() + PREPARATION_S / 4
+        reports = await self._prepare(PREPARATION_S)
+        missing = {topic.name: self._missing_records(topic, reports) for topic, _ in remotes}
+        all_missing = [upload for uploads in missing.values() for upload in uploads]
+        if not is_last and not all(upload.is_permanent for upload in all_missing):
+            return all_missing
+        try:
+            reading = await self._groups.read(lifetime_s=0.0)
+        except RayQueueError as error:
+            reason = f"Failed to read the offsets of the groups: {error}"
+            return all_missing + [MissingUpload(topic.name, None, None, reason) for topic, _ in remotes]
+        is_all_uploaded = not all_missing
+        for first in range(0, len(remotes), CONCURRENT_TOPICS):
+            steps = [
+                self._finish(topic, remote, reading.of_topic(topic.topic_id), not missing[topic.name], is_all_uploaded)
+                for topic, remote in remotes[first : first + CONCURRENT_TOPICS]
+            ]
+            all_missing += filter(None, await asyncio.gather(*steps))
+            if self._process.loop.time() >= renew_s:
+                renew_s = self._process.loop.time() + PREPARATION_S / 4
+                await self._prepare(PREPARATION_S)
+        return all_missing
+
+    async def cancel(self) -> None:
+        """Lets the cluster accept writes again."""
+        await self._prepare(0.0)
+
+    async def _prepare(self, duration_s: float) -> _Round:
+        state, request = self._metadata.state, rpc.PrepareShutdownRequest(round(duration_s * 1000))
+        # The ends are final only if they are read after the last transaction has finished.
+        coordinators = await self._call_all(state.group_actors.values(), request)
+        replicas = await self._call_all(state.replica_actors.values(), request)
+        brokers = await self._call_all(state.brokers.values(), request)
+        reports = _Round(coordinators, replicas)
+        for response in (*coordinators.values(), *replicas.values(), *brokers.values()):
+            if not isinstance(response, RayQueueError):
+                reports.add(response)
+        return reports
+
+    async def _call_all(self, peers: Iterable[Peer], request: rpc.PrepareShutdownRequest) -> _Responses:
+        async def call(peer: Peer) -> rpc.PrepareShutdownResponse | RayQueueError:
+            try:
+                return await self._peers.call(peer, rpc.PREPARE_SHUTDOWN, request, PEER_TIMEOUT_S)
+            except RayQueueError as error:
+                return error.with_traceback(None)
+
+        live = [peer for peer in peers if peer.broker_id not in self._metadata.state.fenced_brokers]
+        responses = await asyncio.gather(*map(call, live))
+        return {peer.incarnation: response for peer, response in zip(live, responses, strict=True)}
+
+    # The records
+
+    def _missing_records(self, topic: Topic, reports: _Round) -> list[MissingUpload]:
+        missing = []
+        for partition in topic.partitions:
+            if (upload := self._check_partition(topic, partition, reports)) is not None:
+                missing.append(upload)
+        if not missing and (upload := self._check_transactions(topic, reports)) is not None:
+            missing.append(upload)
+        return missing
+
+    def _check_partition(self, topic: Topic, partition: PartitionRecord, reports: _Round) -> MissingUpload | None:
+        state, number = self._metadata.state, partition.partition
+        end = reports.ends.get((topic.topic_id, number))
+        if end is None or end.leader_epoch < partition.leader_epoch:
+            leader = state.leader_actor(partition)
+            response = None if leader is None else reports.replicas.get(leader.incarnation)
+            return _unavailable(topic, number, "Its leader", response)
+        offsets = end.end_offset - topic.remote_pointer(number).end_offset
+        if offsets <= 0:
+            return None
+        if state.topic_config(topic).remote_log_copy_disable:
+            return MissingUpload(topic.name, number, offsets, "The topic has remote.log.copy.disable=true.", True)
+        if (failure := reports.failures.get((topic.topic_id, number))) is not None:
+            return MissingUpload(topic.name, number, offsets, failure.message, failure.is_permanent)
+        if topic.topic_id in reports.transactions:
+            return MissingUpload(topic.name, number, offsets, _open_transaction(reports.transactions[topic.topic_id]))
+        return MissingUpload(topic.name, number, offsets, "The upload has not finished.")
+
+    def _check_transactions(self, topic: Topic, reports: _Round) -> MissingUpload | None:
+        """Checks that no transaction can still add records to a topic."""
+        state = self._metadata.state
+        if topic.topic_id in reports.transactions:
+            return MissingUpload(topic.name, None, None, _open_transaction(reports.transactions[topic.topic_id]))
+        state_topic = state.topics.get(TRANSACTION_STATE_TOPIC)
+        for broker_id in {partition.leader for partition in state_topic.partitions} if state_topic else ():
+            coordinator = state.group_actors.get(broker_id)
+            response = None if coordinator is None else reports.coordinators.get(coordinator.incarnation)
+            if not isinstance(response, rpc.PrepareShutdownResponse):
+                return _unavailable(topic, None, "A transaction coordinator", response)
+        return None
+
+    # The descriptors and the marks
+
+    async def _finish(
+        self, topic: Topic, remote: RemoteLogRecord, groups: Groups, has_records: bool, is_all_uploaded: bool
+    ) -> MissingUpload | None:
+        """Writes the last descriptor and the mark. Returns the reason if a topic with all its records gets no mark."""
+        try:
+            descriptor = await self._publisher.publish_last(topic, remote, groups, is_all_uploaded)
+            if not has_records:
+                return None
+            if not is_all_uploaded and descriptor.groups != groups:
+                reason = "The offsets of its groups wait for the uploads of the other topics."
+                return MissingUpload(topic.name, None, None, reason, True)
+            pointers = [topic.remote_pointer(number) for number in range(len(topic.partitions))]
+            await self._run(_write_mark, remote, descriptor.sequence, pointers)
+        except RayQueueError as error:
+            is_permanent = isinstance(error, RemoteLogFenced) or not error.retriable
+            return MissingUpload(topic.name, None, None, str(error), is_permanent) if has_records else None
+        return None
+
+
+def _unavailable(
+    topic: Topic, partition: int | None, process: str, response: rpc.PrepareShutdownResponse | RayQueueError | None
+) -> MissingUpload:
+    if isinstance(response, UnsupportedVersion):
+        return MissingUpload(topic.name, partition, None, f"{process} runs an older release of rayqueue.", True)
+    return MissingUpload(topic.name, partition, None, f"{process} is not available.")
+
+
+def _open_transaction(transactional_id: str) -> str:
+    return f"The transaction of {transactional_id!r} is still open. 'rayqueue transaction abort' can end it."
+
+
+def _write_mark(remote: RemoteLogRecord, descriptor: int, pointers: list[RemotePointer]) -> None:
+    """Writes the mark if a restore would find exactly what the metadata has committed."""
+    directory = RemoteTopic.open(remote.uri)
+    for number, pointer in enumerate(pointers):
+        manifest = newest_manifest(directory, number)
+        if manifest.end_offset != pointer.end_offset or manifest.start_offset < pointer.start_offset:
+            raise RemoteStorageError(f"The newest manifest of partition {number} in {directory.uri} is not up to date.")
+    end_offsets = tuple(pointer.end_offset for pointer in pointers)
+    directory.shutdown_marks.delete(remote.generation)  # An earlier round may have written one.
+    directory.shutdown_marks.create(
+        ShutdownMark(sequence=remote.generation, descriptor=descriptor, end_offsets=end_offsets)
+    )
+
+
+def delete_mark(remote: RemoteLogRecord) -> None:
+    """Deletes the mark that this cluster has left in a directory. It blocks.
+
+    Raises:
+        RemoteStorageError: The store has failed, or it is not mounted.
+    """
+    directory = RemoteTopic.open(remote.uri)
+    if not directory.descriptors.sequences():
+        check_marker(directory.store)
+    directory.shutdown_marks.delete(remote.generation)
