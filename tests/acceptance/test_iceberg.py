@@ -499,6 +499,19 @@ def test_incremental_reader_receives_what_was_merged_or_deleted_during_an_outage
     assert offsets_in(reader.table, snapshot_id=largest.snapshot_id) == list(range(100))
 
 
+def test_incremental_reader_continues_after_a_lost_upload_is_rebuilt(start_tiered):
+    env = start_tiered()
+    topic = env.topic(config=WITH_TABLE | {"local.retention.bytes": -1})
+    env.fill(topic, 5)
+    reader = IncrementalReader(wait_for_table(env, topic, 5))
+    for path in [*data_files(env, topic), *directory_of(env, topic).glob("manifests/0/*")]:
+        path.unlink()
+    env.fill(topic, 2, start=5)
+    assert env.admin.rebuild_manifests(topic) == [0]
+    assert reader.read(2) == [5, 6]
+    assert offsets_in(reader.table) == list(range(7))
+
+
 def test_table_keeps_its_files_until_it_has_been_dropped(start_tiered, tmp_path: Path):
     env, directory = start_tiered(), tmp_path / "catalog"
     env.admin.alter_cluster_config({"iceberg.catalog.uri": f"sqlite:///{directory}/tables.db"})
@@ -534,7 +547,7 @@ def test_restore_continues_the_table_or_moves_it(start_tiered, tmp_path: Path):
     old.fill(topic, 5)
     first = wait_for_table(old, topic, 5)
     new = start_tiered()
-    new.admin.restore_topic(topic)
+    new.admin.restore_topic(topic, force=True)
     new.fill(topic, 2, start=5)
     old.admin.delete_topic(topic)
     table = wait_for_table(new, topic, 7)

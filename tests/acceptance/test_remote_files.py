@@ -88,6 +88,16 @@ def test_command_and_asyncio_client_list_the_same_files(env: Env):
     assert cli.lines("topic", "list-remote-files", topic) == cli.json("topic", "list-remote-files", topic) == expected
 
 
+def test_read_only_topic_lists_the_files_of_its_owner(start_tiered):
+    owner, other = start_tiered(), start_tiered()
+    topic = owner.topic(config=TIERED)
+    upload_separately(owner, topic, files=2, records=5)
+    other.admin.restore_topic(topic, read_only=True)
+    assert offsets_in(other.admin.list_remote_files(topic)) == list(range(10))
+    upload_separately(owner, topic, files=10, records=1)  # The owner deletes the first files and manifests.
+    assert offsets_in(other.admin.list_remote_files(topic))[:10] == list(range(10))
+
+
 def test_topic_must_exist_and_be_tiered(env: Env):
     with pytest.raises(errors.UnknownTopicOrPartition):
         env.admin.list_remote_files("missing")

@@ -50,6 +50,6 @@ def test_restore_continues_the_table_after_a_change_that_was_not_stored(start_ti
     monkeypatch.setattr(GroupProgress, "of_topic", of_topic)
 
     new = start_tiered()
-    new.admin.restore_topic(topic)
+    new.admin.restore_topic(topic, force=True)
     new.write_table(topic, pa.table({"id": [1]}), partition=0)
     assert scan(wait_for_table(new, topic, 2))["id"].to_pylist() == [0, 1]

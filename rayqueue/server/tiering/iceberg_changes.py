@@ -125,9 +125,10 @@ def _find_uploads(
     retired = [file.name for file in manifest.retired if file.sequence > number]
     names = {name: parse_data_file_name(name) for name in [*current, *retired]}
     uploads = []
+    # The sort is stable, so a current file precedes a file of a failed attempt that a rebuilt manifest has retired.
     for name in sorted(names, key=lambda name: names[name].sequence):
         # A file that starts below the end of an earlier one is a copy of its records.
-        if names[name].sequence > number and names[name].start_offset >= end_offset:
+        if names[name].start_offset >= end_offset:
             file = TableFile.of(partition, current[name]) if name in current else describe(partition, name)
             if file is not None:
                 uploads.append(file)
