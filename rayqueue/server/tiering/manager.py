@@ -468,6 +468,10 @@ class RemoteLogManager:
         current = await self._process.coordinator.call(METADATA, MetadataRequest([]), COORDINATOR_TIMEOUT_S)
         if not await self._metadata.wait_for(current.index, METADATA_WAIT_S):
             raise BrokerNotAvailable(f"The metadata of broker {self._broker_id} is behind. Retry later.")
+        topic = self._metadata.state.topics.get(request.name)
+        remote = None if topic is None else self._metadata.state.remote_logs.get(topic.topic_id)
+        if topic is not None and isinstance(remote, ReadOnlyRemoteLogRecord):
+            await self._restorer.refresh(topic, remote)  # The owner may have deleted the files of older manifests.
         return await list_remote_files(self, request.name)
 
     async def _check_catalog(self, request: rpc.CheckCatalogRequest) -> Empty:

@@ -16,6 +16,7 @@ An uploader lives for one leader epoch. It starts from the newest manifest in th
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -283,7 +284,8 @@ class PartitionUploader:
         while manifest.end_offset < pointer.end_offset:
             end, local_start = manifest.end_offset, state.status.local_start_offset
             if end >= local_start:
-                manifest = await self._upload(manifest, state)
+                # The Iceberg table may have shown the lost records, so later ones must not share their file.
+                manifest = await self._upload(manifest, state, limit=pointer.end_offset)
             if manifest.end_offset == end:
                 resume = min(recovery.next_start_after(end, default=pointer.end_offset), max(local_start, end + 1))
                 raise CorruptRemoteObject(
@@ -369,18 +371,18 @@ class PartitionUploader:
             or waited_ms >= config.remote_upload_interval_ms * UPLOAD_START_FRACTION
         )
 
-    async def _upload(self, manifest: Manifest, state: UploadState) -> Manifest:
-        """Writes one file with the next records."""
+    async def _upload(self, manifest: Manifest, state: UploadState, limit: int = sys.maxsize) -> Manifest:
+        """Writes one file with the next records below the offset `limit`."""
         services, started_ms = self._services, self._services.wall_ms()
         writer: FileWriter | None = None
-        offset, end = manifest.end_offset, state.status.last_stable_offset
+        offset, end = manifest.end_offset, min(limit, state.status.last_stable_offset)
         while offset < end and (writer is None or writer.arrow_bytes < UPLOAD_BYTES):
             request = rpc.ReadForUploadRequest(self._topic_id, self._partition, self.leader_epoch, offset, READ_BYTES)
             found = await services.read(request)
             if not found.entries:
                 break
             batches = LogSlice(found.entries, found.data, found.base_offset, found.next_offset, len(found.data))
-            extended = await services.run(self._extend, writer, batches, offset)
+            extended = await services.run(self._extend, writer, batches, offset, min(limit, found.next_offset))
             if extended is None:
                 break
             writer, offset = extended, extended.end_offset
@@ -391,14 +393,14 @@ class PartitionUploader:
             self._waiting_since_ms = started_ms
         return replace(manifest, files=(*manifest.files, file), end_offset=offset)
 
-    def _extend(self, writer: FileWriter | None, batches: LogSlice, offset: int) -> FileWriter | None:
+    def _extend(self, writer: FileWriter | None, batches: LogSlice, offset: int, end: int) -> FileWriter | None:
         """Adds batches to a file, or starts one. Returns None if they need a file with other columns."""
         layout, rows = to_file_rows(batches, self._schemas, self._partition)
         writer = writer or FileWriter(layout, offset)
         columns = layout.log_schema.version, layout.has_raw_times
         if columns != (writer.layout.log_schema.version, writer.layout.has_raw_times):
             return None
-        writer.append(rows_between(layout, rows, offset, batches.next_offset), batches.next_offset)
+        writer.append(rows_between(layout, rows, offset, end), end)
         return writer
 
     async def _write(self, writer: FileWriter, created_ms: int) -> DataFile:
