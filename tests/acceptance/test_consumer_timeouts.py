@@ -90,6 +90,7 @@ ADMIN_ARGUMENTS = {
     "resend_dead_letters": ("q",),
     "reset_group_offsets": ("g",),
     "restore_topic": ("t",),
+    "rebuild_manifests": ("t",),
     "describe_subject": ("s",),
     "get_schema": (1,),
     "create_user": ("u", "password"),

@@ -203,7 +203,7 @@ def test_new_cluster_restores_the_tiered_topic_from_the_store(tmp_path):
     shutil.copytree(SAMPLE / "store", tmp_path / "store")
     config = {"offsets.topic.num.partitions": 1}
     with InProcessCluster(tmp_path / "cluster", config=config) as cluster, closing(Env(cluster)) as env:
-        env.admin.restore_topic("history", tmp_path / "store")
+        env.admin.restore_topic("history", tmp_path / "store", force=True)  # Release 0.2 leaves no mark.
         assert contents(env.read("history")) == RECORDS["history"][:3]
         assert committed_offsets(env, "historians") == [("history", 1)]
         assert_has_subject(env)

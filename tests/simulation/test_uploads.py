@@ -275,11 +275,15 @@ class World:
         while True:
             with contextlib.suppress(RayQueueError):
                 await pause()
-                restore.check_files(self.topic, 0)
+                stored = restore.describe_stored(self.topic)
+                partition = restore.StoredPartition(self.topic, 0, stored.schema)
+                partition.check()
                 await pause()
-                generation = restore.take_topic(self.topic).generation
+                taken = restore.take_topic(self.topic, stored, force=True)
+                assert taken is not None
+                generation = taken.generation
                 await pause()
-                manifest = restore.take_partition(self.topic, 0, generation)
+                manifest = partition.take(generation)
                 break
         values = [b""] * manifest.start_offset + self.read_files(manifest)
         start, end = max(manifest.start_offset, self.first.pointer.start_offset), self.first.pointer.end_offset

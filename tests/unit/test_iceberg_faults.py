@@ -28,9 +28,9 @@ def test_restore_continues_the_table_after_a_change_that_was_not_stored(start_ti
     old.write_table(topic, pa.table({"id": [0]}))
     wait_for_table(old, topic, 1)
     is_lost, steps = threading.Event(), []
-    of_topic, step = GroupProgress.of_topic, TableCommitter.step
+    read, step = GroupProgress.read, TableCommitter.step
 
-    async def wait_for_coordinators(self: GroupProgress, topic_id: bytes) -> Any:
+    async def wait_for_coordinators(self: GroupProgress) -> Any:
         is_lost.set()
         await asyncio.Event().wait()
 
@@ -38,7 +38,7 @@ def test_restore_continues_the_table_after_a_change_that_was_not_stored(start_ti
         await step(self)
         steps.append(None)
 
-    monkeypatch.setattr(GroupProgress, "of_topic", wait_for_coordinators)
+    monkeypatch.setattr(GroupProgress, "read", wait_for_coordinators)
     assert is_lost.wait(TIMEOUT)
     monkeypatch.setattr(TableCommitter, "step", count_step)
     if change == "schema":
@@ -47,9 +47,9 @@ def test_restore_continues_the_table_after_a_change_that_was_not_stored(start_ti
         old.admin.create_partitions(topic, 2)
     wait_until(lambda: steps, TIMEOUT)
     old.cluster.kill_broker(0)
-    monkeypatch.setattr(GroupProgress, "of_topic", of_topic)
+    monkeypatch.setattr(GroupProgress, "read", read)
 
     new = start_tiered()
-    new.admin.restore_topic(topic)
+    new.admin.restore_topic(topic, force=True)
     new.write_table(topic, pa.table({"id": [1]}), partition=0)
     assert scan(wait_for_table(new, topic, 2))["id"].to_pylist() == [0, 1]

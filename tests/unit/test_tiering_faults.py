@@ -35,8 +35,17 @@ def test_malformed_bucket_is_a_storage_error() -> None:
 
 def test_restore_ignores_the_offsets_of_a_partition_that_the_store_does_not_have() -> None:
     group = GroupOffsets(group_id="g", is_share_group=False, offsets={0: 9, 1: 4})
-    restored = with_manifests(replace(DESCRIPTOR, groups=(group,)), [Manifest(end_offset=5)])
+    restored = with_manifests(replace(DESCRIPTOR, groups=(group,)), [Manifest(end_offset=5)], is_exact=False)
     assert restored.groups[0].offsets == {0: 5}
+
+
+@pytest.mark.parametrize(("is_exact", "offsets"), [(True, {0: 1, 1: 3, 2: 4}), (False, {0: 3, 1: 3, 2: 4})])
+def test_restore_gives_a_group_an_offset_in_every_partition(is_exact: bool, offsets: dict[int, int]) -> None:
+    group = GroupOffsets(group_id="g", is_share_group=False, offsets={0: 1, 2: 4}, metadata={0: "old", 2: "kept"})
+    manifests = [Manifest(start_offset=3, end_offset=5)] * 3
+    (restored,) = with_manifests(replace(DESCRIPTOR, groups=(group,)), manifests, is_exact).groups
+    assert restored.offsets == offsets
+    assert restored.metadata == (group.metadata if is_exact else {2: "kept"})
 
 
 def test_late_upload_does_not_recreate_a_restored_topic_that_was_deleted() -> None:

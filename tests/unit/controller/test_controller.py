@@ -24,6 +24,7 @@ from rayqueue.metadata.records import (
     GROUPS,
     BrokerDrainRecord,
     LoweredMinIsrRecord,
+    ReadOnlyRemoteLogRecord,
     Record,
     RemoteDeletionRecord,
     RemoteLogRecord,
@@ -528,7 +529,8 @@ def test_random_snapshots_cover_every_record_type() -> None:
     # A snapshot omits a removed coordinator or user, and test_drains covers the snapshots of a recovery.
     # A snapshot has the schema changes of a topic in its TopicRecord.
     kinds: set[type] = {UnregisterCoordinatorRecord, LoweredMinIsrRecord, RemoveUserRecord, SchemaRecord}
-    kinds |= {RemoteLogRecord, RemotePointerRecord, RemoteDeletionRecord}  # test_tiering covers these.
+    # test_tiering covers these.
+    kinds |= {RemoteLogRecord, ReadOnlyRemoteLogRecord, RemotePointerRecord, RemoteDeletionRecord}
     kinds.add(RemoveSubjectVersionRecord)
     for seed in range(25):
         kinds |= {type(record) for record in random_cluster(seed).state.snapshot_records()}

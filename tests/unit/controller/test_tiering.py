@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.errors import FencedLeaderEpoch
+from rayqueue.errors import FencedLeaderEpoch, UnsupportedVersion
 from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.metadata.records import (
     PartitionRecord,
+    ProducerIdsRecord,
+    ReadOnlyRemoteLogRecord,
     RemoteDeletionRecord,
     RemoteLogRecord,
     TopicRecord,
@@ -16,8 +18,13 @@ from rayqueue.metadata.records import (
 )
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import RemotePointer
-from rayqueue.protocol.tiering import CommitRemoteLogRequest, FinishRemoteDeletionRequest
-from rayqueue.server.controller.tiering import commit_remote_log, finish_remote_deletion
+from rayqueue.protocol.tiering import CommitRemoteLogRequest, FinishRemoteDeletionRequest, RefreshTopicRequest
+from rayqueue.server.controller.tiering import (
+    check_attachable,
+    commit_remote_log,
+    finish_remote_deletion,
+    refresh_topic,
+)
 
 TOPIC_ID = bytes(16)
 URI = "s3://events/t"
@@ -65,3 +72,30 @@ def test_snapshot_keeps_the_pointers_and_the_unfinished_deletions(state):
     assert loaded.remote_logs == {TOPIC_ID: RemoteLogRecord(TOPIC_ID, URI, 1)}
     assert loaded.topics["t"].remote_pointer(0) == pointer
     assert loaded.remote_deletions == {"/unfinished": RemoteDeletionRecord("/unfinished", 4)}
+
+
+def test_read_only_topic_needs_feature_level_2(state: ClusterState) -> None:
+    with pytest.raises(UnsupportedVersion):
+        check_attachable(state, "copy", URI, is_read_only=True)
+
+
+def test_read_only_partition_never_moves_back(state: ClusterState) -> None:
+    state.replay_all([ReadOnlyRemoteLogRecord(TOPIC_ID, URI, 0, has_schemas=True)])
+    topic = state.topics["t"]
+
+    def refresh(pointer: RemotePointer) -> tuple[int, int]:
+        state.replay_all(refresh_topic(state, RefreshTopicRequest(TOPIC_ID, UNTYPED, [pointer])).records)
+        return topic.remote_pointer(0).sequence, topic.partitions[0].leader_epoch
+
+    assert refresh(RemotePointer(2, 0, 10)) == (2, EPOCH + 1)
+    assert refresh(RemotePointer(1, 0, 10)) == refresh(RemotePointer(3, 0, 8)) == (2, EPOCH + 1)
+    assert refresh(RemotePointer(4, 5, 10)) == (4, EPOCH + 1)
+
+
+def test_snapshot_keeps_a_read_only_topic_and_the_reserved_producer_ids(state: ClusterState) -> None:
+    record = ReadOnlyRemoteLogRecord(TOPIC_ID, URI, 0, has_schemas=False)
+    state.replay_all([ProducerIdsRecord(5000), record])
+    loaded = ClusterState()
+    loaded.replay_all(decode_record(encode_record(record)) for record in state.snapshot_records())
+    assert loaded.remote_logs == {TOPIC_ID: record} and loaded.is_read_only(TOPIC_ID)
+    assert loaded.min_new_producer_id == state.min_new_producer_id == 5000

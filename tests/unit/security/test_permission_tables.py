@@ -193,6 +193,7 @@ PAIRS = [
 # The other protocol has no request for these tasks.
 ONLY_NATIVE = {
     *("DescribeHealth", "DescribeProxyPorts", "OpenTunnel", "Tunnel", "ShareMemory", "LocateData", "VerifyBatch"),
+    *("ListStoredTopics", "RebuildManifests"),
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
     *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction"),
     *("OpenQueue", "QueueSize", "CancelShareFetch"),
