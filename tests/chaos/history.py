@@ -68,6 +68,10 @@ records in the Parquet files, and the process `store` has these:
     local-start  partition, offset   Just before the preceding event, the leader's disk started at this offset.
     orphan       value               No manifest lists the file with this key, and it was not deleted in time.
 
+Each process `restored.N` reads a copy of the store that a new cluster has restored. It also has this event:
+
+    restored     offsets, values     The pipeline continues at these offsets. The results name these records.
+
 A call without a result counts as unknown. The processes named `final...` read all that remains at the end of a run.
 """
 

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
 
 from rayqueue.format.tiered.manifests import RemoteTopic
+from rayqueue.server.tiering.checkpoints import Checkpoint
 from tests.chaos.processes import python_environment
 from tests.simulation.partitions.mutants import TIERED_MUTANTS
 from tests.simulation.shares import mutants as share_mutants
@@ -22,6 +23,7 @@ MUTANTS = {
     **transaction_mutants.MUTANTS,
     **TIERED_MUTANTS,
     "garbage is never collected": (RemoteTopic, "collect_garbage", lambda topic, partition, committed: False),
+    "offsets are published before their results": (Checkpoint, "awaited_partition", lambda checkpoint, state: None),
 }
 MUTANT_VARIABLE = "RAYQUEUE_CHAOS_MUTANT"
 

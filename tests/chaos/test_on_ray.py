@@ -12,6 +12,7 @@ import pytest
 
 from tests.chaos.history import FINAL_READER_PREFIX, load_directory
 from tests.chaos.launch import EXIT_TIMEOUT_S, chaos_process
+from tests.chaos.tiering_workload import STORE_COPIES
 from tests.chaos.transaction_checker import COMPACTED_TOPIC, EXPIRING_TOPIC
 
 RUN_TIMEOUT_S = 360
@@ -167,6 +168,14 @@ def test_faults_cause_no_anomaly_in_tiered_storage(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stdout
     assert set(report["anomalies"].values()) == {0} and report["problems"] == []
     assert report["operations"]["ack"] > 1000 and report["operations"]["local-start"]
+    assert report["operations"]["restored"] == STORE_COPIES
+
+
+def test_checker_finds_records_that_a_restored_pipeline_skips(tmp_path: Path) -> None:
+    options = ["--planted=offsets-before-results", "--rounds=2", "--faults=kill-uploaders"]
+    result, report = run_chaos(tmp_path / "run", "5", "--workload=tiering", *options)
+    assert result.returncode == 0, result.stdout
+    assert report["anomalies"]["skipped-record"] and not report["valid"]
 
 
 def test_checker_finds_files_that_are_never_deleted(tmp_path: Path) -> None:
