@@ -93,9 +93,10 @@ def test_read_only_topic_lists_the_files_of_its_owner(start_tiered):
     topic = owner.topic(config=TIERED)
     upload_separately(owner, topic, files=2, records=5)
     other.admin.restore_topic(topic, read_only=True)
+    other.admin.alter_topic_config(topic, {"remote.upload.interval.ms": 600_000})  # It no longer refreshes by itself.
     assert offsets_in(other.admin.list_remote_files(topic)) == list(range(10))
     upload_separately(owner, topic, files=10, records=1)  # The owner deletes the first files and manifests.
-    assert offsets_in(other.admin.list_remote_files(topic))[:10] == list(range(10))
+    assert offsets_in(other.admin.list_remote_files(topic)) == list(range(20))
 
 
 def test_topic_must_exist_and_be_tiered(env: Env):
