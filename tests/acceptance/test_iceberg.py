@@ -283,6 +283,16 @@ def test_incremental_reader_receives_each_record_once(env: Env):
     assert reader.table.incremental_append_scan().to_arrow()["id"].sort().to_pylist() == list(range(105))
 
 
+def test_interval_between_commits_grows_with_the_snapshots(env: Env, monkeypatch: pytest.MonkeyPatch):
+    topic = env.topic(config=WITH_TABLE)
+    table = wait_for_table(env, topic, 0)
+    monkeypatch.setattr("rayqueue.server.tiering.committer.INTERVAL_PER_SNAPSHOT_MS", 600_000)
+    upload_separately(env, topic, files=5, records=1)
+    assert len(table.refresh().snapshots()) <= 2  # A commit may have been running.
+    monkeypatch.undo()
+    assert offsets_in(wait_for_table(env, topic, 5)) == list(range(5))
+
+
 def test_appends_do_not_accumulate_avro_manifests(env: Env, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("rayqueue.server.tiering.iceberg_table.SMALL_AVRO_MANIFESTS", 2)
     topic = env.topic(config=WITH_TABLE)
