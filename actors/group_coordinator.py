@@ -12,7 +12,7 @@ import asyncio
 import logging
 from typing import Any
 
-from rayqueue._internal.clock import boot_ms
+from rayqueue._internal.clock import boot_ms, wall_ms
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
@@ -43,7 +43,9 @@ from rayqueue.server.options import BrokerOptions
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.share.coordinator import ShareCoordinatorShard, TopicsDeleted
+from rayqueue.server.transactions.hanging import HangingTransactionDetector
 from rayqueue.server.transactions.markers import MarkerSender
+from rayqueue.server.transactions.participants import GroupTransactions
 from rayqueue.server.transactions.service import TransactionService
 
 log = logging.getLogger(__name__)
@@ -86,6 +88,9 @@ class GroupCoordinator(BrokerActor):
         self._transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
         markers = MarkerSender(self.metadata, peers, ShardClient(self, cluster, peers, GROUPS_TOPIC))
         self._transactions = TransactionService(self, markers, cluster.new_producer_id)
+        self._hanging = HangingTransactionDetector(
+            GroupTransactions(self._groups), self.metadata, self._transaction_coordinators
+        )
         self._group_config = GroupCoordinatorConfig()  # It is replaced when the offsets topic exists.
         self._streams: dict[int, HeartbeatStream] = {}  # By connection number.
         self._topics: Topics = {}
@@ -117,7 +122,10 @@ class GroupCoordinator(BrokerActor):
         self.server.register(transactions.ADD_TO_TRANSACTION, self._transactions.handle)
         self.server.register(transactions.DESCRIBE_TRANSACTION, self._transactions.handle)
         self.server.register(transactions.ABORT_TRANSACTION, self._transactions.abort)
-        self.server.register(transactions.LIST_TRANSACTIONS, self._transactions.list_transactions)
+        self.server.register(transactions.LIST_TRANSACTIONS, self._transactions.query_shard)
+        self.server.register(transactions.CHECK_TRANSACTIONS, self._transactions.query_shard)
+        self.server.register(transactions.LIST_HANGING, self._hanging.list_hanging)
+        self.server.register(transactions.ABORT_HANGING, self._hanging.abort_hanging)
         self.start()
 
     async def run(self) -> None:
@@ -128,6 +136,7 @@ class GroupCoordinator(BrokerActor):
             options.broker_id, self.incarnation, options.advertised_host, self.port, external=self.external_address
         )
         await self.register(REGISTER_GROUP_ACTOR, request)
+        self.spawn(self._hanging.run())
         self.set_running()
 
     async def close(self) -> None:
@@ -141,6 +150,9 @@ class GroupCoordinator(BrokerActor):
         if report.state == "running" and problems:
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem, report.error = f"{problems[0]}{others}", problems[0].code
+        report.hanging_transactions = self._hanging.reported
+        for shard in self._transactions.runtime.shards:
+            report.overdue_transactions += shard.machine.overdue_transactions(wall_ms())
         return report
 
     async def add_metrics(self, metrics: ProcessMetrics) -> None:

@@ -30,6 +30,7 @@ from rayqueue.protocol.controller import DELETE_TOPICS, REGISTER_REPLICA_ACTOR, 
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.replica import DataDirectory
+from rayqueue.protocol.transactions import ABORT_HANGING, LIST_HANGING
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
 from rayqueue.server.data_files import open_private, read_json, write_json
 from rayqueue.server.kafka.fetch import FetchApi
@@ -52,6 +53,8 @@ from rayqueue.server.share.apis import ShareApis
 from rayqueue.server.share.dead_letters import DeadLetterWriter
 from rayqueue.server.share.manager import SharePartitionManager
 from rayqueue.server.share.reader import ShareReader
+from rayqueue.server.transactions.hanging import HangingTransactionDetector
+from rayqueue.server.transactions.participants import LeaderTransactions
 from rayqueue.server.transactions.verifier import TransactionVerifier
 
 log = logging.getLogger(__name__)
@@ -120,6 +123,7 @@ class PartitionReplica(BrokerActor):
         self.slot = -1
         self.manager: ReplicaManager | None = None
         self.share_manager: SharePartitionManager | None = None
+        self._hanging: HangingTransactionDetector | None = None
         self._number = number
         self._files = files or OsFiles()
         self._shutdown_state = ShutdownState()
@@ -159,7 +163,12 @@ class PartitionReplica(BrokerActor):
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
         UploadApis(manager).register(self.server)
         shares = self.share_manager = self._serve_share_groups(manager, cluster, peers)
-        self._serve_kafka_clients(manager, shares, cluster, transaction_coordinators)
+        hanging = HangingTransactionDetector(LeaderTransactions(manager), self.metadata, transaction_coordinators)
+        self._hanging = hanging
+        self.server.register(LIST_HANGING, hanging.list_hanging)
+        self.server.register(ABORT_HANGING, hanging.abort_hanging)
+        self.spawn(hanging.run())
+        self._serve_kafka_clients(manager, shares, cluster, hanging, transaction_coordinators)
         await self.listen(f"replica-{self.slot}", options.replica_port_offset(self.slot))
 
         logs = await self.retry(lambda: self.run_blocking(partial(stored_logs, self._files, str(options.directory))))
@@ -198,6 +207,7 @@ class PartitionReplica(BrokerActor):
         manager: ReplicaManager,
         shares: SharePartitionManager,
         cluster: ClusterService,
+        hanging: HangingTransactionDetector,
         transaction_coordinators: ShardClient,
     ) -> None:
         server, partitions = self._kafka, LocalPartitions(manager, self.metadata)
@@ -205,7 +215,7 @@ class PartitionReplica(BrokerActor):
         ProduceApi(server, partitions)
         FetchApi(server, partitions)
         LogApis(server, partitions)
-        ProducerApis(server, partitions, transaction_coordinators)
+        ProducerApis(server, partitions, hanging, transaction_coordinators)
         ShareFetchApis(server, shares)
 
     def registered_incarnation(self, state: ClusterState) -> str | None:
@@ -230,6 +240,8 @@ class PartitionReplica(BrokerActor):
     def report(self) -> ProcessReport:
         report = super().report()
         report.slot = self.slot
+        if self._hanging is not None:
+            report.hanging_transactions = self._hanging.reported
         if report.state == "running" and self.manager is not None and (problems := self.manager.problems()):
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem = problems[0] + others

@@ -678,33 +678,51 @@ class AdminClient:
     def list_transactions(self, include_idle: bool = False) -> list[TransactionDescription]:
         """Returns the open transactions, oldest first, with the partitions that they block (KIP-664).
 
+        The result includes the hanging transactions, which no coordinator knows as open. Their state is `"Hanging"`.
+
         Args:
             include_idle: Whether to also return the transactional ids that have no open transaction.
 
         Raises:
             GroupCoordinatorNotAvailable: A transaction coordinator is unavailable, so the list would be incomplete.
+            RequestTimeout: A leader did not respond, so the list would be incomplete.
         """
         return self._run(AdminCore.list_transactions, include_idle)
 
     def describe_transaction(self, transactional_id: str) -> TransactionDescription:
         """Returns the state of a transactional id, and the age and the partitions of its open transaction (KIP-664).
 
+        If the coordinator knows no open transaction of the id, the result describes its hanging one, if there is any.
+
         Raises:
             TransactionalIdNotFound: No producer has used the id, or it has expired.
         """
         return self._run(AdminCore.describe_transaction, transactional_id)
 
-    def abort_transaction(self, transactional_id: str) -> None:
-        """Aborts the open transaction of an id, and waits until it no longer blocks its partitions.
+    def abort_transaction(
+        self, transactional_id: str | None = None, *, partition: PartitionLike | None = None, group: str | None = None
+    ) -> None:
+        """Aborts an open transaction, and waits until it no longer blocks its partitions. Pass one of the arguments.
 
         The effect is that of a timeout. A native producer receives `TransactionAbortable`, and can continue with
         another transaction.
 
+        A hanging transaction is one that no coordinator knows as open, for example after an unclean election. It may
+        have been committed in other partitions. The abort discards only the part that is still open.
+
+        Args:
+            transactional_id: Aborts the ongoing transaction and the hanging transactions of this id.
+            partition: Aborts the hanging transactions in this partition, which is a `TopicPartition` or a
+                `(topic, partition)` tuple. Use it if their id has been lost. Other transactions continue.
+            group: Discards the offsets that hanging transactions have stored for this group.
+
         Raises:
             TransactionalIdNotFound: No producer has used the id, or it has expired.
-            InvalidTransactionState: The id has no open transaction, or its outcome has already been decided.
+            InvalidTransactionState: The id has no open transaction, or its outcome has already been decided. Or the
+                partition or the group has no hanging transaction.
+            UnsupportedVersion: `partition` or `group` was given, and the cluster runs release 0.2.
         """
-        self._run(AdminCore.abort_transaction, transactional_id)
+        self._run(AdminCore.abort_transaction, transactional_id, partition, group)
 
     def list_stages(self) -> list[StageDescription]:
         """Returns the stages of `map_topic`, sorted by group. The call does not need Ray.

@@ -391,9 +391,11 @@ class AdminClient:
         """Returns the state of a transactional id. See `rayqueue.AdminClient.describe_transaction`."""
         return await self._run(AdminCore.describe_transaction, transactional_id)
 
-    async def abort_transaction(self, transactional_id: str) -> None:
-        """Aborts the open transaction of an id. See `rayqueue.AdminClient.abort_transaction`."""
-        await self._run(AdminCore.abort_transaction, transactional_id)
+    async def abort_transaction(
+        self, transactional_id: str | None = None, *, partition: PartitionLike | None = None, group: str | None = None
+    ) -> None:
+        """Aborts an open transaction. See `rayqueue.AdminClient.abort_transaction`."""
+        await self._run(AdminCore.abort_transaction, transactional_id, partition, group)
 
     async def list_stages(self) -> list[StageDescription]:
         """Returns the stages of `map_topic`. See `rayqueue.AdminClient.list_stages`."""

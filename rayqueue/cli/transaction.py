@@ -25,7 +25,8 @@ def transaction_commands() -> None:
 def list_transactions(include_idle: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """List the open transactions, oldest first, with the partitions that they block.
 
-    In a blocked partition, readers with read_committed wait at the first record of the transaction.
+    In a blocked partition, readers with read_committed wait at the first record of the transaction. A transaction
+    with the state Hanging is unknown to the coordinators, and stays open until you abort it.
 
     Examples:
 
@@ -33,8 +34,6 @@ def list_transactions(include_idle: bool, as_json: bool, connection: ConnectionO
         rayqueue transaction list
         rayqueue transaction list --json | jq -r '.[] | select(.age_s > 60) | .transactional_id'
     """
-    from rayqueue.client.admin.descriptions import format_partitions
-
     with connection.admin() as admin:
         transactions = admin.list_transactions(include_idle)
     if as_json:
@@ -44,11 +43,11 @@ def list_transactions(include_idle: bool, as_json: bool, connection: ConnectionO
     else:
         rows = [
             (
-                one.transactional_id,
+                one.transactional_id or None,
                 one.state,
                 output.seconds_text(one.age_s),
                 output.seconds_text(one.timeout_s),
-                format_partitions(one.partitions) or None,
+                _format_blocked(one) or None,
             )
             for one in transactions
         ]
@@ -78,13 +77,20 @@ def describe(transactional_ids: tuple[str, ...], as_json: bool, connection: Conn
         output.write("\n\n".join(map(_format_transaction, transactions)))
 
 
+def _format_blocked(transaction: TransactionDescription) -> str:
+    from rayqueue.client.admin.descriptions import format_partitions
+
+    blocked = [format_partitions(transaction.partitions), *(f"group {group}" for group in transaction.groups)]
+    return "; ".join(filter(None, blocked))
+
+
 def _format_transaction(transaction: TransactionDescription) -> str:
     from rayqueue.client.admin.descriptions import format_partitions
 
     lines = [
         f"Transactional id {transaction.transactional_id}: {transaction.state}",
         f"Producer {transaction.producer_id}, epoch {transaction.producer_epoch}, "
-        f"timeout {output.seconds_text(transaction.timeout_s)}",
+        f"timeout {output.seconds_text(transaction.timeout_s) or 'none'}",
     ]
     if transaction.started_ms is not None:
         age, start = output.seconds_text(transaction.age_s), output.time_text(transaction.started_ms)
@@ -98,31 +104,58 @@ def _format_transaction(transaction: TransactionDescription) -> str:
 
 
 @transaction_commands.command()
-@click.argument("transactional_id", metavar="ID")
+@click.argument("transactional_id", metavar="[ID]", required=False)
+@click.option("--topic", metavar="NAME", help="Abort the hanging transactions in one partition of this topic.")
+@click.option("-p", "--partition", type=click.IntRange(min=0), metavar="N", help="The partition for --topic.")
+@click.option("-g", "--group", metavar="NAME", help="Discard the offsets of this group in hanging transactions.")
 @click.option("-y", "--yes", is_flag=True, help="Abort without asking for confirmation.")
 @json_option
 @connection_options
-def abort(transactional_id: str, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
+def abort(
+    transactional_id: str | None,
+    topic: str | None,
+    partition: int | None,
+    group: str | None,
+    yes: bool,
+    as_json: bool,
+    connection: ConnectionOptions,
+) -> None:
     """Abort the open transaction of a transactional id, so that its partitions can be read again.
 
     The records and the offsets of the transaction are discarded. If its producer is still running, it receives the same
     error as after a timeout.
 
+    A hanging transaction may have lost its id. Name the partition or the group that it blocks instead. It may have been
+    committed in other partitions, and the command discards only the part that is still open.
+
     Examples:
 
     \b
         rayqueue transaction abort billing-1
+        rayqueue transaction abort --topic payments --partition 0
     """
+    if (topic is None) != (partition is None):
+        raise click.UsageError("--topic and --partition must be used together.")
+    if [transactional_id, topic, group].count(None) != 2:
+        raise click.UsageError("Pass either a transactional id, or --topic with --partition, or --group.")
+    key, aborted = None, dict[str, object]()
+    if topic is not None and partition is not None:
+        key, subject = (topic, partition), f"the hanging transactions in {topic}-{partition}"
+        aborted = {"topic": topic, "partition": partition}
+    elif group is not None:
+        subject, aborted = f"the hanging transactions of group {group}", {"group": group}
+    else:
+        subject = f"the transaction of {transactional_id}"
     with connection.admin() as admin:
-        if not yes and (transaction := admin.describe_transaction(transactional_id)).is_abortable:
-            output.info(_format_transaction(transaction))
         if not yes:
+            if transactional_id and (transaction := admin.describe_transaction(transactional_id)).is_abortable:
+                output.info(_format_transaction(transaction))
             confirm(
-                f"Abort the transaction of {transactional_id} and discard its records?",
+                f"Abort {subject} and discard the records and offsets?",
                 "Nothing was aborted. Pass --yes to abort without confirmation.",
             )
-        admin.abort_transaction(transactional_id)
+        admin.abort_transaction(transactional_id, partition=key, group=group)
     if as_json:
-        output.write_json({"aborted": transactional_id})
+        output.write_json({"aborted": transactional_id or aborted})
     else:
-        output.write(f"Aborted the transaction of {transactional_id}.")
+        output.write(f"Aborted {subject}.")

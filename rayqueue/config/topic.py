@@ -167,7 +167,8 @@ class TopicConfig(Config, kind="topic"):
         INT64_MAX,
         integer(1),
         "Number of records after which the log is flushed to disk (fsync). With 1, every write is flushed before it "
-        "is acknowledged.",
+        "is acknowledged. While any topic has this value, the cluster also flushes all transactions, offsets, "
+        "acknowledgements and dead letters.",
     )
     flush_ms: int = setting(
         INT64_MAX,

@@ -20,6 +20,7 @@ from prometheus_client import Metric, generate_latest
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.admin.transactions import HANGING
 from rayqueue.console.sample import BrokerSample, Sample, TieringSample, add_known
 from rayqueue.console.visibility import visible_sample
 from rayqueue.console.visitor import on_cluster, requires
@@ -493,8 +494,13 @@ RAYQUEUE_FAMILIES = (
     ),
     _cluster(
         "rayqueue_open_transactions",
-        "Number of transactions that are ongoing or whose markers are being written.",
+        "Number of transactions that are ongoing or hanging, or whose markers are being written.",
         lambda sample: len(sample.transactions) if sample.transactions_complete else None,
+    ),
+    _cluster(
+        "rayqueue_hanging_transactions",
+        "Number of open transactions that no coordinator knows as open. They block readers until you abort them.",
+        lambda sample: sum(transaction.state == HANGING for transaction in sample.transactions),
     ),
     _cluster(
         "rayqueue_oldest_transaction_age_seconds",

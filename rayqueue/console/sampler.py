@@ -342,6 +342,9 @@ class MetadataView:
         found = [
             transactions.describe_transaction(one, self.topics_by_id, now_ms) for shard in shards for one in shard or ()
         ]
+        reports = [metrics.health.report for metrics in responses.values() if metrics]
+        hanging = [transaction for report in reports for transaction in report.hanging_transactions]
+        found += transactions.describe_hanging(hanging, self.topics_by_id, now_ms)
         return sorted(found, key=transactions.oldest_first), None not in shards
 
     def _share_progress(self, group_ids: list[str], responses: Responses) -> dict[str, list[SharePartitionSummary]]:

@@ -26,7 +26,7 @@ from rayqueue.client.admin.descriptions import (
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, is_queue, resend_group_name
 from rayqueue.client.admin.settings import describe_group_config, describe_topic_config
 from rayqueue.client.admin.stages import StageDescription
-from rayqueue.client.admin.transactions import TransactionDescription
+from rayqueue.client.admin.transactions import HANGING, TransactionDescription
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_id, read_query, send_events
@@ -593,6 +593,7 @@ def _summarize_transaction(transaction: TransactionDescription) -> Json:
         **{name: value(transaction) for name, value in _TRANSACTION_COLUMNS.items()},
         "is_long": (transaction.age_s or 0) >= LONG_TRANSACTION_S,
         "is_abortable": transaction.is_abortable,
+        "producer_id": str(transaction.producer_id),  # The id of a writer exceeds JavaScript's exact integers.
         "operations": VISITOR.get().operations(ResourceType.TRANSACTIONAL_ID, transaction.transactional_id),
         "groups": transaction.groups,
         "topics": [
@@ -617,4 +618,22 @@ async def list_transactions(request: web.Request) -> web.Response:
 async def abort_transaction(request: web.Request) -> web.Response:
     """Aborts the open transaction of a transactional id."""
     await VISITOR.get().admin.abort_transaction(read_id(request))
+    return await _changed(request)
+
+
+class _Producer(msgspec.Struct):
+    producer_id: int
+
+
+@routes.post("/api/transactions/abort-hanging")
+@requires(on_cluster(Operation.ALTER))
+async def abort_hanging_transaction(request: web.Request) -> web.Response:
+    """Aborts the hanging transactions in the partitions and groups that a producer without a known id blocks."""
+    producer_id, admin = read_query(request, _Producer).producer_id, VISITOR.get().admin
+    for transaction in await admin.list_transactions():
+        if transaction.state == HANGING and transaction.producer_id == producer_id:
+            for partition in transaction.partitions:
+                await admin.abort_transaction(partition=partition)
+            for group in transaction.groups:
+                await admin.abort_transaction(group=group)
     return await _changed(request)

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from rayqueue.client.admin.descriptions import GroupMember
 from rayqueue.client.admin.queues import QueueDescription
-from rayqueue.client.admin.transactions import TransactionDescription
+from rayqueue.client.admin.transactions import HANGING, TransactionDescription
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.console.history import Columns
 from rayqueue.console.sample import GroupSample, Sample, TopicSample
@@ -29,7 +29,9 @@ from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.types import TopicPartition
 
 _HIDDEN_FINDINGS = Finding(
-    "cluster", "The descriptions of the problems can name any topic or group, so they need DESCRIBE on all of them."
+    "cluster",
+    "The descriptions of the problems can name any topic, group or transactional id, so they need DESCRIBE on all of "
+    "them.",
 )
 
 
@@ -73,9 +75,11 @@ class Visibility:
         sees_all = len(groups) == len(sample.groups) and all(
             name in topics or topic.internal for name, topic in sample.topics.items()
         )
+        names = {transaction.transactional_id for transaction in sample.transactions}
+        sees_transactions = all(map(self._sees_transaction, filter(None, names)))
         return replace(
             sample,
-            status=self._status(sample.status, sees_all),
+            status=self._status(sample.status, sees_all and sees_transactions),
             processes={process: metrics and self._metrics(metrics) for process, metrics in sample.processes.items()},
             topics=topics,
             groups=groups,
@@ -87,9 +91,7 @@ class Visibility:
                 for one in sample.stages
                 if one.group_id in groups and one.source in topics and sees_topic(one.target)
             ],
-            transactions=[
-                self._transaction(one) for one in sample.transactions if self._sees_transaction(one.transactional_id)
-            ],
+            transactions=list(filter(None, map(self._transaction, sample.transactions))),
             logs={key: log for key, log in sample.logs.items() if key[0] in topics},
         )
 
@@ -132,9 +134,15 @@ class Visibility:
     def _queue(self, queue: QueueDescription) -> QueueDescription:
         return queue if self.sees_topic(dead_letter_queue_name(queue.name)) else replace(queue, dead_letters=None)
 
-    def _transaction(self, transaction: TransactionDescription) -> TransactionDescription:
+    def _transaction(self, transaction: TransactionDescription) -> TransactionDescription | None:
+        """A hanging transaction may lack its id, so it is visible together with whatever it blocks."""
         groups = list(filter(self.sees_group, transaction.groups))
-        return replace(transaction, partitions=self._partitions(transaction.partitions), groups=groups)
+        visible = replace(transaction, partitions=self._partitions(transaction.partitions), groups=groups)
+        if transaction.transactional_id and self._sees_transaction(transaction.transactional_id):
+            return visible
+        if transaction.state == HANGING and (visible.partitions or visible.groups):
+            return replace(visible, transactional_id="")
+        return None
 
     def _partitions(self, partitions: list[TopicPartition]) -> list[TopicPartition]:
         return [partition for partition in partitions if self.sees_topic(partition.topic)]

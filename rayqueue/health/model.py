@@ -23,6 +23,7 @@ from rayqueue.health.status import (
     abbreviate,
     format_ids,
 )
+from rayqueue.health.transactions import transaction_findings
 from rayqueue.net.addresses import format_address, format_addresses
 from rayqueue.protocol.controller import MetadataResponse, TopicInfo
 from rayqueue.protocol.health import ClusterReport, ControllerReport, Process, ProcessReport, Rejection
@@ -54,6 +55,7 @@ class HealthModel:
         self._metadata = metadata or MetadataResponse("", -1, [], "", 0, -1, [])
         self._drains = {one.broker_id: one.drain.value for one in self._metadata.brokers if one.drain}
         self._topic_names = {topic.name for topic in self._metadata.topics}
+        self._topics_by_id = {topic.topic_id: topic for topic in self._metadata.topics}
         # The result for the latest set of serving processes, which rarely changes.
         self._topics: tuple[set[str], list[TopicStatus], list[Finding]] | None = None
 
@@ -91,6 +93,7 @@ class HealthModel:
             *_disk_findings(status.processes),
             *process_findings(status.processes, lost_nodes),
             *topic_findings,
+            *transaction_findings(report, self._topics_by_id),
         ]
         return dataclasses.replace(status, topics=topics, findings=findings)
 

@@ -25,7 +25,8 @@ class Finding:
     """One reason why a cluster is not healthy.
 
     Attributes:
-        subject: The affected part of the cluster: `"coordinator"`, `"brokers"`, `"disks"` or `"partitions"`.
+        subject: The affected part of the cluster: `"coordinator"`, `"brokers"`, `"disks"`, `"partitions"` or
+            `"transactions"`.
         description: What is wrong.
         advice: How to fix it, or `""` if the description includes that.
     """
@@ -255,7 +256,7 @@ class TransactionStatus:
     def summary(self) -> str:
         """All attributes in one line."""
         blocked = self.partitions or "no partition"
-        return f"{self.transactional_id}: {self.state}, {self.age_s:,.0f} s old, blocks {blocked}"
+        return f"{self.transactional_id or '(unknown id)'}: {self.state}, {self.age_s:,.0f} s old, blocks {blocked}"
 
 
 @dataclass(frozen=True)
@@ -313,8 +314,8 @@ class ClusterStatus:
         pending_settings: The changed settings that are not in effect yet, by name. The value is `"restart"` if a
             rolling restart applies the setting, and `"node"` if the cluster must be shut down and started.
         feature_level: The level that decides what the processes write, or 0 if no coordinator is active.
-        long_transactions: The transactions that have been open for a minute or longer, oldest first. They do not affect
-            `healthy`, because a large write can take that long.
+        long_transactions: The transactions that have been open for a minute or longer, oldest first. A large write can
+            take that long, so they affect `healthy` only if they hang or exceed `transaction.max.timeout.ms`.
         transactions_error: The reason why the transactions could not be listed, or `""`.
         schema_registry_url: The URLs of the schema registry at the addresses of `bootstrap_servers`.
     """

@@ -79,6 +79,7 @@ from rayqueue.security.authorizer import Authorizer
 from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.security.scram import ScramCredential
 
+FLUSH_MESSAGES = "flush.messages"
 ICEBERG_ENABLE = "iceberg.enable"
 MIN_INSYNC_REPLICAS = "min.insync.replicas"
 # The number of deleted topic ids that the state remembers.
@@ -227,6 +228,7 @@ class ClusterState:
         self.partition_count = 0
         self.next_producer_id = 0
         self.descriptions: dict[str, TopicInfo] = {}
+        self._flushed_topics: set[bytes] = set()  # The ids of the topics on which `flush.messages=1` has been set.
 
     def replay(self, record: Record) -> None:
         """Applies one record.
@@ -291,6 +293,8 @@ class ClusterState:
                     overrides[record.name] = record.value
                 if record.name == MIN_INSYNC_REPLICAS:
                     self.lowered_min_isr.pop(record.topic_id, None)
+                elif record.name == FLUSH_MESSAGES:
+                    _set_member(self._flushed_topics, record.topic_id, record.value == "1")
             case GroupConfigRecord():
                 self.group_overrides.pop(record.group_id, None)
                 self.dead_letter_users.pop(record.group_id, None)
@@ -382,6 +386,7 @@ class ClusterState:
                 self.reassigning.discard((topic_id, partition.partition))
                 self.leaderless.discard((topic_id, partition.partition))
         self.lowered_min_isr.pop(topic_id, None)
+        self._flushed_topics.discard(topic_id)
         self.remote_logs.pop(topic_id, None)
         self.deleted[topic_id] = None
         if len(self.deleted) > DELETED_MAX:
@@ -474,6 +479,11 @@ class ClusterState:
     def topic_defaults(self) -> dict[str, str]:
         """The topic settings that have been set for the whole cluster, as text by dotted name."""
         return self.config.topic_defaults
+
+    @property
+    def has_flushed_topics(self) -> bool:
+        """Whether a topic or the cluster's default has `flush.messages=1`. See `server.replication.durability`."""
+        return bool(self._flushed_topics) or self.topic_defaults.get(FLUSH_MESSAGES) == "1"
 
     def configs(self, topic: Topic) -> dict[str, str]:
         """Returns all effective settings of a topic, as text by dotted name."""

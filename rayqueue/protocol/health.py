@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import FIRST_LEVEL, Release
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.transactions import OpenTransaction, OverdueTransaction
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 
 class Process(FrozenApiMessage, frozen=True):
@@ -71,6 +74,8 @@ class ProcessReport(ApiMessage):
         codec: The implementation of `format.codec` that the process uses, "compiled" or "plain".
         external_port: The port that the external listener listens on, or 0.
         external: The advertised host and port of that listener, or None.
+        hanging_transactions: The first of the open transactions in the process that no coordinator knows as open.
+        overdue_transactions: The transactions that the process coordinates and that are older than the longest timeout.
     """
 
     role: str
@@ -94,6 +99,8 @@ class ProcessReport(ApiMessage):
     codec: str = ""
     external_port: int = 0
     external: tuple[str, int] | None = None
+    hanging_transactions: Annotated[list[OpenTransaction], Since(2, ignorable=True)] = []
+    overdue_transactions: Annotated[list[OverdueTransaction], Since(2, ignorable=True)] = []
 
 
 class ControllerReport(ApiMessage):

@@ -14,6 +14,9 @@ commit names the writers whose records become visible. It aborts the records of 
 The coordinator numbers the transactions of each transactional id. A participant ignores a marker whose number it has
 seen, and rejects a write that was confirmed under that number. A delayed request therefore cannot affect a later
 transaction.
+
+A coordinator or a participant can lose committed records, for example in an unclean election. A participant is then
+left with a *hanging* transaction, for which no coordinator will write a marker. Only an operator can end it.
 """
 
 from __future__ import annotations
@@ -272,6 +275,92 @@ LIST_TRANSACTIONS = Api(10_420, "ListTransactions", ListTransactionsRequest, Lis
 DESCRIBE_TRANSACTION = Api(10_421, "DescribeTransaction", TransactionRequest, DescribeTransactionResponse)
 # Aborts the ongoing transaction as its timeout would. The error is `InvalidTransactionState` if there is none.
 ABORT_TRANSACTION = Api(10_422, "AbortTransaction", TransactionRequest, Empty)
+
+
+# Hanging transactions (KIP-664)
+
+
+class OpenTransaction(FrozenApiMessage, frozen=True, gc=False):
+    """The records that a producer has written to a partition, or its offsets of a group, while they lack a marker.
+
+    Attributes:
+        partition: The partition that stores them. For offsets, it is the group's partition of the offsets topic.
+        leader_epoch: The epoch of that partition's leader. A deposed leader may merely have missed the marker.
+        group_id: The group, or None for records.
+        producer_epoch: The epoch of the records, or -1 for offsets.
+        first_offset: The offset of the first record, or -1 for offsets.
+        number: The transaction number of the offsets, or `NO_TRANSACTION` for records.
+        transactional_id: The id of the producer, or "" if it is unknown.
+        written_ms: A wall-clock time at which the transaction was already open.
+    """
+
+    partition: GroupPartition
+    leader_epoch: int
+    group_id: str | None
+    producer_id: int
+    producer_epoch: int
+    first_offset: int
+    number: int
+    transactional_id: str
+    written_ms: int
+
+
+class CheckTransactionsRequest(ApiMessage):
+    """Asks one shard which of these transactions it knows as open."""
+
+    shard: int
+    transactions: ShortList[OpenTransaction]
+
+
+class CheckedTransaction(FrozenApiMessage, frozen=True, gc=False):
+    """What a shard knows about an `OpenTransaction`.
+
+    Attributes:
+        transactional_id: The id that has or had the producer id, or "" if the shard knows none.
+        state: The state of the transaction that will write the marker, or None if the shard has no such transaction.
+    """
+
+    transactional_id: str
+    state: TransactionState | None
+
+
+class CheckTransactionsResponse(ApiMessage):
+    results: list[CheckedTransaction]
+
+
+class HangingTransactions(ApiMessage):
+    transactions: list[OpenTransaction]
+
+
+class AbortHangingRequest(ApiMessage):
+    """Aborts the hanging transactions of a process that match every given field. The response lists them."""
+
+    transactional_id: Name | None = None
+    partition: GroupPartition | None = None
+    group_id: Name | None = None
+
+
+class OverdueTransaction(FrozenApiMessage, frozen=True):
+    """A transaction whose producer has kept it open beyond `transaction.max.timeout.ms` by renewing it."""
+
+    transactional_id: str
+    age_ms: int
+    max_timeout_ms: int
+
+
+CHECK_TRANSACTIONS = Api(
+    10_413,
+    "CheckTransactions",
+    CheckTransactionsRequest,
+    CheckTransactionsResponse,
+    members_only=True,
+    forwarded=True,
+    min_version=2,
+)
+# A replica actor handles these two for the partitions that it leads, and a group coordinator for its groups. Each asks
+# the transaction coordinators first, and fails if one of them is unavailable.
+LIST_HANGING = Api(10_423, "ListHangingTransactions", Empty, HangingTransactions, min_version=2)
+ABORT_HANGING = Api(10_424, "AbortHangingTransactions", AbortHangingRequest, HangingTransactions, min_version=2)
 
 
 def has_ended(number: int, last_ended: int) -> bool:

@@ -102,6 +102,14 @@ def _transactional_commit(request: transactions.TransactionalCommitRequest, stat
     yield from _commit(request, state)
 
 
+def _abort_hanging(request: transactions.AbortHangingRequest, state: ClusterState) -> Iterator[Action]:
+    """Without an id, the request can discard the records of any producer. Kafka's `WriteTxnMarkers` needs the same."""
+    if request.transactional_id:
+        yield Action(WRITE, TRANSACTIONAL_ID, request.transactional_id)
+    else:
+        yield Action(ALTER)
+
+
 def _fetch_offsets(request: groups.OffsetFetchRequest, state: ClusterState) -> Iterator[Action]:
     yield Action(DESCRIBE, GROUP, request.group_id)
     yield from _topics_of(DESCRIBE, request.partitions)
@@ -260,6 +268,22 @@ def _restrict_transaction(
     return replace(response, partitions=_visible(caller, response.partitions), groups=visible_groups)
 
 
+def _restrict_hanging(
+    caller: Caller, _: Any, response: transactions.HangingTransactions
+) -> transactions.HangingTransactions:
+    """A user sees the transactions that block a visible topic or group, but only the ids that the user may describe."""
+    visible = []
+    for transaction in response.transactions:
+        if transaction.group_id is None:
+            is_visible = caller.may(DESCRIBE, TOPIC, transaction.partition.topic_id)
+        else:
+            is_visible = may_list_group(caller, transaction.group_id)
+        if is_visible:
+            shows_id = caller.may(DESCRIBE, TRANSACTIONAL_ID, transaction.transactional_id)
+            visible.append(transaction if shows_id else replace(transaction, transactional_id=""))
+    return replace(response, transactions=visible)
+
+
 # --- Entries of the audit log ---
 
 
@@ -270,6 +294,13 @@ def _fields(*names: str) -> Callable[[Any], str]:
 def _setting_names(*names: str) -> Callable[[Any], str]:
     """Leaves out the values of the settings. A client can send a secret by mistake, even though it is rejected."""
     return lambda request: f"{_fields(*names, 'validate_only')(request)} settings={list(request.configs)}"
+
+
+def _aborted_hanging(request: transactions.AbortHangingRequest) -> str:
+    entry = _fields("transactional_id", "group_id")(request)
+    if (partition := request.partition) is not None:
+        entry += f" topic_id={partition.topic_id.hex()} partition={partition.partition}"
+    return entry
 
 
 def _offset_reset(request: groups.OffsetCommitRequest) -> str | None:
@@ -367,4 +398,6 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     transactions.LIST_TRANSACTIONS: Permission(_nothing, restrict=_restrict_transactions),
     transactions.DESCRIBE_TRANSACTION: Permission(_transactional_id(DESCRIBE), restrict=_restrict_transaction),
     transactions.ABORT_TRANSACTION: Permission(_transactional_id(WRITE), audit=_fields("transactional_id")),
+    transactions.LIST_HANGING: Permission(_nothing, restrict=_restrict_hanging),
+    transactions.ABORT_HANGING: Permission(_abort_hanging, restrict=_restrict_hanging, audit=_aborted_hanging),
 }

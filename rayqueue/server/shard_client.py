@@ -25,6 +25,8 @@ class CoordinatorCaller(Protocol):
 
     async def call(self, api: Api[Any, Response], request: Any) -> Response: ...
 
+    async def call_shard(self, shard: int, api: Api[Any, Response], request: Any) -> Response: ...
+
 
 class _MoveWatch:
     """Makes the deadline of a request expire as soon as its shard has moved."""

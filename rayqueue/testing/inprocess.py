@@ -42,6 +42,7 @@ from rayqueue.server.data_files import (
     write_json,
 )
 from rayqueue.server.options import BrokerOptions, CoordinatorOptions, console_url, external_options
+from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
 from rayqueue.server.storage import inspection
 from rayqueue.server.storage.log import Log, marker_path
@@ -328,16 +329,32 @@ class InProcessCluster:
         """
         for slot in range(self._pool_size):
             replica = self._replicas[broker_id, slot]
-            partitions = list(replica.manager.partitions.values()) if replica.manager else []
+            partitions = _hosted_partitions(replica)
             self.stop_replica(broker_id, slot)
-            for partition in partitions:
-                directory, schemas = partition.directory, partition.topic.schemas
-                log = Log.open(OsFiles(), directory, schemas, partition.config, marker_path(directory), unclean=True)
-                log.truncate(max(log.start_offset, log.end_offset - lost_records))
-                log.close()
-            path = shutdown_file(replica.options, replica.slot)
-            if (state := read_json(path, ShutdownState)) is not None:
-                write_json(path, msgspec.structs.replace(state, boot_id="before the power loss", stopped=False))
+            _lose_log_ends(replica, partitions, lambda log: log.end_offset - lost_records)
+
+    def power_off_cluster(self) -> None:
+        """Stops the cluster as if all machines had lost power at the same time. Restart it with `start`.
+
+        Each partition loses the records that it had not flushed when you called the method. That is the worst case,
+        because a real kernel also writes records back by itself.
+        """
+        for coordinator in self._coordinators.values():
+            coordinator.stop()
+        with self._starting:
+            for broker_id in self._brokers:
+                self._stopped |= self._slots(broker_id)
+            replicas = self._replicas.copy()
+        for replica in replicas.values():  # From here on, no write is acknowledged.
+            replica.call_coroutine(partial(_close_server, replica))
+        for (broker_id, slot), replica in replicas.items():
+            partitions = _hosted_partitions(replica)
+            flushed = {one.directory: one.log.flushed_offset for one in partitions if one.log is not None}
+            self.stop_replica(broker_id, slot)  # It flushes the logs.
+            _lose_log_ends(replica, partitions, partial(_flushed_end, flushed))
+        for broker_id in list(self._brokers):
+            self.kill_broker(broker_id)
+        self.stop()
 
     # Damaged files
 
@@ -518,6 +535,30 @@ class InProcessCluster:
     def _partition_directories(self, broker_id: int, topic: str, partition: int) -> list[Path]:
         name = re.compile(rf"{re.escape(topic[:MAX_TOPIC_NAME_IN_PATH])}-[0-9a-f]{{32}}-{partition}")
         return [path for path in (self.data_dir / str(broker_id)).glob("partitions/*") if name.fullmatch(path.name)]
+
+
+def _hosted_partitions(replica: PartitionReplica) -> list[Partition]:
+    return list(replica.manager.partitions.values()) if replica.manager else []
+
+
+async def _close_server(replica: PartitionReplica) -> None:
+    replica.server.close()
+
+
+def _flushed_end(flushed: dict[str, int], log: Log) -> int:
+    return flushed.get(log.directory, log.end_offset)
+
+
+def _lose_log_ends(replica: PartitionReplica, partitions: list[Partition], new_end: Callable[[Log], int]) -> None:
+    """Shortens the logs of a stopped replica actor, and makes its next start an unclean one."""
+    for partition in partitions:
+        directory, schemas = partition.directory, partition.topic.schemas
+        log = Log.open(OsFiles(), directory, schemas, partition.config, marker_path(directory), unclean=True)
+        log.truncate(max(log.start_offset, new_end(log)))
+        log.close()
+    path = shutdown_file(replica.options, replica.slot)
+    if (state := read_json(path, ShutdownState)) is not None:
+        write_json(path, msgspec.structs.replace(state, boot_id="before the power loss", stopped=False))
 
 
 def _stop_and_remove(actors: dict[Any, Any], key: object) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rayqueue import Consumer, Producer, TopicPartition
-from tests.acceptance.support import Env, unique_name
+from tests.acceptance.support import TIMEOUT, Env, unique_name
 
 
 def write_mixed_transactions(env: Env, topic: str) -> None:
@@ -40,3 +40,26 @@ def commit_stage_progress(settings: Mapping[str, Any], group: str, source: str, 
     with Consumer(group_id=group, enable_auto_commit=False, **settings) as consumer:
         consumer.assign([TopicPartition(source, 0, offset)])
         consumer.commit(offsets=[TopicPartition(source, 0, offset, metadata=metadata)])
+
+
+def restart(env: Env, lose_power: bool = True) -> Env:
+    """Restarts a cluster after a power failure or a clean stop, and returns new clients. The caller closes them."""
+    if lose_power:
+        env.cluster.power_off_cluster()
+    else:
+        env.cluster.stop()
+    env.close()
+    env.cluster.start()
+    return Env(env.cluster)
+
+
+def write_transaction(env: Env, transactional_id: str, topic: str, values: list[bytes], group: str = "") -> Producer:
+    """Opens a transaction with values for partition 0, and with offset 1 of both partitions for a group, if given."""
+    producer = env.producer(transactional_id=transactional_id)
+    producer.init_transactions()
+    producer.begin_transaction()
+    for value in values:
+        producer.produce(topic, value, partition=0).result(TIMEOUT)
+    if group:
+        producer.send_offsets_to_transaction([TopicPartition(topic, 0, 1), TopicPartition(topic, 1, 1)], group)
+    return producer

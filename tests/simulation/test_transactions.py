@@ -10,6 +10,7 @@ from tests.simulation.transactions.mutants import MUTANTS
 from tests.simulation.transactions.simulation import Simulation
 
 SEEDS_PER_MUTANT = 60
+FLUSHED: dict[str, object] = {"flush.messages": 1}
 
 # The anomaly that each bug causes, and the faults and the topic's settings that expose it in the fewest seeds.
 EXPECTED = {
@@ -20,8 +21,14 @@ EXPECTED = {
     "aborted offsets are committed": ("torn transaction", ["kill application"], {}),
     "failed writers are committed": ("dirty read", ["kill application"], {}),
     "a commit with an old epoch succeeds": ("zombie write", ["stall application"], {}),
+    "the transaction log is not flushed": ("torn transaction", ["power failure"], FLUSHED),
+    "the offsets log is not flushed": ("torn transaction", ["power failure"], FLUSHED),
 }
-QUICK_MUTANTS = {"open transactions are readable", "aborted offsets are committed"}
+QUICK_MUTANTS = {
+    "open transactions are readable",
+    "aborted offsets are committed",
+    "the transaction log is not flushed",
+}
 
 
 @pytest.mark.slow

@@ -66,7 +66,13 @@ from rayqueue.config import clients
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.group import GroupConfig
-from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC, check_topic_name, is_topic_name
+from rayqueue.config.names import (
+    GROUPS_TOPIC,
+    INTERNAL_TOPICS,
+    TRANSACTION_STATE_TOPIC,
+    check_topic_name,
+    is_topic_name,
+)
 from rayqueue.config.settings import merge
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
@@ -80,6 +86,7 @@ from rayqueue.errors import (
     InvalidReplicaAssignment,
     InvalidReplicationFactor,
     InvalidTopic,
+    InvalidTransactionState,
     NotGroupCoordinator,
     NotLeaderOrFollower,
     OffsetOutOfRange,
@@ -90,6 +97,7 @@ from rayqueue.errors import (
     TransactionalIdNotFound,
     UnknownSchemaVersion,
     UnknownTopicOrPartition,
+    UnsupportedVersion,
     from_code,
 )
 from rayqueue.format.schema.column_types import ColumnType
@@ -696,32 +704,133 @@ class AdminCore:
             except TransactionalIdNotFound:  # The id has expired after it was listed.
                 return None
 
+        async def list_hanging() -> list[transaction_rpc.OpenTransaction]:
+            hanging, errors = await self._ask_participants(transaction_rpc.LIST_HANGING, Empty())
+            if errors:
+                raise errors[0]
+            return hanging
+
         # The state topic is created for the first transactional producer.
         topic = (await self._all_topics()).get(TRANSACTION_STATE_TOPIC)
         shards = await self._look_up_each(list_shard, range(len(topic.partitions) if topic else 0))
         names = [one.transactional_id for shard in shards for one in shard]
         responses = filter(None, await self._look_up_each(describe, names))
+        hanging = await self._bounded(self._network.retry(list_hanging)) if topic else []
         topics = await self._topics_by_id()
         found = [transactions.describe_transaction(response, topics, wall_ms()) for response in responses]
+        found += transactions.describe_hanging(hanging, topics, wall_ms())
         return sorted((one for one in found if include_idle or one.age_s is not None), key=transactions.oldest_first)
 
     async def describe_transaction(self, transactional_id: str) -> TransactionDescription:
+        async def find_hanging() -> TransactionDescription | None:
+            hanging, _ = await self._ask_participants(transaction_rpc.LIST_HANGING, Empty())
+            described = transactions.describe_hanging(hanging, await self._topics_by_id(), wall_ms())
+            return next((found for found in described if found.transactional_id == transactional_id), None)
+
         await self._check_transactional_id(transactional_id)
-        response = await self._call_transaction(transactional_id, transaction_rpc.DESCRIBE_TRANSACTION)
+        try:
+            response = await self._call_transaction(transactional_id, transaction_rpc.DESCRIBE_TRANSACTION)
+        except TransactionalIdNotFound:
+            if (hanging := await find_hanging()) is None:
+                raise
+            return hanging
+        if response.started_ms < 0 and (hanging := await find_hanging()) is not None:
+            return hanging
         return transactions.describe_transaction(response, await self._topics_by_id(), wall_ms())
 
-    async def abort_transaction(self, transactional_id: str) -> None:
+    async def abort_transaction(
+        self, transactional_id: str | None, partition: PartitionLike | None = None, group: str | None = None
+    ) -> None:
+        if [transactional_id, partition, group].count(None) != 2:
+            raise ConfigError("Pass exactly one of transactional_id, partition and group.")
+        if transactional_id is not None:
+            await self._abort_by_id(transactional_id)
+            return
+        if group is not None:
+            request, blocked = transaction_rpc.AbortHangingRequest(group_id=group), f"group {group!r}"
+            aborted = await self._call_group(group, transaction_rpc.ABORT_HANGING, request)
+        else:
+            name, number = partition_key(partition)
+            aborted, blocked = await self._abort_in_partition(name, number), f"partition {name}-{number}"
+        if not aborted.transactions:
+            raise InvalidTransactionState(
+                f"No hanging transaction blocks {blocked}. Run `rayqueue transaction list`. If a coordinator knows "
+                "the transaction, abort it by its transactional id."
+            )
+
+    async def _abort_in_partition(self, name: str, number: int) -> transaction_rpc.HangingTransactions:
+        async def attempt() -> transaction_rpc.HangingTransactions:
+            topic = (await self._topics_of([(name, number)]))[name]
+            if (leader := topic.partitions[number].leader_endpoint) is None:
+                raise NotLeaderOrFollower(f"Partition {name}-{number} has no leader. Run `rayqueue status`.")
+            request = transaction_rpc.AbortHangingRequest(partition=GroupPartition(topic.topic_id, number))
+            return await self._network.call(leader, transaction_rpc.ABORT_HANGING, request)
+
+        return await self._bounded(self._network.retry(attempt))
+
+    async def _abort_by_id(self, name: str) -> None:
+        """Aborts the ongoing transaction of an id and its hanging ones. It fails only if there is neither."""
+
         async def check_markers() -> None:
-            response = await self._call_transaction(transactional_id, transaction_rpc.DESCRIBE_TRANSACTION)
+            response = await self._call_transaction(name, transaction_rpc.DESCRIBE_TRANSACTION)
             if response.state is transaction_rpc.TransactionState.PREPARE_ABORT:
                 raise ConcurrentTransactions(
-                    f"The transaction of {transactional_id!r} is aborted, but it still blocks the partitions that have "
-                    "not stored its marker. Run `rayqueue status` to see whether they are available."
+                    f"The transaction of {name!r} is aborted, but it still blocks the partitions that have not stored "
+                    "its marker. Run `rayqueue status` to see whether they are available."
                 )
 
-        await self._check_transactional_id(transactional_id)
-        await self._call_transaction(transactional_id, transaction_rpc.ABORT_TRANSACTION)
+        await self._check_transactional_id(name)
+        abort_hanging = transaction_rpc.ABORT_HANGING, transaction_rpc.AbortHangingRequest(name)
+        try:
+            await self._call_transaction(name, transaction_rpc.ABORT_TRANSACTION)
+        except (TransactionalIdNotFound, InvalidTransactionState):
+            aborted, errors = await self._ask_participants(*abort_hanging)
+            if errors:
+                raise errors[0] from None
+            if not aborted:
+                raise
+            return
         await self._bounded(self._network.retry(check_markers))
+        await self._ask_participants(*abort_hanging)  # The status still reports what an unavailable process has.
+
+    async def _ask_participants(
+        self, api: Api[Any, transaction_rpc.HangingTransactions], request: Any
+    ) -> tuple[list[transaction_rpc.OpenTransaction], list[RayQueueError]]:
+        """Sends a request about hanging transactions to each online leader and group coordinator, once.
+
+        Returns:
+            The transactions in the responses, and the errors of the processes that were unavailable.
+        """
+        found: list[transaction_rpc.OpenTransaction] = []
+        errors: list[RayQueueError] = []
+
+        async def ask(target: Endpoint | int) -> None:
+            try:
+                if isinstance(target, int):
+                    lookup = FindGroupCoordinatorRequest("", shard=target)
+                    address = await self._bounded(self._metadata.call_broker(FIND_GROUP_COORDINATOR, lookup))
+                    target = Endpoint(address.broker_id, address.host, address.port, address.incarnation)
+                found.extend((await self._network.call(target, api, request)).transactions)
+            except UnsupportedVersion as error:
+                log.debug("A process of release 0.2 cannot find hanging transactions: %s", error)
+            except RayQueueError as error:
+                if not error.retriable:
+                    raise
+                errors.append(error)
+
+        leaders: dict[str, Endpoint] = {}  # By incarnation.
+        shards: dict[int, int] = {}  # For each broker, one of the shards of its group coordinator.
+        for topic in (await self._all_topics()).values():
+            for partition in topic.partitions:
+                if not partition.leader_online or (leader := partition.leader_endpoint) is None:
+                    continue
+                if topic.name == GROUPS_TOPIC:
+                    shards[partition.leader] = partition.partition
+                elif topic.name not in INTERNAL_TOPICS:
+                    leaders[leader.incarnation] = leader
+        targets: list[Endpoint | int] = [*leaders.values(), *shards.values()]
+        await self._look_up_each(ask, targets)
+        return found, errors
 
     async def _check_transactional_id(self, name: str) -> None:
         """Rejects an id that cannot exist. A lookup of its coordinator would create the state topic."""

@@ -251,12 +251,17 @@ class _DeferredReply:
     """A response that waits until the records before `index` are committed, and for `result.awaited_actors`.
 
     For a metadata request, `response` is the request itself until the log has reached `index`.
+
+    Attributes:
+        awaits_all_actors: Whether it also waits for every connected replica actor. The first topic with
+            `flush.messages=1` needs that, because any of them can store the topic's state.
     """
 
     response: Any
     index: int
     result: ControllerResult
     deadline_ms: int
+    awaits_all_actors: bool
 
 
 class Controller:
@@ -369,6 +374,7 @@ class Controller:
                 )
         except RayQueueError as error:
             result = ControllerResult([], error)
+        had_flushed_topics = self.state.has_flushed_topics
         self._append(result.records, effects)
         response, index = result.response, self.end
         if isinstance(response, MetadataRequest):
@@ -376,7 +382,8 @@ class Controller:
         elif isinstance(response, ChangeResponse):
             response.index = index
         deadline_ms = now_ms + min(max(result.timeout_ms, 0), MAX_WAIT_MS)
-        self._deferred[event.call] = _DeferredReply(response, index, result, deadline_ms)
+        awaits_all_actors = self.state.has_flushed_topics and not had_flushed_topics
+        self._deferred[event.call] = _DeferredReply(response, index, result, deadline_ms, awaits_all_actors)
 
     def _handle(self, request: Any, wall_ms: int) -> ControllerResult:
         cluster_id = self.state.cluster_id
@@ -463,12 +470,13 @@ class Controller:
 
     def _missing_actors(self, deferred: _DeferredReply) -> frozenset[ActorKey]:
         """Returns the awaited replica actors that have not applied the records yet."""
-        return frozenset(
-            key
-            for key in deferred.result.awaited_actors()
-            if self._applied.get(incarnation := self.state.incarnation_of(key), 0) < deferred.index
-            and (deferred.result.await_disconnected or self.has_session(incarnation))
-        )
+        result, incarnation_of = deferred.result, self.state.incarnation_of
+        awaited = {
+            key for key in result.awaited_actors() if result.await_disconnected or self.has_session(incarnation_of(key))
+        }
+        if deferred.awaits_all_actors:
+            awaited.update(key for key in self.state.replica_actors if self.has_session(incarnation_of(key)))
+        return frozenset(key for key in awaited if self._applied.get(incarnation_of(key), 0) < deferred.index)
 
     def validate(self) -> None:
         """Asserts the invariants. Tests call this after every event."""

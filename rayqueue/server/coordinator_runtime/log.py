@@ -64,6 +64,7 @@ class ShardLeader(NamedTuple):
     host: str
     port: int
     incarnation: str
+    may_have_lost_records: bool = False
 
 
 class _QueuedAppend(NamedTuple):

@@ -98,6 +98,7 @@ class CoordinatorRuntime(Generic[Machine]):
 
     Attributes:
         shards: The shards by partition. The list is empty until the topic exists.
+        topic_id: The id of the topic, once it exists.
     """
 
     def __init__(
@@ -109,6 +110,7 @@ class CoordinatorRuntime(Generic[Machine]):
         sources: Sources = SYSTEM_SOURCES,
     ) -> None:
         self.shards: list[Shard[Machine]] = []
+        self.topic_id = b""
         self._host = host
         self._topic = topic
         self._new_machine = new_machine
@@ -124,6 +126,7 @@ class CoordinatorRuntime(Generic[Machine]):
         if topic is None:
             return
         if not self.shards:  # The number of partitions of an internal topic never changes.
+            self.topic_id = topic.topic_id
             batch_bytes = min(MAX_BATCH_BYTES, max_write_bytes(state.topic_config(topic).max_message_bytes))
             self.shards = [
                 Shard(self._host, self._topic, self._new_machine(), self._on_effect, self._sources, batch_bytes)
@@ -137,7 +140,8 @@ class CoordinatorRuntime(Generic[Machine]):
         if actor is None or actor.broker_id != self._host.broker_id:
             return None
         address = actor.broker_id, actor.host, actor.port, actor.incarnation
-        return ShardLeader(partition.topic_id, partition.partition, partition.leader_epoch, *address)
+        has_loss = partition.last_loss_epoch >= 0
+        return ShardLeader(partition.topic_id, partition.partition, partition.leader_epoch, *address, has_loss)
 
     def shard_for(self, key: str) -> Shard[Machine]:
         """Returns the shard of a key, such as a group id. The shard rejects requests unless this process owns it.
@@ -345,7 +349,7 @@ class Shard(Generic[Machine]):
 
     async def _load(self, shard_log: ShardLog, leader: ShardLeader, is_retry: bool) -> None:
         """Replays the log and fences the previous owners. Nothing is appended to a log that cannot be replayed."""
-        self.step(Elected(leader.leader_epoch))
+        self.step(Elected(leader.leader_epoch, leader.may_have_lost_records))
         async for records in shard_log.read():
             self.step(Replay(records))
         previous = self.machine.owner.generation if self.machine.owner else 0

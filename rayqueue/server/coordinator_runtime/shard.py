@@ -39,9 +39,14 @@ NO_EPOCH = -1
 
 @dataclass(frozen=True, slots=True)
 class Elected:
-    """The driver starts loading the shard. The leader epoch of its partition becomes the coordinator epoch."""
+    """The driver starts loading the shard. The leader epoch of its partition becomes the coordinator epoch.
+
+    Attributes:
+        may_have_lost_records: Whether the partition has ever had a leader that may have lacked committed records.
+    """
 
     epoch: int
+    may_have_lost_records: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,12 +181,14 @@ class CoordinatorShard(ABC):
         epoch: The coordinator epoch, or `NO_EPOCH` while the shard is unloaded.
         is_loaded: Whether the shard serves requests.
         owner: The last owner in the replayed log, or None.
+        may_have_lost_records: Whether the stored state may be older than a response of a previous owner.
     """
 
     def __init__(self) -> None:
         self.epoch = NO_EPOCH
         self.is_loaded = False
         self.owner: ShardOwner | None = None
+        self.may_have_lost_records = False
         self._unloaded_error: RayQueueError = _not_coordinator_error()
         self._deferred = DeferredResponses()
         self._timers = Timers()
@@ -225,7 +232,7 @@ class CoordinatorShard(ABC):
                 pass
             case Elected():
                 self._unload()
-                self.epoch = event.epoch
+                self.epoch, self.may_have_lost_records = event.epoch, event.may_have_lost_records
             case Replay():
                 self._replay_all(event.records)
             case Loaded():

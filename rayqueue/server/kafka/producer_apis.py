@@ -7,33 +7,29 @@ the marker itself only for a *hanging* transaction, which no coordinator knows.
 
 from __future__ import annotations
 
-from functools import partial
-
-from rayqueue.config.names import TRANSACTION_STATE_TOPIC
 from rayqueue.errors import (
     InvalidTransactionState,
     NotLeaderOrFollower,
     ProducerFenced,
     ProtocolError,
     RayQueueError,
-    from_code,
 )
 from rayqueue.format.batch_header import SEQUENCE_MODULUS
 from rayqueue.protocol import transactions as rpc
-from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import Message
-from rayqueue.protocol.transactions import NO_TRANSACTION, Marker, PartitionMarker, TransactionState
+from rayqueue.protocol.transactions import NO_TRANSACTION, Marker, TransactionState
 from rayqueue.server.kafka.group_apis import error_fields
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
-from rayqueue.server.network.scheduler import in_steps, map_in_steps
+from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.replication.producer_state import ProducerStateEntry
 from rayqueue.server.replication.transaction_index import UnstableTransaction
 from rayqueue.server.shard_client import ShardClient
+from rayqueue.server.transactions.hanging import HangingTransactionDetector
+from rayqueue.server.transactions.participants import describe_open_transaction
 
-MARKER_TIMEOUT_MS = 10_000
 NO_COORDINATOR_EPOCH = -1  # A marker has the number of its transaction instead.
 
 
@@ -43,10 +39,18 @@ class ProducerApis:
     Args:
         server: The actor's server.
         partitions: Its partitions.
+        hanging: Checks and aborts their transactions.
         coordinators: Reaches the transaction coordinators.
     """
 
-    def __init__(self, server: KafkaServer, partitions: LocalPartitions, coordinators: ShardClient) -> None:
+    def __init__(
+        self,
+        server: KafkaServer,
+        partitions: LocalPartitions,
+        hanging: HangingTransactionDetector,
+        coordinators: ShardClient,
+    ) -> None:
+        self._hanging = hanging
         self._partitions = partitions
         self._coordinators = coordinators
         server.register(apis.DESCRIBE_PRODUCERS, self._describe_producers, large_response=True)
@@ -103,45 +107,21 @@ class ProducerApis:
         """
         if marker.is_commit:
             raise ProtocolError("Only the transaction coordinator can commit a transaction.")
-        first_offset = self._first_offset(marker, name, number)
-        key = GroupPartition(*self._partitions.leader(name, number)[1].key)
-        transaction = await self._find_transaction(marker.producer_id, key)
-        if transaction is None:
-            # The transaction may have ended normally during the search, and its producer may have started the next.
-            if self._first_offset(marker, name, number) != first_offset:
-                raise InvalidTransactionState(f"The transaction of producer {marker.producer_id} has already ended.")
-            target = PartitionMarker(key.topic_id, key.partition, marker)
-            (result,) = await self._partitions.manager.write_markers([target], MARKER_TIMEOUT_MS)
-            if result.error:
-                raise from_code(result.error, result.message)
-        elif transaction.state is not TransactionState.PREPARE_ABORT:
-            await self._coordinators.call(rpc.ABORT_TRANSACTION, rpc.TransactionRequest(transaction.transactional_id))
-
-    def _first_offset(self, marker: Marker, name: str, number: int) -> int:
-        """Returns the first offset of the open transaction that a marker would end. It raises like `_abort`."""
         _, partition = self._partitions.leader(name, number)
-        producer_id, producers = marker.producer_id, partition.unified_log.producers
-        if producer_id not in producers.transactions.open:
+        producer_id = marker.producer_id
+        if producer_id not in partition.unified_log.producers.transactions.open:
             raise InvalidTransactionState(f"Producer {producer_id} has no open transaction in partition {partition}.")
-        if (epoch := producers.entries[producer_id].producer_epoch) != marker.producer_epoch:
-            raise ProducerFenced(f"Producer {producer_id} has epoch {epoch}, not {marker.producer_epoch}.")
-        return producers.transactions.open[producer_id].first_offset
-
-    async def _find_transaction(self, producer_id: int, key: GroupPartition) -> rpc.DescribeTransactionResponse | None:
-        """Returns the transaction whose coordinator will write a producer's marker to a partition, if there is one."""
-        topic = self._partitions.metadata.state.topics.get(TRANSACTION_STATE_TOPIC)
-        shards = range(len(topic.partitions)) if topic else ()
-        for response in await map_in_steps(partial(self._list_shard, producer_id), shards):
-            for listing in response.transactions:
-                lookup = rpc.TransactionRequest(listing.transactional_id)
-                description = await self._coordinators.call(rpc.DESCRIBE_TRANSACTION, lookup)
-                if key in description.partitions:
-                    return description
-        return None
-
-    async def _list_shard(self, producer_id: int, shard: int) -> rpc.ListTransactionsResponse:
-        listing = rpc.ListTransactionsRequest(shard, [producer_id])
-        return await self._coordinators.call_shard(shard, rpc.LIST_TRANSACTIONS, listing)
+        transaction = describe_open_transaction(partition, producer_id)
+        if transaction.producer_epoch != marker.producer_epoch:
+            raise ProducerFenced(
+                f"Producer {producer_id} has epoch {transaction.producer_epoch}, not {marker.producer_epoch}."
+            )
+        (checked,) = await self._hanging.check([transaction])
+        if checked.state is None:
+            if not await self._hanging.participant.abort([transaction]):
+                raise InvalidTransactionState(f"The transaction of producer {producer_id} has already ended.")
+        elif checked.state is not TransactionState.PREPARE_ABORT:
+            await self._coordinators.call(rpc.ABORT_TRANSACTION, rpc.TransactionRequest(checked.transactional_id))
 
 
 def _describe_producer(producer_id: int, state: ProducerStateEntry, transaction: UnstableTransaction | None) -> Message:

@@ -103,6 +103,7 @@ class ReplicaContext:
     Attributes:
         disk_space: The free space of the broker's disk.
         throttle: The limit for replicas that a reassignment is adding, or None.
+        has_flushed_topics: The `ClusterState.has_flushed_topics` of the latest metadata.
         cached_bytes: The size of the recent batches that the partitions keep in memory.
         counters: The metrics that all partitions share.
     """
@@ -131,6 +132,7 @@ class ReplicaContext:
         self.on_write_failure = on_write_failure
         self.loop = asyncio.get_running_loop()
         self.throttle: TokenBucket | None = None
+        self.has_flushed_topics = False
         self.cached_bytes = 0
         self.counters = ReplicationCounters()
         self.check_queue_room = check_queue_room

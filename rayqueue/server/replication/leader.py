@@ -157,6 +157,9 @@ class Leader:
             else:
                 header = self._new_header(batch, validated.layout, next_offset, wall_ms)
                 self._unified.producers.append(header, wall_ms, old_end)
+                if pending.transaction_number is not None:
+                    transaction = self._unified.producers.transactions.open[batch.producer_id]
+                    transaction.transactional_id = batch.transactional_id
                 batches.append(validated.to_log_batch(header))
                 decompressed_size += validated.decompressed_size
                 record_count += batch.record_count
@@ -230,7 +233,7 @@ class Leader:
             raise NotEnoughReplicas(self._describe_small_isr())
         producers = self._unified.producers
         if marker.base_sequence != NO_TRANSACTION:
-            return producers.find_marker(marker.producer_id, marker.base_sequence)
+            return producers.check_marker(marker.producer_id, marker.producer_epoch, marker.base_sequence)
         if marker.producer_id not in producers.transactions.open:
             raise InvalidTransactionState(
                 f"Producer {marker.producer_id} has no open transaction in partition {self._partition}."

@@ -202,11 +202,12 @@ class LogHealth:
         )
         try:
             log.max_segment_bytes = self._context.disk_space.max_segment_bytes()
-            if config.flush_messages == 1:
+            producers = load_producers(log, wall_ms)
+            if self._unified.must_flush_existing(producers):
                 # The previous process may have died before its fsync. A retry of such a batch is acknowledged as a
                 # duplicate, so the batch must be durable first.
                 log.flush()
-            return log, load_producers(log, wall_ms)
+            return log, producers
         except RayQueueError as error:
             failed = log.failed
             log.abort()

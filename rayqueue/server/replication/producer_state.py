@@ -201,12 +201,25 @@ class ProducerStateManager:
 
         Raises:
             InvalidTransactionState: The marker of the transaction has overtaken the confirmation. Or an earlier
-                transaction is still open, which happens only if its coordinator has lost its state.
+                transaction is still open, which happens only if it is hanging.
         """
         if self.find_marker(producer_id, number) is not None:
             raise InvalidTransactionState(f"The transaction of producer {producer_id} has already ended.")
         if producer_id in self.transactions.open:
-            raise InvalidTransactionState(f"An earlier transaction of producer {producer_id} is still open.")
+            raise InvalidTransactionState(
+                f"An earlier transaction of producer {producer_id} is still open in the partition. Find it with "
+                "`rayqueue transaction list`, and abort it."
+            )
+
+    def check_marker(self, producer_id: int, producer_epoch: int, number: int) -> BatchMetadata | None:
+        """Returns a producer's last batch if a coordinator's marker must have no effect, or else None.
+
+        A marker has the epoch of its transaction or the next one. With a higher epoch, it belongs to a later
+        transaction than the open one, which is hanging. That one may have had the opposite outcome.
+        """
+        if producer_id in self.transactions.open and producer_epoch > self.entries[producer_id].producer_epoch + 1:
+            return self.entries[producer_id].batches[-1]
+        return self.find_marker(producer_id, number)
 
     def find_marker(self, producer_id: int, number: int) -> BatchMetadata | None:
         """Returns a producer's last batch if the log already has the marker of a transaction, or else None."""

@@ -409,6 +409,7 @@ class ReplicaManager:
         if self._stopping or not self._is_registered(state):
             return
         self._update_throttle(state.reassignment_throttle)
+        self._update_durability(state.has_flushed_topics)
         affects_all = is_snapshot or not self._started or any(isinstance(one, SettingsRecord) for one in records)
         if affects_all or any(isinstance(one, SchemaRecord) for one in records):
             self._update_schemas(state)
@@ -489,6 +490,12 @@ class ReplicaManager:
         context = self.context
         if bytes_per_s != (context.throttle.bytes_per_s if context.throttle else 0):
             context.throttle = TokenBucket(bytes_per_s, context.loop.time) if bytes_per_s else None
+
+    def _update_durability(self, has_flushed_topics: bool) -> None:
+        if has_flushed_topics != self.context.has_flushed_topics:
+            self.context.has_flushed_topics = has_flushed_topics
+            for partition in self.partitions.values():
+                partition.unified_log.apply_config()
 
     def _host(self, topic: Topic, assignment: Assignment) -> None:
         key = topic.topic_id, assignment.record.partition

@@ -18,11 +18,17 @@ NO_MARKER = 2**63 - 1
 
 
 class UnstableTransaction(msgspec.Struct, gc=False):
-    """A transaction that is open, or whose marker may not be committed yet."""
+    """A transaction that is open, or whose marker may not be committed yet.
+
+    Attributes:
+        transactional_id: The id of its producer, or "". The log does not store it, so only the replica that was the
+            leader for the first batch knows it.
+    """
 
     producer_id: int
     first_offset: int
     marker_offset: int = NO_MARKER
+    transactional_id: str = ""
 
 
 class TransactionSnapshot(msgspec.Struct, array_like=True):

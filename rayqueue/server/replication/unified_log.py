@@ -11,9 +11,10 @@ from typing import Any
 
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import CorruptRecord, RayQueueError, StorageError
-from rayqueue.format.batch_header import CONTROL_BATCH, parse_entries
+from rayqueue.format.batch_header import CONTROL_BATCH, TRANSACTIONAL, parse_entries
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log.segment import NEVER_MS, LogSlice
+from rayqueue.server.replication import durability
 from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
 from rayqueue.server.replication.disk_operations import DiskOperations
 from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
@@ -43,7 +44,7 @@ class UnifiedLog:
         high_watermark: All records below this offset are committed.
         last_stable_offset: All transactions with records below this offset have committed markers.
         durable_offset: The log is as durable as the topic requires below this offset. That means written, and also
-            flushed if `flush.messages` has made a flush due.
+            flushed if `flush.messages` or `durability.must_flush` has made a flush due.
         recent_batches: The leader's uncommitted writes by their first offset.
     """
 
@@ -69,14 +70,14 @@ class UnifiedLog:
         self._on_flushed = on_flushed
         self._on_rolled = on_rolled
         self._on_error = on_error
-        self._required_flush_offset = 0  # `flush.messages` has made a flush due up to this offset.
+        self._required_flush_offset = 0  # A flush is due up to this offset.
         self._flush_queued = False
         self._flush_timer: asyncio.TimerHandle | None = None
 
     def attach(self, log: Log, producers: ProducerStateManager) -> None:
         """Starts to use a log that has just been opened."""
         self.log, self.producers = log, producers
-        log.config = self._partition.config
+        self.apply_config()
         self.durable_offset = self._required_flush_offset = 0
         # Everything in the log of an only replica is committed.
         self.adopt_offsets(log, log.end_offset if len(self._partition.record.replicas) == 1 else log.high_watermark)
@@ -86,10 +87,10 @@ class UnifiedLog:
         return log is self.log and not log.failed and self._partition.closed is None
 
     def apply_config(self) -> None:
-        """Passes changed settings of the topic to the log."""
+        """Adopts a change of the topic's settings, or of the context's `has_flushed_topics`."""
         if self.log is not None:
             self.log.config = self._partition.config
-            if self._partition.config.flush_messages == 1 and self.log.flushed_offset < self.log.end_offset:
+            if self.log.flushed_offset < self.log.end_offset and self.must_flush_existing(self.producers):
                 # The setting also protects the records that were acknowledged before it was changed.
                 self._schedule_flush()
 
@@ -135,8 +136,9 @@ class UnifiedLog:
     def append(self, log: Log, batches: list[LogBatch], wall_ms: int) -> bytes:
         """Appends batches that the producer states already include, and returns their index entries."""
         context, config = self._context, self._partition.config
-        size = 0
+        size = attributes = 0
         for batch in batches:
+            attributes |= batch.header.attributes
             if not batch.header.attributes & CONTROL_BATCH:  # A marker may use the reserve, because it frees readers.
                 size += len(batch.metadata) + len(batch.body)
         try:
@@ -149,7 +151,8 @@ class UnifiedLog:
             context.on_write_failure(size, str(error))
             raise
         context.defer(context.cleanups, self.after_sends)
-        if log.end_offset - log.flushed_offset >= config.flush_messages:
+        is_due = log.end_offset - log.flushed_offset >= config.flush_messages
+        if is_due or (context.has_flushed_topics and self._must_flush(bool(attributes & TRANSACTIONAL))):
             self._required_flush_offset = log.end_offset
             self._schedule_flush()
         elif config.flush_ms < NEVER_MS and self._flush_timer is None:
@@ -213,6 +216,15 @@ class UnifiedLog:
                 self._on_error(log, "write a producer snapshot", error)
 
     # Flushing
+
+    def must_flush_existing(self, producers: ProducerStateManager) -> bool:
+        """Returns whether a log with these producers may contain writes that have to be flushed."""
+        transactions = producers.transactions
+        return self._must_flush(bool(transactions.open) or transactions.last_marker_offset >= 0)
+
+    def _must_flush(self, is_transactional: bool) -> bool:
+        name, config = self._partition.topic.name, self._partition.config
+        return durability.must_flush(name, config, is_transactional, self._context.has_flushed_topics)
 
     def cancel_flush_timer(self) -> None:
         """Cancels the fsync that `flush.ms` or a retry has planned."""

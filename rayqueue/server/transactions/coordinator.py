@@ -12,6 +12,9 @@ been written. Requests that arrive in between wait briefly.
 
 A producer loses its epoch in one of two ways. After a timeout or an operator's abort, it can recover the next epoch.
 After another producer has initialized with its transactional id, it is fenced permanently.
+
+If the log has lost committed records, the partitions may have seen later epochs and transaction numbers than the stored
+ones, and would reject the producer. The next producer of each transactional id therefore gets a new producer id.
 """
 
 from __future__ import annotations
@@ -42,12 +45,17 @@ from rayqueue.protocol.transactions import (
     AddToTransactionRequest,
     AddToTransactionResponse,
     AddWriterRequest,
+    CheckedTransaction,
+    CheckTransactionsRequest,
+    CheckTransactionsResponse,
     DescribeTransactionResponse,
     EndTransactionRequest,
     InitTransactionsRequest,
     ListTransactionsRequest,
     ListTransactionsResponse,
     Marker,
+    OpenTransaction,
+    OverdueTransaction,
     ProducerIdAndEpoch,
     RenewTransactionRequest,
     TransactionListing,
@@ -152,15 +160,29 @@ class TransactionCoordinatorShard(CoordinatorShard):
         self.participants: dict[str, dict[int, Participants]] = {}
         self._config = config
         self._waiting: dict[str, list[Request]] = {}  # The requests that wait for markers, by transactional id.
+        # After a loss, the transactional ids that have got a new producer id from this owner, with their former one.
+        self._former_producer_ids: dict[str, int | None] = {}
 
     def describe_open_transactions(self) -> list[DescribeTransactionResponse]:
         """Describes the unfinished transactions for monitoring. The result may include uncommitted changes."""
         return list(map(self._describe, self.participants))
 
+    def overdue_transactions(self, wall_ms: int) -> list[OverdueTransaction]:
+        """Returns the transactions that are open beyond the longest timeout. Any thread may call it."""
+        overdue, limit_ms = [], self._config.max_timeout_ms
+        for name in list(self.participants) if self.is_loaded else ():
+            transaction = self.transactions.get(name)
+            if transaction is None or transaction.state is not ONGOING:
+                continue
+            is_renewed = transaction.updated_ms > transaction.started_ms
+            if is_renewed and wall_ms - transaction.started_ms > limit_ms:
+                overdue.append(OverdueTransaction(name, wall_ms - transaction.started_ms, limit_ms))
+        return overdue
+
     # Loading
 
     def _reset(self) -> None:
-        self.transactions, self.participants = {}, {}
+        self.transactions, self.participants, self._former_producer_ids = {}, {}, {}
         for requests in self._waiting.values():
             for request in requests:
                 self._abandon(request.call)
@@ -239,6 +261,8 @@ class TransactionCoordinatorShard(CoordinatorShard):
                 return self._describe(request.transactional_id)
             case ListTransactionsRequest():
                 return ListTransactionsResponse(self._list(set(request.producer_ids), request.include_idle))
+            case CheckTransactionsRequest():
+                return CheckTransactionsResponse(self._check_transactions(request.transactions))
             case _:
                 raise ProtocolError(f"A transaction coordinator does not accept a {type(request).__name__}.")
 
@@ -253,6 +277,13 @@ class TransactionCoordinatorShard(CoordinatorShard):
                 f"exceeded transaction.timeout.ms={transaction.timeout_ms}. Abort it, and start another one."
             )
         if transaction is not None and producer.producer_id == transaction.producer.producer_id:
+            if self.may_have_lost_records and producer.producer_epoch > transaction.producer.producer_epoch:
+                raise ProducerFenced(
+                    f"The coordinator has lost the latest transactions of {name!r} in a power failure or an unclean "
+                    "election. Close this producer, and create a new one."
+                )
+            raise _fenced_error(name)
+        if producer.producer_id == self._former_producer_ids.get(name):
             raise _fenced_error(name)
         raise InvalidProducerIdMapping(
             f"Producer {producer.producer_id} does not belong to the transactional id {name!r}. Its transaction has "
@@ -278,6 +309,8 @@ class TransactionCoordinatorShard(CoordinatorShard):
         if transaction is None:
             producer = ProducerIdAndEpoch(new_id, 0)
             self._write(TransactionKey(name), TransactionMetadata(producer, timeout_ms, EMPTY, self._wall_ms))
+            if self.may_have_lost_records:
+                self._former_producer_ids[name] = None
             return producer
         if current is not None and current not in (transaction.producer, transaction.previous):
             raise _fenced_error(name)
@@ -289,7 +322,10 @@ class TransactionCoordinatorShard(CoordinatorShard):
             self._abort(name, may_recover=current is not None)
         self._check_not_ending(name)
         producer = transaction.producer
-        if not is_recovery or producer.producer_epoch > MAX_PRODUCER_EPOCH:
+        if current is None and self.may_have_lost_records and name not in self._former_producer_ids:
+            self._former_producer_ids[name] = producer.producer_id
+            producer = ProducerIdAndEpoch(new_id, 0)
+        elif not is_recovery or producer.producer_epoch > MAX_PRODUCER_EPOCH:
             producer = _successor(producer, new_id)
         self._update(
             name, producer=producer, previous=current, timeout_ms=timeout_ms, state=EMPTY, updated_ms=self._wall_ms
@@ -473,6 +509,7 @@ class TransactionCoordinatorShard(CoordinatorShard):
         expired = [name for name in unused if name not in self.participants]
         for name in expired[:MAX_EXPIRATIONS_PER_STEP]:
             self._write(TransactionKey(name), None)
+            self._former_producer_ids.pop(name, None)
         delay_ms = 1 if len(expired) > MAX_EXPIRATIONS_PER_STEP else self._config.expiration_check_interval_ms
         self._timers.set(("expiration",), self._now_ms + delay_ms)
 
@@ -486,10 +523,36 @@ class TransactionCoordinatorShard(CoordinatorShard):
     def _list(self, producer_ids: set[int], include_idle: bool) -> list[TransactionListing]:
         if not producer_ids:
             return list(map(self._listing, sorted(self.transactions if include_idle else self.participants)))
-        names = {transaction.producer.producer_id: name for name, transaction in self.transactions.items()}
-        names |= {producer_id: name for name, producers in self.participants.items() for producer_id in producers}
+        names = self._names_by_producer_id()
         found = sorted(producer_ids & names.keys())
         return [replace(self._listing(names[producer_id]), producer_id=producer_id) for producer_id in found]
+
+    def _names_by_producer_id(self) -> dict[int, str]:
+        names = {transaction.producer.producer_id: name for name, transaction in self.transactions.items()}
+        names |= {producer_id: name for name, producers in self.participants.items() for producer_id in producers}
+        return names
+
+    def _check_transactions(self, transactions: list[OpenTransaction]) -> list[CheckedTransaction]:
+        names = {}
+        if not all(transaction.transactional_id for transaction in transactions):
+            names = {former: name for name, former in self._former_producer_ids.items() if former is not None}
+            names |= self._names_by_producer_id()
+        results = []
+        for transaction in transactions:
+            name = transaction.transactional_id or names.get(transaction.producer_id, "")
+            state = self.transactions[name].state if self._will_write_marker(name, transaction) else None
+            results.append(CheckedTransaction(name, state))
+        return results
+
+    def _will_write_marker(self, name: str, transaction: OpenTransaction) -> bool:
+        """Returns whether a participant's transaction is the unfinished one of an id, and not an earlier one."""
+        participants = self.participants.get(name, {}).get(transaction.producer_id)
+        if participants is None:
+            return False
+        if transaction.group_id is not None:
+            return transaction.number == self.transactions[name].number and transaction.group_id in participants.groups
+        is_same_epoch = transaction.producer_epoch == participants.producer_epoch
+        return is_same_epoch and transaction.partition in participants.partitions
 
     def _listing(self, name: str) -> TransactionListing:
         transaction = self._existing(name)

@@ -9,7 +9,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import TRANSACTION_STATE_TOPIC
 from rayqueue.errors import NotGroupCoordinator
 from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.transactions import ListTransactionsRequest, TransactionRequest
+from rayqueue.protocol.transactions import CheckTransactionsRequest, ListTransactionsRequest, TransactionRequest
 from rayqueue.server.coordinator_runtime.runtime import SYSTEM_SOURCES, CoordinatorRuntime, Host, Sources
 from rayqueue.server.transactions.coordinator import (
     AbortTransaction,
@@ -73,7 +73,8 @@ class TransactionService:
         """Aborts a transaction for an operator."""
         return await self.handle(AbortTransaction(request.transactional_id))
 
-    async def list_transactions(self, request: ListTransactionsRequest) -> Any:
+    async def query_shard(self, request: ListTransactionsRequest | CheckTransactionsRequest) -> Any:
+        """Returns the response to a request that names a shard."""
         if not 0 <= request.shard < len(self.runtime.shards):
             raise NotGroupCoordinator(f"This coordinator does not know {TRANSACTION_STATE_TOPIC}-{request.shard}.")
         return await self.runtime.shards[request.shard].call(request)

@@ -72,6 +72,7 @@ class Broker:
         disk_latency_us: The maximum duration of an operation on the write pool, or None while the disk hangs.
         loops: The event loops of all its processes. The last one is the current one.
         create_verifier: Returns the `verify_transaction` for the context of a new process.
+        on_manager: Called with the loop and the manager of a new process.
     """
 
     process: ReplicaProcess
@@ -95,6 +96,7 @@ class Broker:
         self.disk_latency_us: int | None = self.normal_disk_latency_us
         self.loops: list[EventLoop] = []
         self.create_verifier: Callable[[EventLoop], VerifyTransaction | None] = lambda loop: None
+        self.on_manager: Callable[[EventLoop, ReplicaManager], None] = lambda loop, manager: None
         network.attach(broker_id, lambda message: self.process.receive(message))
 
     def __str__(self) -> str:
@@ -247,6 +249,7 @@ class ReplicaProcess:
         connector = SimulatedConnector(broker.network, broker_id, self.loop, MEMBER_TOKEN)
         manager = self.manager = ReplicaManager(context, 0, connector, self._call, self._on_log_failure)
         manager.unclean_start = state.unclean
+        broker.on_manager(self.loop, manager)
         manager._cleaner.throttle = lambda size: self._maybe_preempt(0.1)
         identity = Identity("replica", "", broker_id, self.incarnation)
         scheduler = net_scheduler.FairScheduler(self.loop.time, self.loop.time)

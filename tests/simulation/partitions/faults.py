@@ -196,6 +196,15 @@ class Faults:
 
         return Injected(f"power loss of {', '.join(map(str, victims))}", heal, lambda: "rebooted")
 
+    def cut_all_power(self) -> bool:
+        """Cuts the power of all machines, unless that could lose acknowledged records. Returns whether it did."""
+        is_damaged = any(replica.damaged for broker in self._brokers for replica in broker.replicas)
+        if not self._flushes_every_record or is_damaged or self._has_shortened_log():
+            return False
+        for broker in self._brokers:
+            broker.lose_power(may_lose_acknowledged=False)
+        return True
+
     def lost_disk(self, victim: Broker) -> Injected | None:
         if not self._may_lose_records(victim):
             return None

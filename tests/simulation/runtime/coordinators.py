@@ -148,6 +148,21 @@ class Coordinators:
             "faulty coordinator messages": self._disturb_messages,
         }
 
+    def lose_power(self) -> Callable[[], None]:
+        """Cuts the power of all coordinators and of all replicas of their logs. Returns the function that restarts."""
+        victims = [process for process in self.processes.values() if process.alive]
+        for process in victims:
+            process.loop.kill()
+        for log in self.logs.values():
+            log.lose_power(self._random)
+            log.elect(self._random.choice(list(self.processes)))
+
+        def restart() -> None:
+            for process in victims:
+                self.start(process.broker_id)
+
+        return restart
+
     def _some_owner(self) -> CoordinatorProcess:
         return self.owner(self._random.choice(list(self.logs)))
 

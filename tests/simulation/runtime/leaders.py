@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+from msgspec.structs import replace
 
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -52,6 +53,8 @@ class InternalPartition:
 
     Attributes:
         leader: The id of the broker that leads the partition.
+        must_flush: Returns whether the replicas flush a batch before they acknowledge it.
+        loss_epoch: The last leader epoch that began after a power failure, or -1.
         subscriptions: The fetches that are waiting for new records.
     """
 
@@ -59,6 +62,9 @@ class InternalPartition:
         self.leader, self.leader_epoch, self.end_offset = leader, 1, 0
         self.producers = ProducerStateManager()
         self.subscriptions: dict[LeaderConnection, Callable[[], None]] = {}
+        self.must_flush: Callable[[], bool] = lambda: False
+        self.loss_epoch = -1
+        self._flushed_offset = 0
         self._on_append = on_append
         self._records: list[tuple[int, EncodedRecord]] = []
 
@@ -70,6 +76,15 @@ class InternalPartition:
         """Starts a new leader epoch."""
         self.leader = leader
         self.leader_epoch += 1
+
+    def lose_power(self, random: Random) -> None:
+        """Cuts the power of all replicas. The kernel may have written everything back, or nothing."""
+        if random.random() < 0.8:
+            self._records = [(offset, record) for offset, record in self._records if offset < self._flushed_offset]
+            self.end_offset = self._flushed_offset
+            self.producers.truncate(self.end_offset)
+        self._flushed_offset = self.end_offset
+        self.loss_epoch = self.leader_epoch + 1
 
     def check_leader(self, broker_id: int) -> None:
         if broker_id != self.leader:
@@ -92,6 +107,8 @@ class InternalPartition:
         """Appends records without any checks."""
         self._records += enumerate(records, self.end_offset)
         self.end_offset += len(records)
+        if self.must_flush():
+            self._flushed_offset = self.end_offset
         self._on_append(records)
         for send_records in list(self.subscriptions.values()):
             send_records()
@@ -113,6 +130,7 @@ class InternalPartition:
 
     def compact(self, random: Random) -> int:
         """Compacts the log below a random offset, and returns the number of removed records. The last record stays."""
+        self._flushed_offset = self.end_offset  # The cleaner flushes first.
         limit = random.randrange(max(1, self.end_offset))
         latest = {key: offset for offset, (key, _) in self._records if offset < limit}
         drop_tombstones = random.random() < 0.5
@@ -158,7 +176,8 @@ class Leaders:
             state.replay(TopicRecord(topic_id.decode(), topic_id, SchemaDefinition()))
             for number, partition in enumerate(partitions):
                 epoch = partition.leader_epoch
-                state.replay(PartitionRecord(topic_id, number, brokers, 0, brokers, [], partition.leader, epoch, epoch))
+                record = PartitionRecord(topic_id, number, brokers, 0, brokers, [], partition.leader, epoch, epoch)
+                state.replay(replace(record, loss_epoch=partition.loss_epoch))
         return state
 
     def latency_us(self) -> int:

@@ -1,7 +1,9 @@
 """The transaction coordinators and the group coordinators next to the brokers of the partition simulation.
 
 Each process runs the real `TransactionService`, `MarkerSender` and `GroupCoordinatorShard`. Markers reach the real
-replicas through simulated connections, and their leaders run the real `TransactionVerifier`.
+replicas through simulated connections, and their leaders run the real `TransactionVerifier`. The real
+`durability.must_flush` decides what the coordinators' logs keep in a power failure. Leaders and group coordinators run
+the real `HangingTransactionDetector`, which must never find anything.
 """
 
 from __future__ import annotations
@@ -9,17 +11,24 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
+from types import SimpleNamespace
 from typing import Any
 
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RayQueueError
 from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.transactions import ADD_TO_TRANSACTION
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.transactions import ADD_TO_TRANSACTION, CHECK_TRANSACTIONS, OpenTransaction
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import SubscribedTopic
+from rayqueue.server.replication import durability
 from rayqueue.server.replication.context import VerifyTransaction
+from rayqueue.server.transactions.hanging import HangingTransactionDetector, Participant
 from rayqueue.server.transactions.markers import MarkerSender
+from rayqueue.server.transactions.participants import GroupTransactions, LeaderTransactions
 from rayqueue.server.transactions.service import TransactionService
 from rayqueue.server.transactions.verifier import TransactionVerifier
 from tests.simulation.framework import Clock
@@ -34,6 +43,7 @@ from tests.simulation.runtime.leaders import Leaders
 from tests.simulation.runtime.process import CoordinatorProcess
 
 FIRST_PRODUCER_ID = 100  # The lower ids belong to producers without transactions.
+INTERNAL_CONFIG = TopicConfig.parse({})
 
 
 class Cluster:
@@ -48,10 +58,13 @@ class Cluster:
         self.services: dict[CoordinatorProcess, CoordinatorServices] = {}
         self._producer_ids = count(FIRST_PRODUCER_ID)
         clocks = {broker: Clock(world.scheduler, wall_offset_ms=WALL_CLOCK_START_MS) for broker in world.brokers}
-        leaders = Leaders(world.scheduler, world.random, world.brokers)
+        leaders = self._leaders = Leaders(world.scheduler, world.random, world.brokers)
         self.coordinators = Coordinators(leaders, (TRANSACTION_STATE_TOPIC, GROUPS_TOPIC), clocks, self._add_services)
         for broker in world.brokers.values():
             broker.create_verifier = self._create_verifier
+            broker.on_manager = lambda loop, manager: self.watch(loop, LeaderTransactions(manager))
+        for topic, log in self.coordinators.logs.items():
+            log.must_flush = partial(self._must_flush, topic)
 
     @property
     def state(self) -> ClusterState:
@@ -69,6 +82,29 @@ class Cluster:
 
     def _create_verifier(self, loop: EventLoop) -> VerifyTransaction:
         return TransactionVerifier(self, Caller(self, loop, TRANSACTION_STATE_TOPIC)).queue
+
+    def _must_flush(self, topic: str) -> bool:
+        return durability.must_flush(topic, INTERNAL_CONFIG, False, self.state.has_flushed_topics)
+
+    def watch(self, loop: EventLoop, participant: Participant) -> None:
+        """Makes a process search for hanging transactions, and fails the run if the current leader finds one."""
+        metadata = SimpleNamespace(state=self._leaders.metadata(), index=0)  # Only the number of shards matters.
+        detector = HangingTransactionDetector(participant, metadata, Caller(self, loop, TRANSACTION_STATE_TOPIC))
+
+        async def search() -> None:
+            while True:
+                await asyncio.sleep(self.world.random.random())
+                with suppress(RayQueueError):  # The coordinator is unavailable.
+                    for found in (await detector.list_hanging(Empty())).transactions:
+                        is_deposed = found.leader_epoch < self._leader_epoch(found)
+                        assert is_deposed, f"torn transaction: no coordinator will end {found}"
+
+        loop.spawn(search())
+
+    def _leader_epoch(self, transaction: OpenTransaction) -> int:
+        if transaction.group_id is not None:
+            return self.coordinators.logs[GROUPS_TOPIC].leader_epoch
+        return self.world.coordinator.partitions[transaction.partition.partition].leader_epoch
 
     def unfinished_transactions(self) -> list[Any]:
         """Returns the transactions that the current coordinator has not completed, or a problem of its shard."""
@@ -97,11 +133,16 @@ class Caller:
         async def handle(process: CoordinatorProcess) -> Any:
             services = cluster.services[process]
             trace.add(f"{self.topic[2:7]} {process.broker_id}", trace.on and str(request))
+            if api is CHECK_TRANSACTIONS:
+                return await services.transactions.query_shard(request)
             if self.topic == TRANSACTION_STATE_TOPIC:
                 return await services.transactions.handle(request)
             return await services.groups.shard_for(request.group_id).call(request)
 
         return await cluster.coordinators.call(self.loop, self.topic, handle, self.may_be_late, self.may_be_late)
+
+    async def call_shard(self, shard: int, api: Any, request: Any) -> Any:
+        return await self.call(api, request)
 
 
 class CoordinatorServices:
@@ -115,6 +156,7 @@ class CoordinatorServices:
         self.transactions = TransactionService(process, markers, cluster.new_producer_id, process.sources)
         self.groups = process.add_runtime(GROUPS_TOPIC, self._new_group_shard, self._start_verification)
         process.metadata_listeners.append(self._on_metadata)
+        cluster.watch(process.loop, GroupTransactions(self.groups))
 
     def _on_metadata(self, state: ClusterState) -> None:
         self.transactions.on_metadata(state, BROKER_CONFIG)

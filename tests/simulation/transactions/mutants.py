@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
+from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.protocol.transactions import EndTransactionRequest, Marker
 from rayqueue.server.groups import offsets
+from rayqueue.server.replication import durability
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.replication.transaction_index import TransactionIndex, TransactionSnapshot
 from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
@@ -18,6 +21,11 @@ _end = TransactionCoordinatorShard._end
 _decide_as_requested = TransactionCoordinatorShard._decide_as_requested
 _resolve_pending = offsets.resolve_pending
 _snapshot = TransactionIndex.snapshot
+_must_flush = durability.must_flush
+
+
+def flush_all_but(unflushed: str, topic: str, *arguments: Any) -> bool:
+    return topic != unflushed and _must_flush(topic, *arguments)
 
 
 def end_with_any_epoch(shard: TransactionCoordinatorShard, request: EndTransactionRequest, new_id: int | None) -> Any:
@@ -52,4 +60,6 @@ MUTANTS: Mutants = {
     "aborted offsets are committed": (offsets, "resolve_pending", commit_aborted_offsets),
     "failed writers are committed": (TransactionCoordinatorShard, "_decide_as_requested", commit_all_writers),
     "a commit with an old epoch succeeds": (TransactionCoordinatorShard, "_end", end_with_any_epoch),
+    "the transaction log is not flushed": (durability, "must_flush", partial(flush_all_but, TRANSACTION_STATE_TOPIC)),
+    "the offsets log is not flushed": (durability, "must_flush", partial(flush_all_but, GROUPS_TOPIC)),
 }

@@ -68,6 +68,9 @@ class Simulation:
             "operator abort": self._abort_as_operator,
         }
         chosen += [] if kinds else random.sample(list(faults), KINDS_PER_SOURCE)
+        if not kinds and world.config.flush_messages == 1:
+            chosen.append("power failure")
+        faults["power failure"] = self._cut_all_power
         faults |= {kind: broker_faults.Faults(world).by_name(kind) for kind in BROKER_KINDS}
         world.trace.add("settings", f"{settings}, faults {chosen}")
         self._nemesis = Nemesis(
@@ -143,6 +146,18 @@ class Simulation:
             world.loop.call_soon(consumer.rewind)
         world.run_for(0.1)
         world.converge()
+
+    def _cut_all_power(self) -> Injected | None:
+        """Cuts the power of all brokers and coordinators at the same time. The applications keep running."""
+        if not broker_faults.Faults(self._world).cut_all_power():
+            return None
+        restart_coordinators = self._cluster.coordinators.lose_power()
+
+        def heal() -> None:
+            self._world.start_brokers()
+            restart_coordinators()
+
+        return Injected("power failure of all machines", heal)
 
     # Faults of the applications
 

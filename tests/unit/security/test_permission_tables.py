@@ -140,6 +140,7 @@ PAIRS = [
         only_kafka=("alter cluster",),
         reason="Kafka's request names no transactional id. A Kafka client that may write one aborts by InitProducerId.",
     ),
+    Pair("AbortHangingTransactions", "WriteTxnMarkers", {"transactional_id": None}),
     # Topics and settings
     Pair("CreateTopics", "CreateTopics"),
     Pair(
@@ -195,7 +196,7 @@ ONLY_NATIVE = {
     *("DescribeHealth", "DescribeProxyPorts", "OpenTunnel", "Tunnel", "ShareMemory", "LocateData", "VerifyBatch"),
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
     *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction"),
-    *("OpenQueue", "QueueSize", "CancelShareFetch"),
+    *("OpenQueue", "QueueSize", "CancelShareFetch", "ListHangingTransactions"),
 }
 ONLY_KAFKA = {"AddPartitionsToTxn", "ListConfigResources"}
 

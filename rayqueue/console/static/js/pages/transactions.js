@@ -1,6 +1,6 @@
 // The open transactions, and the partitions that they block.
 
-import { may, request, url } from "../api.js";
+import { may, mayOnCluster, request, url } from "../api.js";
 import {
   badge,
   card,
@@ -26,13 +26,15 @@ const blocked = ({ topics }) =>
     "None",
   );
 
+const mayAbort = (transaction) => (transaction.transactional_id ? may("write", transaction) : mayOnCluster("alter"));
+
 const COLUMNS = [
   {
     title: "Transactional id",
     sort: "transactional_id",
-    cell: ({ transactional_id, is_long }) => [transactional_id, is_long && [" ", badge("long", "warning")]],
+    cell: ({ transactional_id, is_long }) => [transactional_id || "Unknown", is_long && [" ", badge("long", "warning")]],
   },
-  { title: "State", sort: "state", cell: ({ state }) => badge(state) },
+  { title: "State", sort: "state", cell: ({ state }) => badge(state, state === "Hanging" ? "warning" : undefined) },
   figure("Age", "age_s", format.duration),
   figure("Timeout", "timeout_s", format.duration),
   { title: "Blocked partitions", cell: blocked },
@@ -40,7 +42,7 @@ const COLUMNS = [
   {
     title: "Actions",
     cell: (transaction) =>
-      transaction.is_abortable && may("write", transaction) && writeButton("Abort", () => abort(transaction), "danger"),
+      transaction.is_abortable && mayAbort(transaction) && writeButton("Abort", () => abort(transaction), "danger"),
   },
 ];
 
@@ -62,16 +64,23 @@ export function transactionsPage(signal) {
   ];
 }
 
-function abort({ transactional_id }) {
+function abort({ transactional_id, producer_id, state }) {
+  const path = transactional_id
+    ? url("/api/transactions/abort", { id: transactional_id })
+    : url("/api/transactions/abort-hanging", { producer_id });
+  const consequence =
+    state === "Hanging"
+      ? "It may have been committed in other partitions, which keep their records."
+      : "If its producer is still running, it receives the same error as after a timeout.";
   openForm({
-    title: `Abort the transaction of ${transactional_id}`,
+    title: transactional_id ? `Abort the transaction of ${transactional_id}` : "Abort the hanging transaction",
     action: "Abort transaction",
     danger: true,
     fields: h(
       "p",
       "This discards the records and the offsets of the transaction, so that its partitions can be read again. " +
-        "If its producer is still running, it receives the same error as after a timeout.",
+        consequence,
     ),
-    submit: () => request("POST", url("/api/transactions/abort", { id: transactional_id })),
+    submit: () => request("POST", path),
   });
 }

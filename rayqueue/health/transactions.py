@@ -1,0 +1,88 @@
+"""The findings about transactions that block their readers until an operator acts."""
+
+from __future__ import annotations
+
+import shlex
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+
+from rayqueue.health.status import MAX_LISTED, Finding
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.health import ClusterReport
+from rayqueue.protocol.transactions import OpenTransaction, OverdueTransaction
+
+SUBJECT = "transactions"
+
+
+def current_transactions(
+    reported: Iterable[OpenTransaction], topics: Mapping[bytes, TopicInfo]
+) -> list[OpenTransaction]:
+    """Leaves out the reports of deposed leaders, which may merely have missed a marker. `topics` is by topic id."""
+    current = []
+    for transaction in reported:
+        topic, number = topics.get(transaction.partition.topic_id), transaction.partition.partition
+        if topic is None or number >= len(topic.partitions):
+            continue
+        if transaction.leader_epoch >= topic.partitions[number].leader_epoch:
+            current.append(transaction)
+    return current
+
+
+def blocked_by(
+    transactions: Iterable[OpenTransaction], topics: Mapping[bytes, TopicInfo]
+) -> tuple[list[tuple[str, int]], list[str]]:
+    """Returns the sorted partitions and groups that the result of `current_transactions` blocks."""
+    partitions, groups = set(), set()
+    for transaction in transactions:
+        if transaction.group_id is None:
+            partitions.add((topics[transaction.partition.topic_id].name, transaction.partition.partition))
+        else:
+            groups.add(transaction.group_id)
+    return sorted(partitions), sorted(groups)
+
+
+def transaction_findings(report: ClusterReport, topics: Mapping[bytes, TopicInfo]) -> list[Finding]:
+    """Describes the hanging transactions, and those that have been renewed beyond the longest timeout."""
+    hanging: defaultdict[str, list[OpenTransaction]] = defaultdict(list)
+    overdue: dict[str, OverdueTransaction] = {}
+    for _, process in report.processes:
+        if process is not None:
+            for transaction in current_transactions(process.hanging_transactions, topics):
+                hanging[transaction.transactional_id].append(transaction)
+            overdue |= {transaction.transactional_id: transaction for transaction in process.overdue_transactions}
+    findings = [_hanging_finding(name, *blocked_by(hanging[name], topics)) for name in sorted(hanging)]
+    findings += [_overdue_finding(overdue[name]) for name in sorted(overdue)]
+    if len(findings) > MAX_LISTED:
+        description = f"{len(findings) - MAX_LISTED} more transactions hang or exceed transaction.max.timeout.ms."
+        findings[MAX_LISTED:] = [Finding(SUBJECT, description, "Run 'rayqueue transaction list'.")]
+    return findings
+
+
+def _hanging_finding(name: str, partitions: list[tuple[str, int]], groups: list[str]) -> Finding:
+    blocked = [f"partition {topic}-{number}" for topic, number in partitions] + [f"group {group}" for group in groups]
+    others = f" and {len(blocked) - MAX_LISTED} more" if len(blocked) > MAX_LISTED else ""
+    owner = f"of {name!r}" if name else "with an unknown transactional id"
+    description = (
+        f"A hanging transaction {owner} blocks {', '.join(blocked[:MAX_LISTED])}{others}. No coordinator knows it as "
+        "open, so it never ends by itself."
+    )
+    if name:
+        arguments = shlex.quote(name)
+    elif partitions:
+        arguments = "--topic {} --partition {}".format(*partitions[0])
+    else:
+        arguments = f"--group {shlex.quote(groups[0])}"
+    advice = f"Run 'rayqueue transaction abort {arguments}' to discard it. It may have been committed elsewhere."
+    return Finding(SUBJECT, description, advice)
+
+
+def _overdue_finding(transaction: OverdueTransaction) -> Finding:
+    name = transaction.transactional_id
+    return Finding(
+        SUBJECT,
+        f"The transaction of {name!r} has been open for {transaction.age_ms / 1000:,.0f} s, because its producer "
+        f"renews it beyond transaction.max.timeout.ms={transaction.max_timeout_ms}. Readers with read_committed wait "
+        "for it.",
+        "If it is a large atomic write, let it finish or raise the setting. If its producer is stuck, run "
+        f"'rayqueue transaction abort {shlex.quote(name)}'.",
+    )
