@@ -347,13 +347,13 @@ class InProcessCluster:
             replicas = self._replicas.copy()
         for replica in replicas.values():  # From here on, no write is acknowledged.
             replica.call_coroutine(partial(_close_server, replica))
+        for broker_id in list(self._brokers):
+            _stop_and_remove(self._brokers, broker_id)
         for (broker_id, slot), replica in replicas.items():
             partitions = _hosted_partitions(replica)
             flushed = {one.directory: one.log.flushed_offset for one in partitions if one.log is not None}
             self.stop_replica(broker_id, slot)  # It flushes the logs.
             _lose_log_ends(replica, partitions, partial(_flushed_end, flushed))
-        for broker_id in list(self._brokers):
-            self.kill_broker(broker_id)
         self.stop()
 
     # Damaged files

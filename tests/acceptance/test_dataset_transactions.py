@@ -130,19 +130,24 @@ def test_interrupted_write_is_aborted_at_once(env: Env, tmp_path: Path) -> None:
     assert values(env, topic) == [b"later"]
 
 
-def test_write_outlasts_its_transaction_timeout(env: Env, tmp_path: Path) -> None:
-    topic, servers, timeout_s, mark = env.topic(), env.servers, 4, tmp_path / "paused"
+def test_write_outlasts_the_longest_transaction_timeout_and_is_reported(start_cluster, tmp_path: Path) -> None:
+    timeout_s, mark = 4, tmp_path / "paused"
+    env = start_cluster(config={"transaction.max.timeout.ms": 1000 * timeout_s})
+    topic, servers = env.topic(), env.servers
 
     def pause(first: int) -> None:
         if first >= ROWS - 500 and not mark.exists():
             mark.touch()
             wait_until(lambda: all_offsets(topic, servers))
             time.sleep(1.5 * timeout_s)
+            with rayqueue.AdminClient(servers) as admin:
+                mark.write_text(" ".join(admin.describe_health().problems))
 
     settings = {"transaction.timeout.ms": 1000 * timeout_s}
     dataset = numbered(pause, tasks=1)
     rayqueue.write_topic(dataset, topic, atomic=True, producer_config=settings, bootstrap_servers=servers)
-    assert mark.exists() and len(values(env, topic)) == ROWS
+    assert f"rayqueue transaction abort write-{topic}" in mark.read_text()
+    assert len(values(env, topic)) == ROWS and env.admin.describe_health().healthy
 
 
 # No public call can inject a fault between the last task of a write and its commit.

@@ -178,3 +178,9 @@ def test_stage_is_described_from_its_group(env, topic):
     take(env.consumer(topic, group_id=group, enable_auto_commit=False), 1)
     stage = env.admin.describe_stage(name)
     assert (stage.state, stage.workers, stage.error) == ("running", 1, "")
+
+
+def test_abort_needs_exactly_one_target(env):
+    for arguments in ({}, {"transactional_id": "a", "group": "b"}):
+        with pytest.raises(errors.ConfigError):
+            env.admin.abort_transaction(**arguments)

@@ -143,6 +143,7 @@ CASES = {
         {},
     ),
     "POST /api/transactions/abort": Case(["write transactional_id NAME"], transaction),
+    "POST /api/transactions/abort-hanging": Case(["alter cluster"], query={"producer_id": "1"}),
     "GET /api/subjects": Case([]),
     "GET /api/subject": Case(["describe topic NAME"], subject, query={"id": "NAME-value"}),
     "GET /api/users": Case(["describe cluster"]),

@@ -11,6 +11,8 @@ import pytest
 from rayqueue import Queue, ShareConsumer, admin
 from rayqueue.console import listing, query_worker, views
 from rayqueue.console.reader import RecordSelection
+from rayqueue.protocol.transactions import AddToTransactionResponse
+from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.queue_support import malicious_pickle, reject, share_group
@@ -216,6 +218,20 @@ def test_readers_and_figures_end_at_an_open_transaction(env, api):
     metrics = Scrape(api)
     assert metrics.value("rayqueue_open_transactions") == metrics.value("rayqueue_oldest_transaction_age_seconds") == 0
     assert metrics.value("kafka_consumergroup_lag", consumergroup=group) == 3
+
+
+def test_console_shows_and_aborts_a_hanging_transaction(env, api, monkeypatch):
+    topic, name = env.topic(), unique_name("txn")
+    with monkeypatch.context() as patch:  # The coordinator confirms the write without storing its partition.
+        patch.setattr(TransactionCoordinatorShard, "_add", lambda *_: AddToTransactionResponse(1))
+        open_transaction(env, topic, name)
+    env.admin.list_transactions()  # The leader checks its transactions now.
+    take_sample(api, topic)
+    (row,) = api.get("/api/transactions", search=name).json()["rows"]
+    assert (row["state"], row["is_abortable"], row["topics"][0]["name"]) == ("Hanging", True, topic)
+    assert Scrape(api).value("rayqueue_hanging_transactions") == 1
+    assert api.request("POST", "/api/transactions/abort-hanging", {}, producer_id=row["producer_id"]).status == 200
+    assert Scrape(api).value("rayqueue_hanging_transactions") == 0
 
 
 def test_status_and_console_point_out_a_long_transaction(env, api, monkeypatch):

@@ -22,6 +22,7 @@ from rayqueue.server.kafka import record_reader
 from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT, unique_name
+from tests.acceptance.transaction_support import restart
 from tests.kafka.support import (
     FETCH_VERSION,
     build_batch,
@@ -370,3 +371,25 @@ def test_operator_aborts_a_transaction_that_no_coordinator_knows(env, monkeypatc
     assert producer.write_marker() == 0
     assert end_offset(producer.leader, topic, READ_COMMITTED) == 2
     assert read(producer.leader, topic, READ_COMMITTED) == {}
+
+
+# Power failures
+
+
+@pytest.mark.slow
+def test_commits_of_librdkafka_survive_a_power_failure(start_cluster):
+    env = start_cluster(config={"offsets.topic.num.partitions": 1})
+    topic, consumer = env.topic(2, config={"flush.messages": 1}), env.kafka_consumer(group_id="group")
+    producer = env.kafka_producer(transactional_id="billing")
+    producer.init_transactions(TIMEOUT)
+    producer.begin_transaction()
+    producer.produce(topic, b"a", partition=0)
+    position = [confluent_kafka.TopicPartition(topic, 0, 1)]
+    producer.send_offsets_to_transaction(position, consumer.consumer_group_metadata(), TIMEOUT)
+    producer.commit_transaction(TIMEOUT)
+    consumer.commit(offsets=[confluent_kafka.TopicPartition(topic, 1, 2)], asynchronous=False)
+
+    with closing(restart(env)) as restarted:
+        wait_until(lambda: not restarted.admin.list_transactions())
+        assert [message.value for message in restarted.read(topic)] == [b"a"]
+        assert [offset.committed for offset in restarted.admin.describe_group("group").offsets] == [1, 2]

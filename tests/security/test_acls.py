@@ -20,7 +20,9 @@ from rayqueue.data.connection import connect as connect_connector
 from rayqueue.protocol import controller, replica
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.kafka import apis
+from rayqueue.protocol.transactions import AddToTransactionResponse
 from rayqueue.server.network import server
+from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, take, unique_name
@@ -197,6 +199,26 @@ def test_transaction_needs_its_id(env: SecureEnv):
     env.allow(user, f"write transactional_id {name}")
     write()
     assert env.admin.describe_topic(topic).records == 1
+
+
+def test_hanging_transaction_is_visible_with_its_topic_and_aborted_by_its_owner(env: SecureEnv, monkeypatch):
+    topic, name = env.topic(), unique_name("id")
+    producer = env.open(rayqueue.Producer(transactional_id=name, **env.superuser))
+    producer.init_transactions()
+    producer.begin_transaction()
+    with monkeypatch.context() as patch:  # The coordinator confirms the write without storing its partition.
+        patch.setattr(TransactionCoordinatorShard, "_add", lambda *_: AddToTransactionResponse(1))
+        producer.produce(topic, b"value").result()
+    stranger, reader, owner = (
+        env.open(rayqueue.AdminClient(**env.login(env.user(*permissions))))
+        for permissions in ([], [f"read topic {topic}"], [f"write topic {topic}", f"write transactional_id {name}"])
+    )
+    listed = [[one.transactional_id for one in admin.list_transactions()] for admin in (stranger, reader, owner)]
+    assert listed == [[], [""], [name]]
+    with pytest.raises(errors.ClusterAuthorizationFailed):
+        owner.abort_transaction(partition=(topic, 0))
+    owner.abort_transaction(name)
+    assert reader.list_transactions() == []
 
 
 # Queues and dead letters

@@ -82,10 +82,10 @@ class ShardDriver(ABC, Generic[Machine]):
         while self.in_flight:
             self.step(Committed(self.in_flight.pop(0)))
 
-    def load(self) -> None:
+    def load(self, may_have_lost_records: bool = False) -> None:
         """Loads the shard from `log` in a new epoch."""
         self.in_flight.clear()
-        self.step(Elected(next(self._epochs)))
+        self.step(Elected(next(self._epochs), may_have_lost_records))
         self.step(Replay(list(self.log)))
         self.step(Loaded())
 

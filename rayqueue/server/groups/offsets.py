@@ -179,7 +179,8 @@ def as_pending(
         assert isinstance(key, OffsetKey) and isinstance(value, OffsetAndMetadata)
         pending_key = PendingOffsetKey(key.group_id, producer_id, key.topic_id, key.partition)
         stored = group.pending_offsets.get(pending_key)
-        if stored is None or stored.sequence <= sequence:
+        # Offsets with another number are hanging, and their sequence may be that of a previous producer.
+        if stored is None or stored.transaction_number != transaction_number or stored.sequence <= sequence:
             pending.append((pending_key, PendingOffset(transaction_number, sequence, value)))
     return pending
 

@@ -32,7 +32,7 @@ from rayqueue.protocol.controller import (
     TopicSpec,
     TopicsResponse,
 )
-from rayqueue.server.controller.controller import Append, Call, SessionClosed, SessionOpened
+from rayqueue.server.controller.controller import Append, Applied, Call, SessionClosed, SessionOpened
 from rayqueue.server.controller.settings import StartSettings, plan_start
 from tests.unit.controller.harness import OK, Harness, create, dump, spec
 
@@ -358,6 +358,17 @@ def test_config_change_times_out_if_not_applied(small_cluster: Harness) -> None:
     small_cluster.advance(100)
     (result,) = small_cluster.responses[call].results
     assert result.error == RequestTimeout.code
+
+
+def test_first_flushed_topic_waits_for_the_actors_that_do_not_host_it(small_cluster: Harness) -> None:
+    small_cluster.change(create(spec("a", replication_factor=1), spec("b", replication_factor=1)))
+    for name, waits_for_all in (("a", True), ("b", False)):
+        call = small_cluster.send(AlterConfigRequest(name, {"flush.messages": "1"}))
+        host = small_cluster.incarnation(small_cluster.state.topics[name].partitions[0].leader)
+        small_cluster.step(Applied(host, len(small_cluster.log)))
+        assert (call in small_cluster.pending) == waits_for_all
+        small_cluster.apply_all()
+        assert errors(small_cluster.responses[call]) == [OK]
 
 
 def test_only_creator_waits_for_fenced_leader(small_cluster: Harness) -> None:

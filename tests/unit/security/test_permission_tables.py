@@ -140,7 +140,13 @@ PAIRS = [
         only_kafka=("alter cluster",),
         reason="Kafka's request names no transactional id. A Kafka client that may write one aborts by InitProducerId.",
     ),
-    Pair("AbortHangingTransactions", "WriteTxnMarkers", {"transactional_id": None}),
+    Pair(
+        "AbortHangingTransactions",
+        "WriteTxnMarkers",
+        {"transactional_id": None},
+        only_native=(FILTERED,),
+        reason="The native response lists the aborted transactions.",
+    ),
     # Topics and settings
     Pair("CreateTopics", "CreateTopics"),
     Pair(

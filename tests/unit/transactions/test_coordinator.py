@@ -12,10 +12,14 @@ from rayqueue import errors
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.transactions import (
     AddToTransactionRequest,
+    CheckedTransaction,
+    CheckTransactionsRequest,
     EndTransactionRequest,
     InitTransactionsRequest,
     ListTransactionsRequest,
     Marker,
+    OpenTransaction,
+    OverdueTransaction,
     ProducerIdAndEpoch,
     RenewTransactionRequest,
     TransactionRequest,
@@ -274,3 +278,48 @@ def test_many_ids_expire_in_several_steps(monkeypatch):
     assert len(coordinator.names()) == 3
     coordinator.advance(2)
     assert not coordinator.names()
+
+
+# Lost records and hanging transactions
+
+
+def test_first_producer_after_a_loss_gets_a_new_id_and_fences_the_old_one():
+    coordinator = Coordinator()
+    old = coordinator.initialize()
+    coordinator.load(may_have_lost_records=True)
+    recovered = coordinator.initialize(current=old)  # Its epoch shows that no later one was lost.
+    first, second = coordinator.initialize(), coordinator.initialize()
+    assert old.producer_id == recovered.producer_id != first.producer_id == second.producer_id
+    with pytest.raises(errors.ProducerFenced):
+        coordinator.add_partition(recovered)
+
+
+def test_check_distinguishes_the_ongoing_transaction_from_an_earlier_one():
+    coordinator, producer = with_open_transaction(epoch=5)
+    coordinator.call(AddToTransactionRequest("t", producer, groups=["g"]))
+    records = OpenTransaction(PARTITION, 0, None, producer.producer_id, 5, 0, -1, "", 0)
+    offsets = replace(records, group_id="g", producer_epoch=-1, number=1)
+    ongoing, hanging = CheckedTransaction("t", TransactionState.ONGOING), CheckedTransaction("t", None)
+    expected = {
+        records: ongoing,
+        offsets: ongoing,
+        replace(records, producer_epoch=4): hanging,
+        replace(records, partition=replace(PARTITION, partition=1)): hanging,
+        replace(offsets, number=0): hanging,
+        replace(offsets, group_id="other"): hanging,
+        replace(records, producer_id=99): CheckedTransaction("", None),
+    }
+    assert coordinator.call(CheckTransactionsRequest(0, list(expected))).results == list(expected.values())
+
+
+def test_transaction_that_is_renewed_beyond_the_longest_timeout_is_overdue_but_continues():
+    coordinator, producer = with_open_transaction()
+    for _ in range(2 * CONFIG.max_timeout_ms // TIMEOUT_MS):
+        coordinator.advance(TIMEOUT_MS // 2)
+        coordinator.call(RenewTransactionRequest("t", producer))
+    assert coordinator.machine.overdue_transactions(coordinator.wall_ms) == []
+    coordinator.advance(1)
+    overdue = OverdueTransaction("t", CONFIG.max_timeout_ms + 1, CONFIG.max_timeout_ms)
+    assert coordinator.machine.overdue_transactions(coordinator.wall_ms) == [overdue]
+    coordinator.end(producer, is_commit=True)
+    assert coordinator.machine.overdue_transactions(coordinator.wall_ms) == []
