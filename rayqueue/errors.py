@@ -299,6 +299,12 @@ class OffsetOutOfRange(RayQueueError):
     code = 1
 
 
+class LogTruncated(RayQueueError):
+    """The partition has lost records that a consumer has read (KIP-320). The consumer handles this error itself."""
+
+    code = 1090
+
+
 class NotEnoughReplicas(RayQueueError):
     """Fewer than `min.insync.replicas` replicas are in sync. Retriable."""
 

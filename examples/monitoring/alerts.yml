@@ -187,6 +187,14 @@ groups:
         annotations:
           summary: "A transaction has been open for {{ $value | humanizeDuration }}, and delays the readers of its partitions."
 
+      - alert: RayqueueTransactionHanging
+        expr: rayqueue_hanging_transactions > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A transaction that no coordinator knows blocks its readers until you abort it."
+
       - alert: RayqueueStageFailed
         expr: rayqueue_stage_failed == 1
         for: 1m

@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, Since
 
 # Group coordinators use the producer ids from here on. The leader treats them like any others.
 GROUP_PRODUCER_BASE = 1 << 62
@@ -150,6 +150,8 @@ class FetchPartition(ApiMessage):
         end: The consumer wants no batch that starts at or after this offset. It is -1 for no limit.
         read_committed: Whether the consumer reads only up to the last stable offset, and skips aborted records. The
             server replaces the aborted batches that it sends with control batches.
+        last_epoch: The leader epoch of the last record that the consumer has read, or -1. If the partition has lost
+            that record, the error is `LogTruncated`, and `readable_end` is the offset of the first lost one.
     """
 
     subscription: int
@@ -160,6 +162,7 @@ class FetchPartition(ApiMessage):
     mapped: bool
     end: int = -1
     read_committed: bool = False
+    last_epoch: Annotated[int, Since(2, ignorable=True)] = -1
 
 
 class MappedReads(ApiMessage):

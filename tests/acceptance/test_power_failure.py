@@ -129,13 +129,14 @@ def test_unflushed_queue_delivers_the_items_that_reuse_lost_offsets(start_cluste
         assert [queue.get(timeout=TIMEOUT) for _ in range(3)] == ["c", "d", "e"]
 
 
-def test_group_of_an_unflushed_topic_reads_the_records_that_reuse_lost_offsets(start_cluster, restart):
-    env = start_cluster(config=SETTINGS)
+@pytest.mark.parametrize("brokers", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_group_of_an_unflushed_topic_reads_the_records_that_reuse_lost_offsets(start_cluster, restart, brokers):
+    env = start_cluster(brokers=brokers, config=SETTINGS)
     env.topic(config=FLUSHED)  # The group's offsets now outlast the records.
-    topic = env.topic()
-    env.fill(topic, 2)
+    topic = env.topic(config=WRITTEN_BACK)
+    env.fill_batches(topic, 3)
     with env.consumer(topic, group_id="group") as consumer:
-        consumer.commit(take(consumer, 2)[-1])
+        consumer.commit(take(consumer, 3)[-1])
     env = restart(env)
     env.fill(topic, 3, start=10)
     assert env.read_numbers(topic, group_id="group") == [10, 11, 12]

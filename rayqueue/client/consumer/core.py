@@ -760,9 +760,9 @@ class ConsumerCore:
                 start = self._start_of_new_partitions() if found.is_new else self.config.auto_offset_reset
                 self.fetcher.seek(state, start)
             else:
-                state.committed, state.consumed_epoch = found.offset, found.leader_epoch
                 state.leader_epoch = max(state.leader_epoch, found.leader_epoch)
                 self.fetcher.seek(state, found.offset)
+                state.committed, state.consumed_epoch = found.offset, found.leader_epoch
         self._on_progress()
 
     async def watermarks(self, partition: TopicPartition) -> Watermarks:

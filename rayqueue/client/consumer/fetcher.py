@@ -41,6 +41,7 @@ from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
     CorruptRecord,
+    LogTruncated,
     OffsetOutOfRange,
     ProtocolError,
     RayQueueError,
@@ -220,7 +221,7 @@ class Fetcher:
         self._discard(state)
         state.position, state.reset = (start, None) if isinstance(start, int) else (None, start)
         state.error = state.lookup = state.verified_offset = state.explicit_commit = None
-        state.verifying, state.unmappable_epoch = False, -1
+        state.verifying, state.unmappable_epoch, state.consumed_epoch = False, -1, -1
         self._mark_changed(state)
 
     def set_paused(self, state: TopicPartitionState, paused: bool) -> None:
@@ -402,6 +403,7 @@ class Fetcher:
                 mapped,
                 end,
                 self._config.read_committed,
+                state.consumed_epoch,
             )
         )
 
@@ -635,6 +637,11 @@ class Fetcher:
             self._warn(f"Waiting for the object store to read {state}: {error}")
         if is_outdated or _needs_new_metadata(error) or self._reads_from_follower(state, session):
             self._leave_replica(state, session)
+        elif isinstance(error, LogTruncated):
+            # New records reuse the lost offsets, so continuing at the position would skip them.
+            self._warn(f"{error} Continuing there instead of at offset {state.position}.")
+            self.seek(state, part.readable_end)
+            state.committed = None
         elif isinstance(error, StorageError):
             self.report(error)
             self._leave_replica(state, session)

@@ -83,7 +83,7 @@ class TopicPartitionState:
     Attributes:
         position: The offset of the next record to return, or None until `reset` has been resolved.
         reset: How to find the position: `COMMITTED` or a value of `auto.offset.reset`. None if there is a position.
-        consumed_epoch: The leader epoch of the last returned record, or -1.
+        consumed_epoch: The leader epoch of the last returned record, or -1 after a seek.
         end: The offset at which the current iteration stops, or None.
         paused: Whether the user has paused the partition.
         revoking: Whether the partition is being given up. The consumer returns no more of its records.

@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from typing import Any, Generic, TypeVar
 
-from rayqueue.errors import FencedLeaderEpoch, OffsetOutOfRange, ProtocolError, RayQueueError
+from rayqueue.errors import FencedLeaderEpoch, LogTruncated, OffsetOutOfRange, ProtocolError, RayQueueError
 from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
@@ -510,6 +510,12 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
             raise ProtocolError(
                 f"A connection can have at most {MAX_SUBSCRIPTIONS_PER_PARTITION} subscriptions of {partition}."
             )
+        if (lost := partition.first_lost_offset(request.last_epoch)) is not None and lost < request.offset:
+            message = f"Partition {partition} has lost the records of epoch {request.last_epoch} from offset {lost} on."
+            self.send_final_part(
+                FetchPart(request.subscription, lost, -1, -1, error=LogTruncated.code, message=message)
+            )
+            return
         self.subscription_counts[partition] += 1
         subscription = self.subscriptions[request.subscription] = ConsumerSubscription(self, partition, request)
         partition.add_consumer(subscription)

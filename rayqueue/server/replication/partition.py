@@ -297,6 +297,16 @@ class Partition:
         found, end_offset = end_of_epoch(self.log, epoch)
         return (epoch if found == NO_EPOCH or epoch == self.leader_epoch else found), end_offset
 
+    def first_lost_offset(self, epoch: int) -> int | None:
+        """Returns the offset from which committed records of an epoch may have been lost, or None if none have.
+
+        Raises:
+            RayQueueError: This replica does not lead, and only the leader knows the offset.
+        """
+        # A power failure takes nothing from a flushed topic, although it also starts with an election by log end.
+        loss_epoch = self.record.unclean_epoch if self.config.flush_messages == 1 else self.record.last_loss_epoch
+        return self.end_of_epoch(epoch)[1] if 0 <= epoch < loss_epoch else None
+
     def leader_for_follower(self, leader_epoch: int) -> Leader:
         """Returns the role that serves a follower which is in `leader_epoch`.
 

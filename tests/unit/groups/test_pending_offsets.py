@@ -61,6 +61,14 @@ def test_marker_resolves_the_offsets_that_another_coordinator_has_stored(is_comm
     assert shard.offsets() == {("t", 0): expected} and not unstable(shard)
 
 
+def test_hanging_offset_of_an_earlier_producer_does_not_hide_a_new_one():
+    shard = Shard({"t": 1})
+    store_offset(shard, 5, number=1, sequence=7)
+    store_offset(shard, 9, number=2, sequence=1)
+    write_marker(shard, 2, is_commit=True)
+    assert shard.offsets() == {("t", 0): 9}
+
+
 def test_commit_is_rejected_if_its_marker_overtakes_its_verification():
     shard = Shard({"t": 1})
     call = send_offset(shard, 9)
