@@ -106,6 +106,8 @@ class ReplicaContext:
         has_flushed_topics: The `ClusterState.has_flushed_topics` of the latest metadata.
         cached_bytes: The size of the recent batches that the partitions keep in memory.
         counters: The metrics that all partitions share.
+        shutdown_until_s: The time of the loop until which the cluster prepares its shutdown. Tiered partitions then
+            accept only the records of transactions. See `tiering.shutdown`.
     """
 
     def __init__(
@@ -134,6 +136,7 @@ class ReplicaContext:
         self.throttle: TokenBucket | None = None
         self.has_flushed_topics = False
         self.cached_bytes = 0
+        self.shutdown_until_s = 0.0
         self.counters = ReplicationCounters()
         self.check_queue_room = check_queue_room
         self.on_queue_leadership = on_queue_leadership
