@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import signal
@@ -16,9 +17,11 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.cli_support import Cli
 from tests.acceptance.ray_processes import PATIENT, process_title, send_signal, wait_for_status, wait_until_healthy
 from tests.acceptance.support import Env
 from tests.acceptance.test_tls import tls_config
+from tests.acceptance.transaction_support import open_transaction
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
 
@@ -137,6 +140,40 @@ def test_shutdown_ends_all_processes_and_start_restores_all_data(env: Env, clust
     assert again.status().healthy
     assert env.admin.describe_topic_config(topic)["retention.ms"].value == "123456789"
     assert env.read_numbers(topic, group_id=group) == [7, 8, 9]
+
+
+def test_shutdown_uploads_the_last_records_and_can_be_interrupted(env: Env, cluster, data_dir, tmp_path, caplog):
+    env.admin.alter_cluster_config({"remote.storage.uri": tmp_path})
+    tiered = {"remote.storage.enable": True, "remote.upload.interval.ms": "1h"}
+    complete, blocked = env.topic(config=tiered), env.topic(config=tiered)
+    producer = open_transaction(env, blocked, "slow")
+
+    def interrupt(record: logging.LogRecord) -> bool:
+        if "'slow'" in record.getMessage():  # The progress names the transaction for which the shutdown waits.
+            raise KeyboardInterrupt
+        return True
+
+    logger = logging.getLogger("rayqueue.cluster")
+    logger.addFilter(interrupt)
+    try:
+        with caplog.at_level(logging.INFO, logger.name), pytest.raises(KeyboardInterrupt):
+            rayqueue.shutdown()
+    finally:
+        logger.removeFilter(interrupt)
+    env.fill_batches(complete, 5)
+
+    result = Cli(env.servers).json("shutdown", "--timeout", 2)
+    assert [(upload["topic"], upload["offsets"]) for upload in result["not_uploaded"]] == [(blocked, 1)]
+    with InProcessCluster(tmp_path / "other") as other, closing(Env(other)) as new:
+        stored = {topic.name: topic.has_shut_down for topic in new.admin.list_stored_topics(tmp_path)}
+        assert stored == {complete: True, blocked: False}
+        new.admin.restore_topic(complete, tmp_path, read_only=True)
+        assert new.read_numbers(complete) == list(range(5))
+
+    rayqueue.start(data_dir=data_dir)
+    producer.commit_transaction()
+    for topic in (complete, blocked):
+        env.admin.delete_topic(topic)
 
 
 def test_unusable_data_directories_are_rejected(cluster, data_dir, tmp_path):
