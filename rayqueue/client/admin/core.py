@@ -325,7 +325,7 @@ class AdminCore:
             raise ConfigError(f"Topic {name!r} has no manifests, because it is not tiered.")
         if topic.is_read_only:
             raise read_only_error(name, "rebuild the manifests of")
-        unchecked, rebuilt = set(range(len(topic.partitions))), set()
+        unchecked, rebuilt = set(range(len(topic.partitions))), set[int]()
         deadline_s = self._scheduler.now() + LEADER_WAIT_S
         while True:
             leaders = {topic.partitions[number].leader for number in unchecked}
