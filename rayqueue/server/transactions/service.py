@@ -12,6 +12,7 @@ from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.tiering import PrepareShutdownRequest, PrepareShutdownResponse
 from rayqueue.protocol.transactions import (
     AddToTransactionRequest,
+    CheckTransactionsRequest,
     ListTransactionsRequest,
     TransactionRequest,
     TransactionState,
@@ -84,7 +85,8 @@ class TransactionService:
         """Aborts a transaction for an operator."""
         return await self.handle(AbortTransaction(request.transactional_id))
 
-    async def list_transactions(self, request: ListTransactionsRequest) -> Any:
+    async def query_shard(self, request: ListTransactionsRequest | CheckTransactionsRequest) -> Any:
+        """Returns the response to a request that names a shard."""
         if not 0 <= request.shard < len(self.runtime.shards):
             raise NotGroupCoordinator(f"This coordinator does not know {TRANSACTION_STATE_TOPIC}-{request.shard}.")
         return await self.runtime.shards[request.shard].call(request)

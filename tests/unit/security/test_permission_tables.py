@@ -140,6 +140,13 @@ PAIRS = [
         only_kafka=("alter cluster",),
         reason="Kafka's request names no transactional id. A Kafka client that may write one aborts by InitProducerId.",
     ),
+    Pair(
+        "AbortHangingTransactions",
+        "WriteTxnMarkers",
+        {"transactional_id": None},
+        only_native=(FILTERED,),
+        reason="The native response lists the aborted transactions.",
+    ),
     # Topics and settings
     Pair("CreateTopics", "CreateTopics"),
     Pair(
@@ -196,7 +203,7 @@ ONLY_NATIVE = {
     *("ListStoredTopics", "RebuildManifests"),
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
     *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction"),
-    *("OpenQueue", "QueueSize", "CancelShareFetch", "ListRemoteFiles"),
+    *("OpenQueue", "QueueSize", "CancelShareFetch", "ListHangingTransactions", "ListRemoteFiles"),
 }
 ONLY_KAFKA = {"AddPartitionsToTxn", "ListConfigResources"}
 
