@@ -130,4 +130,7 @@ class ProcessMetrics(ApiMessage):
     named: Annotated[dict[str, dict[tuple[str, ...], float | Histogram]], Since(2, ignorable=True)] = {}
 
 
+# The names in `ProcessMetrics.named`.
+OFFSET_UPLOAD_DELAYS = "offset_upload_delays_s"  # From a broker, with the label topic.
+
 METRICS = Api(10_500, "Metrics", Empty, ProcessMetrics, members_only=True)

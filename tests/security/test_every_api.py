@@ -72,7 +72,7 @@ NEEDS = {
     **dict.fromkeys(["DescribeTransaction", "DescribeTransactions"], ("describe transactional_id",)),
     "CreateTopics": ["create topic"],
     "DeleteTopics": ["delete topic"],
-    **dict.fromkeys(["CreatePartitions", "AlterSchema"], ("alter topic",)),
+    **dict.fromkeys(["CreatePartitions", "AlterSchema", "RebuildManifests"], ("alter topic",)),
     "DescribeConfigs": ["describe_configs topic"],
     **dict.fromkeys(["AlterConfig", "AlterConfigs", "IncrementalAlterConfigs"], ("alter_configs topic",)),
     **dict.fromkeys(["DescribeClusterConfig", "ListConfigResources"], ("describe_configs cluster",)),
@@ -81,6 +81,7 @@ NEEDS = {
     **dict.fromkeys(["GetSchema", "ListSubjects"], ()),  # `tests/registry/test_security.py` checks their results.
     "DescribeSubject": ["describe topic"],
     "RestoreTopic": ["alter cluster", "create topic"],
+    "ListStoredTopics": ["alter cluster"],
     **dict.fromkeys(["ElectLeaders", "ReassignPartitions", "AlterPartitionReassignments"], ("alter cluster",)),
     **dict.fromkeys(["WriteTxnMarkers", "CreateAcls", "DeleteAcls"], ("alter cluster",)),
     **dict.fromkeys(["AlterUser", "DeleteUser", "AlterUserScramCredentials"], ("alter cluster",)),
