@@ -39,10 +39,15 @@ def catalog_location(config: BrokerConfig, store_uri: str | None) -> CatalogLoca
     """
     uri = config.iceberg_catalog_uri
     if uri is None and store_uri is not None and "://" not in store_uri:
-        uri = f"{_SQLITE}{store_uri}/{DEFAULT_CATALOG_FILE}"
+        uri = default_catalog_uri(store_uri)
     if uri is None:
         return None
     return CatalogLocation(uri, config.iceberg_catalog_warehouse or "", config.iceberg_namespace)
+
+
+def default_catalog_uri(store_uri: str) -> str:
+    """Returns the URI of the catalog that a directory store contains."""
+    return f"{_SQLITE}{store_uri}/{DEFAULT_CATALOG_FILE}"
 
 
 def missing_catalog_message(topic: str) -> str:

@@ -33,6 +33,7 @@ from tests.acceptance.support import TIMEOUT, Env
 from tests.acceptance.tiering_support import (
     SETTINGS,
     TIERED,
+    contents,
     data_files,
     directory_of,
     problems,
@@ -570,3 +571,26 @@ def test_restore_continues_the_table_or_moves_it(start_tiered, tmp_path: Path):
     new.admin.alter_cluster_config({"iceberg.catalog.uri": f"sqlite:///{tmp_path}/other/tables.db"})
     assert offsets_in(wait_for_table(new, topic, 7)) == list(range(7))
     assert load_catalog("rayqueue", uri=f"sqlite:///{tmp_path}/other/tables.db").list_tables("moved")
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_restore_from_a_copy_of_the_store_gets_its_own_table(start_tiered, start_cluster, store, tmp_path, is_moved):
+    old, new = start_tiered(), start_cluster(config=SETTINGS)
+    topic = old.topic(config=WITH_TABLE)
+    old.fill(topic, 5)
+    wait_for_table(old, topic, 5)
+    old.cluster.stop()
+    copy = shutil.copytree(store, tmp_path / "copy")
+    if is_moved:
+        store = store.rename(tmp_path / "gone")
+    before = contents(store)
+
+    new.admin.restore_topic(topic, copy)
+    new.fill(topic, 2, start=5)
+    wait_until(
+        lambda: any(bytes(copy) in path.read_bytes() for path in copy.glob("*/iceberg/*/metadata/*.json")), TIMEOUT
+    )
+    assert offsets_in(wait_for_table(new, topic, 7)) == list(range(7))
+    new.admin.delete_topic(topic)
+    wait_until(lambda: not list(copy.glob("*/topic")), TIMEOUT)
+    assert contents(store) == before

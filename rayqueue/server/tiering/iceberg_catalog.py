@@ -21,7 +21,8 @@ from pyiceberg.utils.config import Config
 from sqlalchemy.exc import DatabaseError
 
 from rayqueue._internal.error_text import first_line
-from rayqueue.config.iceberg import CatalogLocation
+from rayqueue.config.iceberg import CatalogLocation, default_catalog_uri
+from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import RayQueueError, RemoteStorageError
 from rayqueue.format.tiered.manifests import check_marker
 from rayqueue.format.tiered.store import DirectoryStore, ObjectExists, ObjectMissing, ObjectStore, open_store
@@ -119,6 +120,7 @@ def load_own_table(catalog: Catalog, identifier: tuple[str, str], own_uris: Sequ
     """Returns a table of a topic whose directory is in `own_uris`, or None if the catalog has no table with the name.
 
     A table whose metadata has been deleted from such a directory cannot be used again, so this function drops it.
+    It also drops an entry that was copied or moved together with the store, because that entry names the old files.
 
     Raises:
         ForeignTable: The table belongs to another topic, or rayqueue has not created it.
@@ -129,13 +131,20 @@ def load_own_table(catalog: Catalog, identifier: tuple[str, str], own_uris: Sequ
     except NoSuchTableError:
         return None
     except FileNotFoundError as error:
-        if str(error.filename).startswith(prefixes):
+        location = str(error.filename)
+        if location.startswith(prefixes):
             log.warning("Dropping the Iceberg table %s, because %s is missing", ".".join(identifier), error.filename)
             catalog.drop_table(identifier)
             return None
     else:
-        if table.properties.get(LOCATION_PROPERTY, "").startswith(prefixes):
+        location = table.properties.get(LOCATION_PROPERTY, "")
+        if location.startswith(prefixes):
             return table
+    for store_uri, directory in map(split_topic_uri, own_uris):
+        if catalog.properties["uri"] == default_catalog_uri(store_uri) and f"/{directory}/" in location:
+            log.info("Dropping the Iceberg table %s from the copy of a catalog", ".".join(identifier))
+            catalog.drop_table(identifier)
+            return None
     raise ForeignTable(
         f"The Iceberg catalog has another table with the name {'.'.join(identifier)}. Drop or rename that table, or "
         "change the cluster's iceberg.namespace."
