@@ -16,7 +16,14 @@ from rayqueue._internal.clock import boot_ms, wall_ms
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
-from rayqueue.errors import BrokerNotAvailable, InvalidGroup, NotGroupCoordinator, ProtocolError, RayQueueError
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    GroupCoordinatorNotAvailable,
+    InvalidGroup,
+    NotGroupCoordinator,
+    ProtocolError,
+    RayQueueError,
+)
 from rayqueue.metadata.records import PartitionRecord, Record, RemoveTopicRecord, SettingsRecord, TopicRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.net.framing import Buffer
@@ -31,7 +38,7 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
-from rayqueue.protocol.tiering import PREPARE_SHUTDOWN
+from rayqueue.protocol.tiering import PREPARE_SHUTDOWN, PrepareShutdownRequest, PrepareShutdownResponse
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
 from rayqueue.server.coordinator_runtime.log import max_write_bytes
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Shard
@@ -95,8 +102,9 @@ class GroupCoordinator(BrokerActor):
         self._group_config = GroupCoordinatorConfig()  # It is replaced when the offsets topic exists.
         self._streams: dict[int, HeartbeatStream] = {}  # By connection number.
         self._topics: Topics = {}
+        self._rejects_commits_until_s = 0.0
         self.server.register_callback(rpc.GROUP_HEARTBEAT, self._handle_heartbeat)
-        self.server.register(rpc.OFFSET_COMMIT, self._handle_group_request)
+        self.server.register(rpc.OFFSET_COMMIT, self._handle_commit)
         self.server.register(rpc.OFFSET_FETCH, self._handle_group_request)
         self.server.register(rpc.DESCRIBE_GROUP, self._handle_group_request)
         self.server.register(rpc.DELETE_GROUP, self._delete_group)
@@ -106,7 +114,7 @@ class GroupCoordinator(BrokerActor):
         self.server.register(kafka_groups.CLASSIC_HEARTBEAT, self._handle_group_request)
         self.server.register(kafka_groups.LEAVE_GROUP, self._handle_group_request)
         self.server.register(kafka_groups.KAFKA_HEARTBEAT, self._handle_group_request)
-        self.server.register(kafka_groups.KAFKA_COMMIT, self._handle_group_request)
+        self.server.register(kafka_groups.KAFKA_COMMIT, self._handle_commit)
         self.server.register(share.SHARE_HEARTBEAT, self._handle_share_heartbeat)
         self.server.register(share.DESCRIBE_SHARE_OFFSETS, self._describe_share_offsets)
         self.server.register(share.ALTER_SHARE_OFFSETS, self._alter_share_offsets)
@@ -127,7 +135,7 @@ class GroupCoordinator(BrokerActor):
         self.server.register(transactions.CHECK_TRANSACTIONS, self._transactions.query_shard)
         self.server.register(transactions.LIST_HANGING, self._hanging.list_hanging)
         self.server.register(transactions.ABORT_HANGING, self._hanging.abort_hanging)
-        self.server.register(PREPARE_SHUTDOWN, self._transactions.prepare_shutdown)
+        self.server.register(PREPARE_SHUTDOWN, self._prepare_shutdown)
         self.start()
 
     async def run(self) -> None:
@@ -225,6 +233,18 @@ class GroupCoordinator(BrokerActor):
 
     def _handle_group_request(self, request: Any) -> asyncio.Future[Any]:
         return self._groups.shard_for(request.group_id).call(request)
+
+    def _handle_commit(self, request: rpc.OffsetCommitRequest | kafka_groups.KafkaCommitRequest) -> asyncio.Future[Any]:
+        if self.loop.time() < self._rejects_commits_until_s:
+            tiered = self.metadata.state.remote_logs
+            if any(offset.topic_id in tiered for offset in request.offsets):
+                raise GroupCoordinatorNotAvailable("No offset can be committed, because the cluster is stopping.")
+        return self._handle_group_request(request)
+
+    async def _prepare_shutdown(self, request: PrepareShutdownRequest) -> PrepareShutdownResponse:
+        duration_s = request.duration_ms / 1000 if request.rejects_commits else 0.0
+        self._rejects_commits_until_s = self.loop.time() + duration_s
+        return await self._transactions.prepare_shutdown(request)
 
     def _handle_share_state_request(self, request: Any) -> asyncio.Future[Any]:
         return self._shares.shard_for(request.group_id).call(request)

@@ -300,7 +300,10 @@ class OffsetOutOfRange(RayQueueError):
 
 
 class LogTruncated(RayQueueError):
-    """The partition has lost records that a consumer has read (KIP-320). The consumer handles this error itself."""
+    """The partition has lost records that a consumer has read (KIP-320).
+
+    A consumer raises this error only with `auto.offset.reset=none`. Otherwise it goes back to the first lost offset.
+    """
 
     code = 1090
 

@@ -79,9 +79,14 @@ READ_FOR_UPLOAD = Api(10_601, "ReadForUpload", ReadForUploadRequest, ReadForUplo
 
 
 class PrepareShutdownRequest(ApiMessage):
-    """Makes a process prepare a shutdown for the next `duration_ms`. See `server.tiering.shutdown`."""
+    """Makes a process prepare a shutdown for the next `duration_ms`. See `server.tiering.shutdown`.
+
+    Attributes:
+        rejects_commits: Whether the group coordinators also reject the offsets of tiered topics outside transactions.
+    """
 
     duration_ms: int
+    rejects_commits: bool = False
 
 
 class PartitionEnd(ApiMessage):
@@ -276,7 +281,9 @@ class RestoreTopicResponse(ChangeResponse):
         pointers: The state of each partition.
         groups: For each group in the store, the reason why its offsets were not restored, or "".
         subjects: The subjects of the schema registry that were stored with it.
-        is_exact: Whether the owner had shut down cleanly, so that no record and no commit is missing.
+        is_exact: Whether the owner had shut down cleanly, so that no record and no committed offset is missing.
+        expired_offsets: The groups whose stored offsets are below the start of the topic, with the number of offsets in
+            between.
     """
 
     uri: str
@@ -284,6 +291,7 @@ class RestoreTopicResponse(ChangeResponse):
     groups: dict[str, str]
     subjects: list[str] = []
     is_exact: Annotated[bool, Since(2, ignorable=True)] = False
+    expired_offsets: Annotated[dict[str, int], Since(2, ignorable=True)] = {}
 
 
 class ListStoredTopicsRequest(ApiMessage):
@@ -322,7 +330,7 @@ class RebuildManifestsRequest(ApiMessage):
 
 
 class RebuildManifestsResponse(ApiMessage):
-    """Has the partitions that were checked, each with whether it needed a new manifest."""
+    """Lists the partitions that were checked, each with whether it needed a new manifest."""
 
     partitions: dict[int, bool]
 

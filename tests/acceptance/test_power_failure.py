@@ -139,6 +139,8 @@ def test_group_of_an_unflushed_topic_reads_the_records_that_reuse_lost_offsets(s
         consumer.commit(take(consumer, 3)[-1])
     env = restart(env)
     env.fill(topic, 3, start=10)
+    with env.consumer(topic, group_id="group", auto_offset_reset="none") as strict, pytest.raises(errors.LogTruncated):
+        strict.poll(TIMEOUT)
     assert env.read_numbers(topic, group_id="group") == [10, 11, 12]
 
 

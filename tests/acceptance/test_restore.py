@@ -174,6 +174,40 @@ def test_restore_finds_the_records_of_a_lost_manifest(start_tiered):
     assert new.read_numbers(topic) == list(range(20))
 
 
+def test_restore_refuses_to_drop_the_files_after_a_gap(start_tiered, store):
+    old, new = start_tiered(), start_tiered()
+    topic = old.topic(config=TIERED)
+    upload_separately(old, topic, files=3, records=5)
+    directory, files = directory_of(old, topic), data_files(old, topic)
+    old.cluster.stop(timeout_s=0)
+    for path in [files[1], *sorted(directory.glob("manifests/0/*"))[1:]]:
+        path.unlink()
+    before = contents(store)
+    with pytest.raises(errors.CorruptRemoteObject, match=files[2].name):
+        new.admin.restore_topic(topic, force=True)
+    assert contents(store) == before
+
+
+def test_mark_shows_that_a_store_has_lost_its_last_upload(start_tiered):
+    old, new = start_tiered(), start_tiered()
+    topic = old.topic(config=TIERED)
+    upload_separately(old, topic, files=2, records=5)
+    directory, files = directory_of(old, topic), data_files(old, topic)
+    old.cluster.stop()
+    newest_object(directory / "manifests" / "0").unlink()
+    assert have_shut_down(new) == {topic: True}  # A restore would find the file.
+    with pytest.raises(errors.CorruptRemoteObject):
+        new.admin.restore_topic(topic, read_only=True)
+
+    files[1].unlink()
+    assert new.admin.list_stored_topics()[0].error
+    with pytest.raises(errors.CorruptRemoteObject):
+        new.admin.restore_topic(topic, force=True)
+    shutil.rmtree(directory / "shutdown")
+    new.admin.restore_topic(topic, force=True)
+    assert new.read_numbers(topic) == list(range(5))
+
+
 # The owner
 
 
@@ -503,6 +537,17 @@ def test_offsets_are_not_published_before_their_results(start_tiered, store, tmp
         producer.abort_transaction()
     wait_until(lambda: published_offsets(directory) == {"copy": {"0": 10}, "new": {"0": 10}}, TIMEOUT)
     wait_until(lambda: not problems(old), TIMEOUT)
+
+
+def test_restore_reports_a_group_whose_records_have_expired(start_tiered, caplog, group):
+    old, new = start_tiered(), start_tiered()
+    topic = tiered_topic(old, 10)
+    directory = directory_of(old, topic)
+    old.admin.reset_group_offsets(group, {(topic, 0): 4})
+    old.admin.delete_records({(topic, 0): 10})
+    wait_until(lambda: published_offsets(directory) == {group: {"0": 4}} and not data_files(old, topic), TIMEOUT)
+    assert new.admin.restore_topic(topic, force=True).expired_offsets == {group: 6}
+    assert f"6 offsets of group {group}" in caplog.text
 
 
 def test_new_group_is_published_before_the_interval_has_passed(start_tiered, group):

@@ -315,6 +315,13 @@ class AdminCore:
         )
         response = await self._network.call(await self._first_broker(), RESTORE_TOPIC, request, RESTORE_TIMEOUT_S)
         await self._await_brokers(response.index)
+        for group, count in response.expired_offsets.items():
+            log.warning(
+                "Topic %s no longer has the next %d offsets of group %s, so their results may be missing for good.",
+                name,
+                count,
+                group,
+            )
         return describe_restore(name, response)
 
     async def _first_broker(self) -> Endpoint:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from rayqueue.protocol.tiering import RestoreTopicResponse, StoredTopicInfo
@@ -67,6 +67,8 @@ class TopicRestore:
         subjects: The subjects whose schemas were added to the schema registry with their ids, unless it had them.
         is_exact: Whether the owner had shut down cleanly. Otherwise its last records can be missing, and the groups
             can repeat some records.
+        expired_offsets: The groups whose stored offsets are below the start of the topic, with the number of offsets in
+            between. Retention or `delete_records` has deleted those records, and the store may lack their results.
     """
 
     name: str
@@ -76,6 +78,7 @@ class TopicRestore:
     skipped_groups: dict[str, str]
     subjects: list[str]
     is_exact: bool = False
+    expired_offsets: dict[str, int] = field(default_factory=dict)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
@@ -97,6 +100,7 @@ def describe_restore(name: str, response: RestoreTopicResponse) -> TopicRestore:
         skipped_groups={group: reason for group, reason in response.groups.items() if reason},
         subjects=response.subjects,
         is_exact=response.is_exact,
+        expired_offsets=response.expired_offsets,
     )
 
 

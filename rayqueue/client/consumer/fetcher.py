@@ -637,7 +637,7 @@ class Fetcher:
             self._warn(f"Waiting for the object store to read {state}: {error}")
         if is_outdated or _needs_new_metadata(error) or self._reads_from_follower(state, session):
             self._leave_replica(state, session)
-        elif isinstance(error, LogTruncated):
+        elif isinstance(error, LogTruncated) and self._config.auto_offset_reset != "none":
             # New records reuse the lost offsets, so continuing at the position would skip them.
             self._warn(f"{error} Continuing there instead of at offset {state.position}.")
             self.seek(state, part.readable_end)

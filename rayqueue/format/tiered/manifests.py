@@ -514,6 +514,11 @@ def parse_data_file_name(name: str) -> DataFileName:
     return DataFileName(int(name.partition("-")[0]), int(match["sequence"]))
 
 
+def start_offset_of(name: str) -> int:
+    """Returns the first offset of the data file with this name."""
+    return int(name.partition("-")[0])
+
+
 def is_topic_directory(uri: str) -> bool:
     """Returns whether the last part of a location has the form of a topic's directory."""
     return bool(_TOPIC_DIRECTORY.fullmatch(split_topic_uri(uri)[1]))

@@ -31,7 +31,7 @@ from rayqueue.format.log.batches import decode, first_layout, int64_values, unpa
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.row_sizes import row_sizes
-from rayqueue.format.tiered.manifests import DataFile
+from rayqueue.format.tiered.manifests import DataFile, start_offset_of
 from rayqueue.format.tiered.parquet_columns import FileLayout, convert, field_id_of, file_layout
 from rayqueue.format.tiered.store import ObjectStore
 
@@ -242,11 +242,7 @@ class FileReader:
         self._size = file.size
         footer = FileFooter(store, key, file)
         self._metadata, self.row_groups = footer.metadata, footer.row_groups
-        self._leaves: dict[str, range] = {}  # Parquet has one column for each leaf of a nested type.
-        position = 0
-        for field in self.layout.schema:
-            self._leaves[field.name] = range(position, position + _count_leaves(field.type))
-            position = self._leaves[field.name].stop
+        self._leaves = _leaves(self.layout)
 
     def producer_id_ranges(self) -> list[tuple[int, int]]:
         """Returns the smallest and the largest producer id of each row group with records, from the footer."""
@@ -299,21 +295,46 @@ def describe_file(store: ObjectStore, key: str, schemas: SchemaHistory, created_
         CorruptRemoteObject: The file is missing or corrupt, or it has the columns of none of the schema's versions.
         RemoteStorageError: The store has failed.
     """
-    data = store.read(key)
+    data, name = store.read(key), key.rpartition("/")[2]
     with _corruption(store, key):
         parquet = pq.ParquetFile(pa.BufferReader(pa.py_buffer(data)), page_checksum_verification=True)
         layout = _find_layout(parquet.schema, schemas)
-        index = msgspec.json.decode(parquet.metadata.metadata[_INDEX_KEY], type=list[RowGroup])
+        index = msgspec.json.decode((parquet.metadata.metadata or {}).get(_INDEX_KEY, b""), type=list[RowGroup])
+        starts = [start_offset_of(name), *(group.end_offset for group in index[:-1])]
+        with_records = [group for group in index if group.records]
+        if [group.start_offset for group in index] != starts or len(with_records) != parquet.num_row_groups:
+            raise ValueError("its index does not match its name and its row groups")
         min_timestamps = []
-        for number in range(parquet.num_row_groups):
-            table = parquet.read_row_group(number, use_threads=False)
-            columns = [
-                convert(column.combine_chunks(), field.type)
-                for column, field in zip(table.columns, layout.schema, strict=True)
-            ]
-            rows = pa.RecordBatch.from_arrays(columns, schema=layout.schema)
+        for number, group in enumerate(with_records):
+            rows = _read_checked_row_group(parquet, number, group, layout)
             min_timestamps.append(int(int64_values(layout.timestamps(rows)).min()))
-    return _data_file(key.rpartition("/")[2], data, layout, index, min_timestamps, created_ms)
+    return _data_file(name, data, layout, index, min_timestamps, created_ms)
+
+
+def _read_checked_row_group(
+    parquet: pq.ParquetFile, number: int, group: RowGroup, layout: FileLayout
+) -> pa.RecordBatch:
+    """Reads a row group, and compares the footer with it. Only the pages have a CRC if the manifest is lost."""
+    table = parquet.read_row_group(number, use_threads=False)
+    fields = zip(table.columns, layout.schema, strict=True)
+    rows = pa.record_batch([convert(column.combine_chunks(), field.type) for column, field in fields], layout.schema)
+    if not rows.num_rows == group.records == rows_between(layout, rows, group.start_offset, group.end_offset).num_rows:
+        raise ValueError(f"row group {number} does not have the offsets that its index lists")
+    producer_ids = int64_values(rows.column(layout.names.producer_id))
+    leaf = _leaves(layout)[layout.names.producer_id].start
+    statistics = parquet.metadata.row_group(number).column(leaf).statistics
+    if statistics is None or (statistics.min, statistics.max) != (producer_ids.min(), producer_ids.max()):
+        raise ValueError(f"row group {number} does not have the producer ids that its statistics list")
+    return rows
+
+
+def _leaves(layout: FileLayout) -> dict[str, range]:
+    """Returns the positions of each field's columns in Parquet, which has one for each leaf of a nested type."""
+    leaves, position = {}, 0
+    for field in layout.schema:
+        leaves[field.name] = range(position, position + _count_leaves(field.type))
+        position = leaves[field.name].stop
+    return leaves
 
 
 def _find_layout(columns: pq.ParquetSchema, schemas: SchemaHistory) -> FileLayout:

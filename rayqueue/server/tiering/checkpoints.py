@@ -76,7 +76,10 @@ class OffsetPublication:
             if self.pending.awaited_partition(state) is None:
                 published, self.pending = self.pending.groups, None
         chosen = without_progress(current.groups, published)
-        self.pending = None if chosen == current.groups else self.pending or current
+        if chosen == current.groups:
+            self.pending = None
+        elif self.pending is None:
+            self.pending = current
         return chosen
 
 

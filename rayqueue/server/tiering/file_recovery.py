@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rayqueue.errors import CorruptRemoteObject
 from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.format.tiered.manifests import DataFile, Manifest, RemoteTopic, RetiredFile
+from rayqueue.format.tiered.manifests import DataFile, Manifest, RemoteTopic, RetiredFile, start_offset_of
 from rayqueue.format.tiered.parquet_files import describe_file
 from rayqueue.protocol.controller import RemotePointer
 
@@ -40,13 +40,25 @@ class FileRecovery:
         """Returns the newest manifest of a store, with the records that were uploaded after it, for a restore.
 
         The result ends earlier than `newest` if one of its files is missing, and no other file has those records.
+
+        Raises:
+            CorruptRemoteObject: The file of a lost manifest is missing or corrupt too, and later files exist.
         """
         stored = self._topic.stored_files(self._partition)
         self._find_candidates(newest, stored)
         start = newest.start_offset
         if not newest.sequence:
             start = min((file.start_offset for file in self._candidates), default=start)
-        return self._with_longest_chain(newest, start, stored, newest.sequence + 1)
+        manifest = self._with_longest_chain(newest, start, stored, newest.sequence + 1)
+        # A file for the next manifest can be left from a failed upload. A file for a later one proves a loss.
+        for name, sequence in sorted(stored.items()):
+            if sequence > newest.sequence + 1 and start_offset_of(name) >= manifest.end_offset:
+                raise CorruptRemoteObject(
+                    f"The newest manifests of partition {self._partition} in {self._topic.uri} are missing, and so "
+                    f"is a readable file for offset {manifest.end_offset}. Restore them from a backup of the store. To "
+                    f"restore only the earlier records, move {name} and the later files out of the store."
+                )
+        return manifest
 
     def replace_committed(self, pointer: RemotePointer, sequence: int) -> Manifest:
         """Returns the records of a committed manifest that the store still has, for the manifest `sequence`."""

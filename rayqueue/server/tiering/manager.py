@@ -40,7 +40,6 @@ from rayqueue.metadata.records import ReadOnlyRemoteLogRecord, RemoteLogRecord
 from rayqueue.metadata.state import ClusterState, Topic
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService
 from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.peers import PeerConnections
@@ -50,7 +49,7 @@ from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.tiering import subjects
 from rayqueue.server.tiering.committer import TableCommitter, check_catalog_on_broker, drop_table
 from rayqueue.server.tiering.group_offsets import GroupProgress
-from rayqueue.server.tiering.publisher import DescriptorPublisher, first_descriptor
+from rayqueue.server.tiering.publisher import DescriptorPublisher, catch_up_with_metadata, first_descriptor
 from rayqueue.server.tiering.remote_files import list_remote_files
 from rayqueue.server.tiering.restorer import TopicRestorer
 from rayqueue.server.tiering.shutdown import ShutdownUploader, delete_mark
@@ -119,7 +118,7 @@ class RemoteLogManager:
         self.publisher = DescriptorPublisher(
             process, self._peers, groups, self._subjects, self.run, self._is_shutting_down
         )
-        self.shutdown = ShutdownUploader(process, self._peers, groups, self.publisher, self.run)
+        self.shutdown = ShutdownUploader(process, self._peers, groups, self.publisher, self.run, self._note_mark)
         self._pool = ThreadPoolExecutor(THREADS, "tiering", initializer=lower_thread_priority)
         self._catalog_pool = ThreadPoolExecutor(CATALOG_THREADS, "iceberg", initializer=lower_thread_priority)
         self._upload_slots = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS)
@@ -394,12 +393,19 @@ class RemoteLogManager:
         for remote in self._marked:
             action = f"record in the store that topic {state.topic_name(remote.topic_id)} is in use again"
             self._start((ShutdownMark, remote), action, partial(self._delete_mark, remote))
-        return [(ShutdownMark, remote) for remote in self._marked]
+        return [(ShutdownMark, remote) for remote in state.remote_logs.values()]
+
+    def _note_mark(self, remote: RemoteLogRecord) -> None:
+        """Makes sure that a mark is deleted even if its write ends after the shutdown was given up."""
+        self._marked.add(remote)
 
     async def _delete_mark(self, remote: RemoteLogRecord) -> None:
-        await self.run(delete_mark, remote)
-        if not self._is_shutting_down():
-            self._marked.discard(remote)
+        self._marked.discard(remote)  # A mark that is written in the meantime needs another deletion.
+        try:
+            await self.run(delete_mark, remote)
+        except RayQueueError:
+            self._marked.add(remote)
+            raise
 
     # Iceberg tables
 
@@ -465,9 +471,7 @@ class RemoteLogManager:
 
     async def _list_remote_files(self, request: rpc.ListRemoteFilesRequest) -> rpc.ListRemoteFilesResponse:
         # The listing must include every upload and every deletion that the client may know of.
-        current = await self._process.coordinator.call(METADATA, MetadataRequest([]), COORDINATOR_TIMEOUT_S)
-        if not await self._metadata.wait_for(current.index, METADATA_WAIT_S):
-            raise BrokerNotAvailable(f"The metadata of broker {self._broker_id} is behind. Retry later.")
+        await catch_up_with_metadata(self._process)
         topic = self._metadata.state.topics.get(request.name)
         remote = None if topic is None else self._metadata.state.remote_logs.get(topic.topic_id)
         if topic is not None and isinstance(remote, ReadOnlyRemoteLogRecord):

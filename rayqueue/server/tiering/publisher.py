@@ -116,10 +116,8 @@ class DescriptorPublisher:
         """Appends a descriptor if the topic or the progress of its groups has changed."""
         loop, publication = self._process.loop, self._publications.get(remote) or _Publication()
         publication.next_search_s = loop.time() + NEW_GROUP_INTERVAL_S
-        if not self._is_due(topic, publication):
-            current = (await self._groups.read()).of_topic(topic.topic_id)
-            if publication.group_ids.issuperset(group.group_id for group in current):
-                return
+        if not self._is_due(topic, publication) and not await self._has_new_group(topic, publication):
+            return
         directory, described = RemoteTopic.open(remote.uri), first_descriptor(self._metadata.state, topic)
         interval_s = self._metadata.state.topic_config(topic).remote_upload_interval_ms / 1000
         stored = await self._run(directory.check_owner, remote.generation, described)
@@ -134,8 +132,18 @@ class DescriptorPublisher:
         wanted = replace(described, sequence=stored.sequence, generation=stored.generation, groups=groups)
         if wanted != stored:
             await self._append(directory, wanted)
+        if (pending := publication.offsets.pending) is not None and UNKNOWN_END in pending.ends.values():
+            interval_s = min(interval_s, NEW_GROUP_INTERVAL_S)  # Only another checkpoint finds that end.
         publication.described, publication.due_s = described, loop.time() + interval_s
         publication.group_ids = frozenset(group.group_id for group in groups)
+
+    async def _has_new_group(self, topic: Topic, publication: _Publication) -> bool:
+        try:
+            current = (await self._groups.read()).of_topic(topic.topic_id)
+        except RayQueueError as error:  # Another part of `status` reports the cause.
+            log.debug("Failed to look for new groups of topic %s: %s", topic.name, error)
+            return False
+        return not publication.group_ids.issuperset(group.group_id for group in current)
 
     async def publish_last(
         self, topic: Topic, remote: RemoteLogRecord, current: Groups, is_all_uploaded: bool
@@ -144,8 +152,8 @@ class DescriptorPublisher:
         directory, described = RemoteTopic.open(remote.uri), first_descriptor(self._metadata.state, topic)
         stored = await self._run(directory.check_owner, remote.generation, described)
         await self._subjects.upload(topic, remote, described)
-        if stored.has_pending_groups:
-            await self._groups.restore_all(topic.topic_id, stored.groups)
+        if stored.has_pending_groups:  # The restore may not have committed all of them.
+            described = replace(described, has_pending_groups=True)
             known = {group.group_id for group in current}
             current += tuple(group for group in stored.groups if group.group_id not in known)
         groups = current if is_all_uploaded else without_progress(current, stored.groups)
@@ -223,6 +231,8 @@ class DescriptorPublisher:
             pending = publication.offsets.pending
             if pending is None or (awaited := pending.awaited_partition(state)) is None:
                 continue
+            if pending.ends[awaited] == UNKNOWN_END:
+                continue  # The status reports a partition without a leader.
             blocking = state.topics_by_id[awaited[0]]
             config = state.topic_config(blocking)
             if config.remote_log_copy_disable:
@@ -236,7 +246,7 @@ class DescriptorPublisher:
                 continue
             return (
                 f"The group offsets of topic {state.topic_name(remote.topic_id)} stay old in the object store, so a "
-                f"restore would repeat work. The reason is that {cause}"
+                f"restore would repeat work, and could not repeat it for expired records. The reason is that {cause}"
             )
         return ""
 
@@ -248,9 +258,8 @@ async def catch_up_with_metadata(process: ServerProcess) -> None:
         RayQueueError: No coordinator is active, or the process has not caught up in time.
     """
     response = await process.coordinator.call(METADATA, MetadataRequest([]), COORDINATOR_TIMEOUT_S)
-    await process.metadata.wait_for(response.index, METADATA_WAIT_S)
-    if process.metadata.index < response.index:
-        raise BrokerNotAvailable(f"The metadata of broker {process.options.broker_id} is not up to date.")
+    if not await process.metadata.wait_for(response.index, METADATA_WAIT_S):
+        raise BrokerNotAvailable(f"The metadata of broker {process.options.broker_id} is behind. Retry later.")
 
 
 def first_descriptor(state: ClusterState, topic: Topic) -> TopicDescriptor:

@@ -76,14 +76,14 @@ def describe_stored(topic: RemoteTopic) -> TopicDescriptor:
         UnknownTopicOrPartition: The directory has no topic.
         CorruptRemoteObject: The directory has records, but no descriptor.
     """
-    descriptor, stored_partitions = topic.descriptors.newest(), topic.stored_partitions()
-    if descriptor is None and any(topic.stored_files(number) for number in stored_partitions):
+    descriptor, numbers = topic.descriptors.newest(), topic.stored_partitions()
+    if descriptor is None and any(topic.stored_files(number) for number in numbers):
         raise CorruptRemoteObject(
             f"The objects in {topic.uri}/topic are missing. Restore them from a backup of the store."
         )
     if descriptor is None or descriptor.is_deleted:
         raise UnknownTopicOrPartition(f"{topic.uri} has no topic, or the topic has been deleted.")
-    partitions = max([descriptor.partitions, *(number + 1 for number in stored_partitions)])
+    partitions = max([descriptor.partitions, *(number + 1 for number in numbers)])
     return replace(descriptor, partitions=partitions)
 
 
@@ -97,7 +97,11 @@ def summarize(topic: RemoteTopic) -> StoredTopicInfo | None:
     try:
         descriptor = describe_stored(topic)
         manifests = [newest_manifest(topic, number) for number in range(descriptor.partitions)]
-        is_clean = has_shut_down(topic, descriptor, manifests)
+        try:
+            is_clean = has_shut_down(topic, descriptor, manifests)
+        except CorruptRemoteObject:  # A restore may find the records in the files of a lost manifest.
+            manifests = [partition.check() for partition in stored_partitions(topic, descriptor)]
+            is_clean = has_shut_down(topic, descriptor, manifests)
     except UnknownTopicOrPartition:
         return None
     except (CorruptRemoteObject, UnsupportedVersion) as error:
@@ -110,13 +114,27 @@ def summarize(topic: RemoteTopic) -> StoredTopicInfo | None:
 
 
 def has_shut_down(topic: RemoteTopic, descriptor: TopicDescriptor, manifests: Sequence[Manifest]) -> bool:
-    """Returns whether the owner has shut down cleanly, and has stored nothing since then."""
+    """Returns whether the owner has shut down cleanly, and has stored nothing since then.
+
+    Raises:
+        CorruptRemoteObject: The owner had uploaded more records at its shutdown than the manifests have.
+    """
     try:
         mark = topic.shutdown_marks.read(descriptor.generation)
     except CorruptRemoteObject:  # Without a readable mark, the owner may be running.
         return False
+    if mark.descriptor != descriptor.sequence:
+        return False
     end_offsets = tuple(manifest.end_offset for manifest in manifests)
-    return (mark.descriptor, mark.end_offsets) == (descriptor.sequence, end_offsets)
+    for number, (end, marked_end) in enumerate(zip(end_offsets, mark.end_offsets, strict=False)):
+        if end < marked_end:
+            raise CorruptRemoteObject(
+                f"The manifests of partition {number} in {topic.uri} end at offset {end}, but the owner had uploaded "
+                f"the offsets up to {marked_end} when it shut down. Restore the missing objects from a backup of the "
+                "store. To restore the topic without those records, move its directory 'shutdown' out of the store, "
+                "and pass force=True (--force)."
+            )
+    return mark.end_offsets == end_offsets
 
 
 def running_owner_error(topic: RemoteTopic, name: str, manifests: Sequence[Manifest]) -> ConfigError:
@@ -216,6 +234,11 @@ class StoredPartition:
         self._checked.add(file.name)
 
 
+def stored_partitions(topic: RemoteTopic, descriptor: TopicDescriptor) -> list[StoredPartition]:
+    """Returns the partitions of a topic, without reading them."""
+    return [StoredPartition(topic, number, descriptor.schema) for number in range(descriptor.partitions)]
+
+
 def _allocated_id(producer_id: int) -> int:
     """Returns the id that the controller has allocated for a producer. The tasks of a write derive theirs from one."""
     return producer_id if producer_id < WRITER_PRODUCER_BASE else (producer_id - WRITER_PRODUCER_BASE) >> TASK_BITS
@@ -260,6 +283,18 @@ def with_manifests(descriptor: TopicDescriptor, manifests: Sequence[Manifest], i
     """Returns a descriptor that agrees with the manifests, which can be newer or older than it."""
     groups = tuple(_restored_offsets(group, manifests, is_exact) for group in descriptor.groups)
     return replace(descriptor, schema=newest_schema(descriptor, manifests), groups=groups)
+
+
+def expired_offsets(descriptor: TopicDescriptor, manifests: Sequence[Manifest]) -> dict[str, int]:
+    """Returns the groups whose stored offsets are below the start of the topic, with the number of missed offsets."""
+    expired = {}
+    for group in descriptor.groups:
+        count = 0
+        for number, manifest in enumerate(manifests):
+            count += max(0, manifest.start_offset - group.offsets.get(number, manifest.start_offset))
+        if count:
+            expired[group.group_id] = count
+    return expired
 
 
 def _restored_offsets(group: GroupOffsets, manifests: Sequence[Manifest], is_exact: bool) -> GroupOffsets:

@@ -102,24 +102,26 @@ class TopicRestorer:
         directory = await self._run(restore.locate_topic, self._store_uri(request.uri), request.name)
         check_attachable(self._metadata.state, request.name, directory.uri, request.read_only)
         descriptor = await self._run(restore.describe_stored, directory)
-        partitions = _stored_partitions(directory, descriptor)
+        partitions = restore.stored_partitions(directory, descriptor)
         manifests = await self._map(partial(restore.StoredPartition.check, recovers=not request.read_only), partitions)
         is_exact = await self._run(restore.has_shut_down, directory, descriptor, manifests)
         is_repeated = self._unfinished.get(directory.uri) == descriptor.generation
         if not (is_exact or is_repeated or request.force or request.read_only):
             raise restore.running_owner_error(directory, descriptor.name, manifests)
         # Nothing may fence the old cluster before it is clear that this one can take its place.
-        await self._create_topic(request, directory, descriptor, manifests, None)
+        await self._create_topic(request, directory, descriptor, manifests, validate_only=True)
         restored_subjects = await self._restore_schemas(request, directory, descriptor.name)
         if request.read_only:
+            expired = restore.expired_offsets(descriptor, manifests)
             descriptor = restore.with_manifests(descriptor, manifests, is_exact)
         else:
             taken = await self._run(restore.take_topic, directory, descriptor, request.force)
             if taken is None:
                 raise restore.running_owner_error(directory, descriptor.name, manifests)
             self._unfinished[directory.uri] = taken.generation
-            partitions += _stored_partitions(directory, taken)[len(partitions) :]
+            partitions += restore.stored_partitions(directory, taken)[len(partitions) :]
             manifests = await self._map(partial(restore.StoredPartition.take, generation=taken.generation), partitions)
+            expired = restore.expired_offsets(taken, manifests)
             descriptor = replace(restore.with_manifests(taken, manifests, is_exact), sequence=taken.sequence + 1)
             await self._run(directory.descriptors.append, descriptor)
             # The old cluster may have stored more schemas for the records that it has uploaded in the meantime.
@@ -127,11 +129,11 @@ class TopicRestorer:
             if not request.schemas:
                 await self._run(subjects.keep_skipped, directory)
         next_producer_id = max(partition.next_producer_id for partition in partitions)
-        await self._create_topic(request, directory, descriptor, manifests, next_producer_id)
+        await self._create_topic(request, directory, descriptor, manifests, next_producer_id=next_producer_id)
         self._unfinished.pop(directory.uri, None)
         log.info("Restored topic %s from %s", request.name, directory.uri)
         response = await self._finish(request.topic_id, descriptor)
-        return replace(response, subjects=restored_subjects, is_exact=is_exact)
+        return replace(response, subjects=restored_subjects, is_exact=is_exact, expired_offsets=expired)
 
     async def _create_topic(
         self,
@@ -139,9 +141,9 @@ class TopicRestorer:
         directory: RemoteTopic,
         descriptor: TopicDescriptor,
         manifests: list[Manifest],
-        next_producer_id: int | None,
+        next_producer_id: int = 0,
+        validate_only: bool = False,
     ) -> None:
-        """Creates the topic. Without `next_producer_id`, it checks only that this is possible."""
         factor, overrides = request.replication_factor, restore.overrides_for(self._metadata.state, descriptor)
         if factor == -1:
             factor = max(1, min(descriptor.replication_factor, len(self._metadata.state.brokers_in_service())))
@@ -159,8 +161,8 @@ class TopicRestorer:
             uri=directory.uri,
             generation=descriptor.generation,
             partitions=pointers,
-            validate_only=next_producer_id is None,
-            next_producer_id=next_producer_id or 0,
+            validate_only=validate_only,
+            next_producer_id=next_producer_id,
             is_read_only=request.read_only,
             has_schemas=request.schemas,
         )
@@ -277,7 +279,3 @@ class TopicRestorer:
             batch = items[first : first + CONCURRENT_READS]
             results += await asyncio.gather(*(self._run(function, item) for item in batch))
         return results
-
-
-def _stored_partitions(directory: RemoteTopic, descriptor: TopicDescriptor) -> list[restore.StoredPartition]:
-    return [restore.StoredPartition(directory, number, descriptor.schema) for number in range(descriptor.partitions)]

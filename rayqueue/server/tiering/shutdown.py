@@ -6,8 +6,9 @@ One broker does this for the whole cluster, in rounds. Each round sends `Prepare
 2. The replica actors reject all other records for tiered partitions with a retriable error, and return their ends.
 3. The brokers upload without waiting for the interval, and no longer write descriptors.
 
-When the uploads have reached the ends, the broker writes the last descriptors. A topic gets its `ShutdownMark` only if
-the store has all of its records and the current offsets of its groups.
+When the uploads have reached the ends, the group coordinators also reject commits, and the broker writes the last
+descriptors. A topic gets its `ShutdownMark` only if the store has all of its records and the current offsets of its
+groups.
 
 The request holds for `PREPARATION_S`, and every round renews it. If the caller dies before it has stopped the cluster,
 the cluster therefore accepts writes again, and the brokers delete the marks.
@@ -16,12 +17,12 @@ the cluster therefore accepts writes again, and the brokers delete the marks.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
 from rayqueue.config.names import TRANSACTION_STATE_TOPIC
-from rayqueue.errors import RayQueueError, RemoteLogFenced, RemoteStorageError, UnsupportedVersion
+from rayqueue.errors import RayQueueError, RemoteStorageError, UnsupportedVersion
 from rayqueue.format.tiered.manifests import RemoteTopic, ShutdownMark, check_marker
 from rayqueue.metadata.records import PartitionRecord, RemoteLogRecord
 from rayqueue.metadata.state import Topic
@@ -70,6 +71,7 @@ class ShutdownUploader:
         groups: Reads the offsets.
         publisher: Writes the descriptors.
         run: Runs a blocking function on another thread.
+        on_mark: Called when a thread has finished writing the mark of a directory.
     """
 
     def __init__(
@@ -78,7 +80,8 @@ class ShutdownUploader:
         peers: PeerConnections,
         groups: GroupProgress,
         publisher: DescriptorPublisher,
-        run: Callable[..., Awaitable[Any]],
+        run: Callable[..., asyncio.Future[Any]],
+        on_mark: Callable[[RemoteLogRecord], None],
     ) -> None:
         self._process = process
         self._metadata = process.metadata
@@ -86,42 +89,32 @@ class ShutdownUploader:
         self._groups = groups
         self._publisher = publisher
         self._run = run
+        self._on_mark = on_mark
+        self._rounds: set[asyncio.Task[Any]] = set()
 
     async def run_round(self, is_last: bool) -> list[MissingUpload]:
         """Returns what the store lacks. It also writes the marks, unless it is worth waiting for another round."""
-        state = self._metadata.state
+        state, task = self._metadata.state, asyncio.current_task()
+        assert task is not None
+        self._rounds.add(task)
+        task.add_done_callback(self._rounds.discard)
         remotes = [(state.topics_by_id[remote.topic_id], remote) for remote in state.owned_remote_logs()]
         if not remotes:
             return []
-        renew_s = self._process.loop.time() + PREPARATION_S / 4
-        reports = await self._prepare(PREPARATION_S)
-        missing = {topic.name: self._missing_records(topic, reports) for topic, _ in remotes}
-        all_missing = [upload for uploads in missing.values() for upload in uploads]
-        if not is_last and not all(upload.is_permanent for upload in all_missing):
-            return all_missing
-        try:
-            reading = await self._groups.read(lifetime_s=0.0)
-        except RayQueueError as error:
-            reason = f"Failed to read the offsets of the groups: {error}"
-            return all_missing + [MissingUpload(topic.name, None, None, reason) for topic, _ in remotes]
-        is_all_uploaded = not all_missing
-        for first in range(0, len(remotes), CONCURRENT_TOPICS):
-            steps = [
-                self._finish(topic, remote, reading.of_topic(topic.topic_id), not missing[topic.name], is_all_uploaded)
-                for topic, remote in remotes[first : first + CONCURRENT_TOPICS]
-            ]
-            all_missing += filter(None, await asyncio.gather(*steps))
-            if self._process.loop.time() >= renew_s:
-                renew_s = self._process.loop.time() + PREPARATION_S / 4
-                await self._prepare(PREPARATION_S)
-        return all_missing
+        reports = await self._prepare(PREPARATION_S, rejects_commits=False)
+        missing = [upload for topic, _ in remotes for upload in self._missing_records(topic, reports)]
+        if not is_last and not all(upload.is_permanent for upload in missing):
+            return missing
+        return missing + await self._finish_all(remotes, {upload.topic for upload in missing})
 
     async def cancel(self) -> None:
-        """Lets the cluster accept writes again."""
-        await self._prepare(0.0)
+        """Ends the round that is running, and lets the cluster accept writes again."""
+        for task in self._rounds:
+            task.cancel()
+        await self._prepare(0.0, rejects_commits=False)
 
-    async def _prepare(self, duration_s: float) -> _Round:
-        state, request = self._metadata.state, rpc.PrepareShutdownRequest(round(duration_s * 1000))
+    async def _prepare(self, duration_s: float, rejects_commits: bool) -> _Round:
+        state, request = self._metadata.state, rpc.PrepareShutdownRequest(round(duration_s * 1000), rejects_commits)
         # The ends are final only if they are read after the last transaction has finished.
         coordinators = await self._call_all(state.group_actors.values(), request)
         replicas = await self._call_all(state.replica_actors.values(), request)
@@ -187,22 +180,54 @@ class ShutdownUploader:
 
     # The descriptors and the marks
 
-    async def _finish(
-        self, topic: Topic, remote: RemoteLogRecord, groups: Groups, has_records: bool, is_all_uploaded: bool
-    ) -> MissingUpload | None:
-        """Writes the last descriptor and the mark. Returns the reason if a topic with all its records gets no mark."""
+    async def _finish_all(
+        self, remotes: list[tuple[Topic, RemoteLogRecord]], incomplete: set[str]
+    ) -> list[MissingUpload]:
+        """Writes the last descriptors and the marks. Returns why topics that are not `incomplete` got no mark."""
+        loop = self._process.loop
+        renew_s = loop.time() + PREPARATION_S / 4
+        await self._prepare(PREPARATION_S, rejects_commits=True)
         try:
-            descriptor = await self._publisher.publish_last(topic, remote, groups, is_all_uploaded)
-            if not has_records:
+            reading = await self._groups.read(lifetime_s=0.0)
+        except RayQueueError as error:
+            reason = f"Failed to read the offsets of the groups: {error}"
+            return [MissingUpload(topic.name, None, None, reason) for topic, _ in remotes]
+        missing: list[MissingUpload] = []
+        for first in range(0, len(remotes), CONCURRENT_TOPICS):
+            batch = remotes[first : first + CONCURRENT_TOPICS]
+            steps = [
+                self._finish(topic, remote, reading.of_topic(topic.topic_id), incomplete) for topic, remote in batch
+            ]
+            missing += filter(None, await asyncio.gather(*steps))
+            if loop.time() >= renew_s:
+                renew_s = loop.time() + PREPARATION_S / 4
+                await self._prepare(PREPARATION_S, rejects_commits=True)
+        # A topic can have accepted records after all, if a leader has restarted or the store was very slow.
+        reports = await self._prepare(PREPARATION_S, rejects_commits=True)
+        unmarked = incomplete | {upload.topic for upload in missing}
+        for topic, remote in remotes:
+            if topic.name not in unmarked and (late := self._missing_records(topic, reports)):
+                await self._run(delete_mark, remote)
+                missing += late
+        return missing
+
+    async def _finish(
+        self, topic: Topic, remote: RemoteLogRecord, groups: Groups, incomplete: set[str]
+    ) -> MissingUpload | None:
+        try:
+            descriptor = await self._publisher.publish_last(topic, remote, groups, is_all_uploaded=not incomplete)
+            if topic.name in incomplete:
                 return None
-            if not is_all_uploaded and descriptor.groups != groups:
+            if incomplete and descriptor.groups != groups:
                 reason = "The offsets of its groups wait for the uploads of the other topics."
                 return MissingUpload(topic.name, None, None, reason, True)
             pointers = [topic.remote_pointer(number) for number in range(len(topic.partitions))]
-            await self._run(_write_mark, remote, descriptor.sequence, pointers)
+            writing = self._run(_write_mark, remote, descriptor.sequence, pointers)
+            writing.add_done_callback(lambda _: self._on_mark(remote))
+            await asyncio.shield(writing)  # The thread continues if the round is cancelled.
         except RayQueueError as error:
-            is_permanent = isinstance(error, RemoteLogFenced) or not error.retriable
-            return MissingUpload(topic.name, None, None, str(error), is_permanent) if has_records else None
+            if topic.name not in incomplete:
+                return MissingUpload(topic.name, None, None, str(error), is_permanent=not error.retriable)
         return None
 
 
