@@ -36,7 +36,7 @@ def upload_remaining(run_round: Round, tiered_topics: Callable[[], list[str]], t
         What the store lacks. It has been logged as warnings.
     """
     deadline = time.monotonic() + timeout_s
-    next_progress = time.monotonic() + PROGRESS_INTERVAL_S / 2
+    next_progress, progress = time.monotonic() + PROGRESS_INTERVAL_S / 2, ""
     while True:
         remaining_s = deadline - time.monotonic()
         try:
@@ -47,9 +47,9 @@ def upload_remaining(run_round: Round, tiered_topics: Callable[[], list[str]], t
         waiting = [upload for upload in missing if not upload.is_permanent]
         if not waiting or remaining_s <= 0:
             break
-        if time.monotonic() >= next_progress:
-            next_progress = time.monotonic() + PROGRESS_INTERVAL_S
-            log.info("%s", _describe_progress(waiting))
+        if time.monotonic() >= next_progress and _describe_progress(waiting) != progress:
+            next_progress, progress = time.monotonic() + PROGRESS_INTERVAL_S, _describe_progress(waiting)
+            log.info("%s", progress)
         time.sleep(ROUND_INTERVAL_S)
     _report(missing)
     return missing

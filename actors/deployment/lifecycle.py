@@ -439,7 +439,7 @@ def upload_remaining(name: str, timeout_s: float) -> list[MissingUpload]:
         return []
     try:
         return final_uploads.upload_remaining(partial(_upload_round, name), partial(_tiered_topics, name), timeout_s)
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, SystemExit):
         log.warning("The shutdown was interrupted, and the cluster keeps running. A timeout of 0 skips the uploads.")
         _cancel_shutdown(name)
         raise

@@ -363,6 +363,7 @@ def _shut_down(name: str, timeout_s: float) -> tuple[dict[str, object], str]:
             pass  # `shutdown` below still stops any remaining processes.
         except (BrokerNotAvailable, RequestTimeout) as error:
             output.info(f"Warning: failed to look up the cluster's data directory: {error}")
+        exit_on_signal(signal.SIGTERM)  # Ray's own handler would leave the writes stopped for a minute.
         with show_progress():
             missing = lifecycle.upload_remaining(name, timeout_s)
     stopped = api.shutdown(name, timeout_s=0)

@@ -147,9 +147,9 @@ def _topics_to_restore(admin: AdminClient, uri: str | None, read_only: bool, for
         uploads = "" if uploaded_ms is None else f" Its last upload was at {_time_text(uploaded_ms)}."
         raise ConfigError(
             f"The cluster that owns these topics has not shut down cleanly, so it may still be running: {names}."
-            f"{uploads} Nothing was restored. To test the backup or to read the history, pass --read-only, which "
-            "changes nothing in the store. If that cluster is lost, pass --force. This cluster then takes the files "
-            "away from it."
+            f"{uploads} Nothing was restored. To move the topics, shut that cluster down first. To test the backup or "
+            "to read the history, pass --read-only, which changes nothing in the store. If that cluster is lost, pass "
+            "--force. This cluster then takes the files away from it."
         )
     return topics
 

@@ -31,7 +31,7 @@ from rayqueue.server.tiering import shutdown
 from rayqueue.server.tiering.restore import with_manifests
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
-from tests.acceptance.tiering_support import TIERED, directory_of
+from tests.acceptance.tiering_support import TIERED, directory_of, problems
 from tests.simulation.test_uploads import DESCRIPTOR, DIRECTORY, MemoryStore
 from tests.unit.storage.harness import fill, open_log
 
@@ -145,6 +145,7 @@ class TestShutdown:
         with pytest.raises(RayQueueError) as caught:
             consumer.commit(offsets={("events", 0): 0})
         assert caught.value.retriable and not record.done()
+        assert "shutdown" in problems(env)
 
         broker.cancel_shutdown()
         record.result(TIMEOUT)

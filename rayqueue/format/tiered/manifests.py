@@ -428,8 +428,9 @@ class RemoteTopic:
     def fenced_error(self) -> RemoteLogFenced:
         """Returns the error for a cluster that no longer owns the files."""
         return RemoteLogFenced(
-            f"Another cluster has restored the topic from {self.uri}, so this cluster no longer writes there. Delete "
-            "the topic here, or turn its tiering off. Neither deletes the files of the other cluster."
+            f"Another cluster has restored the topic from {self.uri}, so this cluster no longer writes there. "
+            "Point the producers to that cluster, and copy the records that they have written here since then. Then "
+            "delete the topic here, or turn its tiering off. Neither deletes the files of the other cluster."
         )
 
     def collect_garbage(self, partition: int, committed: Manifest) -> bool:

@@ -70,6 +70,10 @@ def check_attachable(state: ClusterState, name: str, uri: str, is_read_only: boo
             raise TopicAlreadyExists(f"The files in {uri} already belong to the topic {owner!r}.")
     if uri in state.remote_deletions:
         raise TopicAlreadyExists(f"The files in {uri} belong to a topic that has been deleted.")
+    if name in state.topics and state.is_read_only(state.topics[name].topic_id):
+        raise TopicAlreadyExists(
+            f"This cluster already has the read-only topic {name!r}. Delete it first, which leaves its files alone."
+        )
     if name in state.topics:
         raise TopicAlreadyExists(
             f"Topic {name!r} already exists. To restore the topic under another name, pass that name and the URI {uri}."

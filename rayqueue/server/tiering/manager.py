@@ -151,7 +151,12 @@ class RemoteLogManager:
                 "are not uploaded stay on the local disks. Check the store and the network."
             )
         if len(problems) > 1:
-            problems[1:] = [f"{len(problems) - 1} more operations on the store are failing."]
+            problems[1:] = [f"In total, {len(problems)} operations on the store are failing."]
+        if (remaining_s := self._shutdown_until_s - self._process.loop.time()) > 0:
+            problems.append(
+                "A shutdown is uploading the last records, so tiered topics reject writes. If that command has been "
+                f"killed, they accept writes again in {remaining_s:.0f} s."
+            )
         return " ".join(filter(None, [*problems, self._pause_problem, self._offsets_problem]))
 
     async def delete_marks(self) -> None:

@@ -130,9 +130,9 @@ def has_shut_down(topic: RemoteTopic, descriptor: TopicDescriptor, manifests: Se
         if end < marked_end:
             raise CorruptRemoteObject(
                 f"The manifests of partition {number} in {topic.uri} end at offset {end}, but the owner had uploaded "
-                f"the offsets up to {marked_end} when it shut down. Restore the missing objects from a backup of the "
-                "store. To restore the topic without those records, move its directory 'shutdown' out of the store, "
-                "and pass force=True (--force)."
+                f"the offsets up to {marked_end} when it shut down. Start the owner and follow its status, or put the "
+                "missing objects back from a backup. To restore what remains, move the topic's directory 'shutdown' "
+                "out of the store, and pass force=True (--force)."
             )
     return mark.end_offsets == end_offsets
 
@@ -144,9 +144,9 @@ def running_owner_error(topic: RemoteTopic, name: str, manifests: Sequence[Manif
         uploads = time.strftime("Its last upload was at %Y-%m-%d %H:%M:%S UTC.", time.gmtime(uploaded_ms / 1000))
     return ConfigError(
         f"The cluster that owns topic {name!r} in {topic.uri} has not shut down cleanly, so it may still be running. "
-        f"{uploads} To test the backup or to read the history, pass read_only=True (--read-only), which changes "
-        "nothing in the store. If that cluster is lost, pass force=True (--force). This cluster then takes the files "
-        "away from it, and deleting the topic here deletes them."
+        f"{uploads} To move the topic, shut that cluster down first. To test the backup or to read the history, pass "
+        "read_only=True (--read-only), which changes nothing in the store. If that cluster is lost, pass force=True "
+        "(--force). This cluster then takes the files away from it, and deleting the topic here deletes them."
     )
 
 
