@@ -6,6 +6,7 @@ import dataclasses
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -610,8 +611,9 @@ class AdminClient:
     def describe_health(self) -> ClusterStatus:
         """Returns the state of the processes and the partitions, and the cluster's problems.
 
-        The verdict is that of `rayqueue.status`, but this method needs no access to Ray. The result lacks the groups,
-        the standbys, the console, and the cluster's name and data directory.
+        The verdict is that of `rayqueue.status`, but this method needs no access to Ray. The result lacks the list of
+        groups, the standbys, the console, and the cluster's name and data directory. It includes the problems of the
+        groups that the caller may describe.
         """
         return self._run(AdminCore.describe_health)
 
@@ -892,6 +894,17 @@ class AdminClient:
 def _evaluated(argument: Any) -> Any:
     """Runs a generator on the caller's thread. It may use this client, which is not possible on the I/O thread."""
     return list(argument) if isinstance(argument, Iterator) else argument
+
+
+def with_group_findings(status: ClusterStatus, settings: Mapping[str, Any]) -> ClusterStatus:
+    """Adds the problems of the groups to a status that does not come from `describe_health`. See `with_groups`."""
+    if all(topic.name != GROUPS_TOPIC for topic in status.topics):
+        return status  # This also covers a cluster whose metadata is unavailable.
+    try:
+        with closing(BlockingDriver(AdminConfig.parse(settings), "rayqueue-status")) as driver:
+            return driver.run(AdminCore(driver.metadata).add_group_findings(status))
+    except RayQueueError as error:
+        return dataclasses.replace(status, groups_error=str(error))
 
 
 def with_groups(status: ClusterStatus, settings: Mapping[str, Any]) -> ClusterStatus:

@@ -1121,11 +1121,12 @@ class Producer(BaseProducer[AsyncioDriver]):
     async def transaction(self, consumer: Consumer | None = None) -> AsyncIterator[None]:
         """Runs an `async with` block in a transaction. See `rayqueue.Producer.transaction`."""
         transactions, block = self._transactions(), object()
+        core = None if consumer is None else consumer._core
         try:
-            await self._driver.run(transactions.initialize_and_begin(block))
+            await self._driver.run(transactions.initialize_and_begin(block, rewinds=consumer is not None))
             yield
             group = None if consumer is None else consumer.consumer_group_metadata()
-            await self._driver.run(self._ending_block(group))
+            await self._driver.run(self._ending_block(core, group))
         except BaseException as error:
             try:
                 if consumer is not None and not transactions.is_open_outside(block):
@@ -1133,7 +1134,7 @@ class Producer(BaseProducer[AsyncioDriver]):
                         await consumer.seek_to_committed()
             finally:
                 with suppress(ClientClosed):
-                    await self._driver.run(self._aborting_block(transactions, block, error))
+                    await self._driver.run(self._aborting_block(transactions, block, core, error))
             raise
 
     async def flush(self, timeout: float | None = None) -> int:

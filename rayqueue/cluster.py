@@ -17,7 +17,7 @@ from rayqueue._internal.progress import progress_bar
 from rayqueue.actors.deployment import lifecycle, local_ray, rolling
 from rayqueue.actors.deployment import upgrade as upgrades
 from rayqueue.actors.deployment.status import collect_status
-from rayqueue.admin import AdminClient, with_groups, with_transactions
+from rayqueue.admin import AdminClient, with_group_findings, with_groups, with_transactions
 from rayqueue.client.network import discovery
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -407,7 +407,8 @@ def status(name: str = DEFAULT_NAME) -> ClusterStatus:
     named_actors.check_cluster_name(name)
     with ray_session.attached():
         settings = {"cluster": name}
-        return with_transactions(with_groups(collect_status(name), settings), settings)
+        found = with_group_findings(collect_status(name), settings)
+        return with_transactions(with_groups(found, settings), settings)
 
 
 def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, timeout_s: float = 600.0) -> list[int]:

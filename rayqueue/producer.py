@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 from rayqueue.client.arguments import timeout_seconds
-from rayqueue.client.consumer.core import parse_offsets
+from rayqueue.client.consumer.core import ConsumerCore, parse_offsets
 from rayqueue.client.conversion.serialization import RECORD_OVERHEAD, Headers, make_serializer
 from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
@@ -28,7 +28,8 @@ from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.settings import merge
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ClientClosed, ConfigError, RayQueueError
-from rayqueue.types import ConsumerGroupMetadata
+from rayqueue.protocol.groups import TRANSACTION_MARK
+from rayqueue.types import ConsumerGroupMetadata, TopicPartition
 
 log = logging.getLogger("rayqueue.producer")
 
@@ -188,13 +189,24 @@ class BaseProducer(ABC, Generic[DriverT]):
         parsed = parse_offsets(None, group.positions if offsets is None else offsets) or []
         return self._transactions().send_offsets(parsed, group, timeout_seconds(timeout), only_if_changed)
 
-    async def _ending_block(self, group: ConsumerGroupMetadata | None) -> None:
+    async def _ending_block(self, consumer: ConsumerCore | None, group: ConsumerGroupMetadata | None) -> None:
+        """Commits a block. The mark keeps its offsets from expiring, after which the loop would repeat its results."""
         if group is not None:
-            await self._sending_offsets(None, group, None, only_if_changed=True)
+            marked = [
+                TopicPartition(tp.topic, tp.partition, tp.offset, tp.metadata or TRANSACTION_MARK, tp.leader_epoch)
+                for tp in group.positions
+            ]
+            await self._sending_offsets(marked, group, None, only_if_changed=True)
         await self._transactions().commit(None)
+        if consumer is not None and group is not None:
+            consumer.report_success(group.positions)
 
-    async def _aborting_block(self, transactions: TransactionManager, block: object, cause: BaseException) -> None:
+    async def _aborting_block(
+        self, transactions: TransactionManager, block: object, consumer: ConsumerCore | None, cause: BaseException
+    ) -> None:
         """Aborts the transaction of a block. Only an error that stops the producer replaces the block's own."""
+        if consumer is not None:
+            consumer.report_failure(cause)
         try:
             await transactions.abort_block(block, None if isinstance(cause, Exception) else INTERRUPTED_FLUSH_S)
         except RayQueueError as error:
@@ -432,6 +444,7 @@ class Producer(BaseProducer[BlockingDriver]):
 
         The first block calls `init_transactions` if you have not. The block raises the errors of `commit_transaction`.
         After `TransactionAbortable`, it has already aborted the transaction, so you can start the next block.
+        With a consumer, you can also start the next block after an error whose `retriable` is true.
 
         ```python
         with producer.transaction(consumer):
@@ -441,13 +454,16 @@ class Producer(BaseProducer[BlockingDriver]):
 
         Args:
             consumer: A consumer whose positions at the end of the block are committed with the transaction. After any
-                error, it seeks back to its group's offsets. It must have `enable.auto.commit=False`.
+                error, it seeks back to its group's offsets. It must have `enable.auto.commit=False`. The offsets that
+                a block commits never expire.
         """
         transactions, block = self._transactions(), object()
+        core = None if consumer is None else consumer._core
         try:
-            self._driver.run(transactions.initialize_and_begin(block))
+            self._driver.run(transactions.initialize_and_begin(block, rewinds=consumer is not None))
             yield
-            self._driver.run(self._ending_block(None if consumer is None else consumer.consumer_group_metadata()))
+            group = None if consumer is None else consumer.consumer_group_metadata()
+            self._driver.run(self._ending_block(core, group))
         except BaseException as error:
             try:
                 # If the outcome of the commit is unknown, the consumer waits for it before it reads on.
@@ -456,7 +472,7 @@ class Producer(BaseProducer[BlockingDriver]):
                         consumer.seek_to_committed()
             finally:
                 with suppress(ClientClosed):
-                    self._driver.run(self._aborting_block(transactions, block, error))
+                    self._driver.run(self._aborting_block(transactions, block, core, error))
             raise
 
     def flush(self, timeout: float | None = None) -> int:

@@ -2,7 +2,25 @@
 
 from __future__ import annotations
 
+import traceback
+from collections.abc import Iterator
+
 
 def first_line(error: BaseException) -> str:
     """Returns the first line of an error message. Ray's messages often include a traceback."""
     return str(error).partition("\n")[0]
+
+
+def causes(error: BaseException) -> Iterator[BaseException]:
+    """Yields an error and then its causes, including those that Ray has carried over from a task."""
+    cause: object = error
+    while isinstance(cause, BaseException):
+        yield cause
+        cause = getattr(cause, "cause", None) or cause.__cause__
+
+
+def summary(error: BaseException) -> str:
+    """Returns the type of an error and the start of its message, in one line that fits into a status."""
+    text = traceback.format_exception_only(error)[0].removeprefix("rayqueue.errors.")
+    # The error can come from the user's code, so its message may not be valid Unicode.
+    return text.partition("\n")[0][:500].encode(errors="replace").decode().rstrip(".")

@@ -384,7 +384,10 @@ class BrokerConfig(Config, kind="broker"):
         "Replication factor of the internal topics. If it is not set, it follows `default.replication.factor`.",
     )
     offsets_retention_minutes: int = setting(
-        7 * 24 * 60, integer(1), "Time that the offsets of a group without members are kept, in minutes."
+        7 * 24 * 60,
+        integer(1),
+        "Time that the offsets of a group without members are kept, in minutes. The offsets of a stream, a stage or a "
+        "loop of `transaction()` blocks never expire.",
     )
     offset_metadata_max_bytes: int = setting(
         4096,

@@ -637,7 +637,8 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
     max_poll_interval_ms: int = setting(
         300_000,
         milliseconds(1, INT32_MAX),
-        "Time between polls after which `max.poll.interval.action` applies, in milliseconds.",
+        "Time between polls after which `max.poll.interval.action` applies, in milliseconds. `rayqueue status` reports "
+        "a member that has not polled, or whose transactions have all failed, for this long.",
     )
     max_poll_interval_action: str = setting(
         "warn",

@@ -26,6 +26,7 @@ from rayqueue.client.admin.descriptions import (
     RecordKey,
     TopicDescription,
 )
+from rayqueue.client.admin.group_findings import group_findings
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.console.context import CONTEXT, ConsoleContext
@@ -191,6 +192,7 @@ class Sampler:
 
         open_transactions, transactions_complete = view.open_transactions(responses, time_ms)
         status = view.status(responses)
+        status = dataclasses.replace(status, findings=[*status.findings, *group_findings(described)])
         rates = self._traffic.rates(responses)
         internal = {topic.topic_id for topic in view.topics.values() if topic.name.startswith(INTERNAL_PREFIX)}
         totals = {

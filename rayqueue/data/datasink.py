@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from itertools import tee
@@ -11,9 +12,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 import ray
-from ray.data import DataContext, Dataset, Datasink
+from ray.data import Dataset, Datasink
 from ray.data.block import Block, BlockAccessor
+from ray.exceptions import RayTaskError
 
+from rayqueue._internal.error_text import causes
 from rayqueue.client.conversion.coercion import CONVERSION_ERRORS, exact_array
 from rayqueue.client.conversion.decoding import to_declared
 from rayqueue.client.producer.accumulator import ProducerTopic
@@ -40,6 +43,8 @@ log = logging.getLogger("rayqueue.data")
 
 # A float64 cannot represent all integers from this magnitude on.
 _FLOAT_INTEGER_LIMIT = 2.0**53
+# The line of a traceback that follows the frames, and has the type and the message of an exception.
+_EXCEPTION_LINE = re.compile(r"^[A-Za-z_][\w.]*(: .*)?$", re.MULTILINE)
 
 
 def write_topic(
@@ -85,6 +90,7 @@ def write_topic(
         The id of the write, and the number and the offsets of the records.
 
     Raises:
+        ConfigError: The write is atomic, and the dataset's context has a `checkpoint_config`.
         UnknownTopicOrPartition: The topic does not exist.
         SchemaMismatch: The dataset's schema does not match the topic. If the schema is not known in advance, the tasks
             detect the mismatch and the call raises `WriteFailed`.
@@ -113,11 +119,7 @@ def write_dataset(
             f"write_topic takes a ray.data.Dataset, not {type(dataset).__name__}. Use Producer.produce_batch for "
             "tables and lists."
         )
-    if getattr(DataContext.get_current(), "enable_ray_data_reconstruction", False):
-        raise ConfigError(
-            "write_topic cannot prevent duplicates when enable_ray_data_reconstruction is set. Use Ray Core's "
-            "lineage reconstruction for this job."
-        )
+    _check_context(dataset, is_atomic=plan is not None)
     schema = _known_schema(dataset)
     if keep_partitions is None:
         keep_partitions = key_column is None and schema is not None and _is_from_kafka(schema)
@@ -156,6 +158,24 @@ def write_dataset(
                 f"{_describe_cause(error)}. Do not write the rows again. To get their offsets, call {lookup}."
             ) from error
         return TopicWrite(write_id, sum(result.rows for result in results), written)
+
+
+def _check_context(dataset: Dataset, is_atomic: bool) -> None:
+    """Raises `ConfigError` if the options of Ray Data would make the write lose or repeat rows.
+
+    A dataset executes with the copy of the `DataContext` that it received at its creation, not with the current one.
+    """
+    if getattr(dataset.context, "enable_ray_data_reconstruction", False):
+        raise ConfigError(
+            "write_topic cannot prevent duplicates when enable_ray_data_reconstruction is set. Use Ray Core's "
+            "lineage reconstruction for this job."
+        )
+    if is_atomic and dataset.context.checkpoint_config is not None:
+        raise ConfigError(
+            "An atomic write cannot use Ray Data's checkpoints. They record rows as done before the write commits, so "
+            "a second run would skip the rows of a failed one. Set dataset.context.checkpoint_config = None. A failed "
+            "atomic write leaves no rows, so you can repeat it from the start."
+        )
 
 
 def _execute(dataset: Dataset, sink: TopicDatasink, options: Mapping[str, Any]) -> list[TaskResult]:
@@ -211,13 +231,15 @@ def _check_schema(schema: pa.Schema, info: TopicInfo, target: WriteTarget) -> No
 
 
 def _describe_cause(error: BaseException) -> str:
-    """Returns the message of the innermost rayqueue error. The messages of Ray's errors are whole tracebacks."""
-    description = f"see the {type(error).__name__} that caused this"
-    cause: BaseException | None = error
-    while cause is not None:
+    """Returns the message of the innermost rayqueue error, or else that of the user's function.
+
+    The messages of Ray's errors are whole tracebacks. Only their text contains the exception of the user's function.
+    """
+    original = _EXCEPTION_LINE.search(str(error)) if isinstance(error, RayTaskError) else None
+    description = original[0].rstrip(".") if original else f"see the {type(error).__name__} that caused this"
+    for cause in causes(error):
         if isinstance(cause, RayQueueError):
             description = f"{type(cause).__name__}: {cause}".rstrip(".")
-        cause = getattr(cause, "cause", None) or cause.__cause__
     return description
 
 

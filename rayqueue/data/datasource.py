@@ -163,6 +163,7 @@ def read_topic(
         config = ConsumerConfig.parse(connection)
         info, offsets = resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)
         layout, connection = resolve_layout(connection, info, offsets, on_missing)
+        _check_checkpoint_column(layout.metadata_columns, offsets)
         is_decoded = layout.typed and not info.typed
         selection = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names)
         schema = selection.schema
@@ -199,6 +200,16 @@ def read_topic(
     if private.uses_ray_client():
         private.check_before_execution(dataset, _reject_ray_client)
     return dataset
+
+
+def _check_checkpoint_column(names: MetadataColumns, offsets: TopicRange) -> None:
+    """Raises `ConfigError` if Ray Data's checkpoints would take the records of several partitions for the same rows."""
+    checkpoints = ray.data.DataContext.get_current().checkpoint_config
+    if checkpoints is not None and checkpoints.id_column == names.offset and len(offsets.intervals) > 1:
+        raise ConfigError(
+            f"The id_column of Ray Data's checkpoint_config is {names.offset!r}, but the partitions of topic "
+            f"{offsets.topic!r} share offsets, so a resumed job would skip records. Use a column with unique values."
+        )
 
 
 def _reject_ray_client() -> None:

@@ -6,6 +6,8 @@ end offsets in their metadata. The second commits the end offsets after the data
 between the two, the next owner of the partitions creates exactly the same dataset again.
 
 `TopicStream.write` makes the second commit a part of the transaction that writes the output.
+
+The metadata of every commit marks the offsets as those of a pipeline, so they never expire.
 """
 
 from __future__ import annotations
@@ -21,9 +23,12 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
+from rayqueue._internal.error_text import causes, summary
+from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.subscription_state import TopicPartitionState
+from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
 from rayqueue.consumer import InternalConsumer
@@ -42,17 +47,27 @@ from rayqueue.data.topic_range import (
 from rayqueue.data.transaction import TransactionPlan
 from rayqueue.data.writer import TopicWrite
 from rayqueue.errors import (
+    AuthorizationError,
     ConfigError,
+    CorruptLog,
+    CorruptRemoteObject,
+    DeliveryTimeout,
     InvalidTransactionState,
     OffsetOutOfRange,
     PartitionNotOwned,
+    ProducerFenced,
     RayQueueError,
+    SchemaMismatch,
+    StorageError,
+    TooManyProducers,
+    TransactionAbortable,
     UnknownMember,
     UnknownTopicOrPartition,
     Wakeup,
     WriteFailed,
 )
-from rayqueue.protocol.groups import JOIN_EPOCH
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.groups import JOIN_EPOCH, STARTED_DATASET_PREFIX, STREAM_MARK
 from rayqueue.types import ConsumerGroupMetadata, TopicPartition
 
 log = logging.getLogger("rayqueue.stream")
@@ -66,7 +81,22 @@ REASSIGNMENT_WAIT_MS = 3_000
 # The time that a member waits after a rejected commit, so that its heartbeat can report the lost partitions.
 _REJECTED_COMMIT_WAIT_S = 0.1
 # These settings apply to the group member on the driver. The other consumer settings apply to the read tasks.
-_MEMBER_SETTINGS = ("group_instance_id", "heartbeat_interval_ms", "partition_assignment", "session_timeout_ms")
+_MEMBER_SETTINGS = (
+    "group_instance_id",
+    "heartbeat_interval_ms",
+    "max_poll_interval_ms",
+    "partition_assignment",
+    "session_timeout_ms",
+)
+# The default of `max.poll.interval.ms`. The status reports a dataset that takes longer.
+_LONG_DATASET_MS = 3_600_000
+# The pause before a stream repeats a step that an outage of the cluster has interrupted. For a write, it doubles.
+_OUTAGE_WAIT_S = 0.5
+_LONGEST_OUTAGE_WAIT_S = 30.0
+# Besides the retriable errors, a full disk or the timeout of a delivery, a transaction or a session causes these.
+_OUTAGE_ERRORS = (DeliveryTimeout, PartitionNotOwned, ProducerFenced, StorageError, TransactionAbortable, UnknownMember)
+# After these errors of a write, it is certain that nothing was committed.
+_DEFINITE_FAILURES = (AuthorizationError, ConfigError, SchemaMismatch, UnknownTopicOrPartition, WriteFailed)
 
 
 def stream_topic(
@@ -92,7 +122,11 @@ def stream_topic(
     again, with the same offsets. Call `TopicStream.stop` to commit the current dataset and end the loop. To write the
     results to a topic exactly once, use `TopicStream.write`.
 
-    Streams with the same `group_id` share the topic's partitions.
+    Streams with the same `group_id` share the topic's partitions. The group's offsets never expire. The stream waits
+    for as long as the cluster is unavailable.
+
+    The datasets of a typed topic have the schema that the topic had at the time of this call, except for columns that
+    were dropped since. They do not use Ray Data's checkpoints, because the stream stores its own progress.
 
     Args:
         topic: The name of the topic.
@@ -115,11 +149,12 @@ def stream_topic(
         concurrency: The maximum number of concurrent read tasks.
         ray_remote_args: Options for the read tasks.
         **settings: Consumer settings, such as `cluster`, `token`, `allow_pickle` and `group_instance_id`.
+            `rayqueue status` reports a dataset that takes longer than `max_poll_interval_ms`, by default one hour.
 
     Raises:
         ConfigError: The trigger or a setting is invalid.
         UnknownTopicOrPartition: The topic does not exist. The loop raises this error if the topic is deleted.
-        SchemaMismatch: The topic does not have one of the requested columns.
+        SchemaMismatch: The topic does not have one of the requested columns. The loop raises it if one is dropped.
         OffsetOutOfRange: Raised by the loop if unread records were deleted.
     """
     from rayqueue.data.datasource import read_topic  # Ray is slow to import.
@@ -131,7 +166,8 @@ def stream_topic(
     connection = {name: value for name, value in settings.items() if AdminConfig.find(name)}
     settings = {"value_format": value_format} | ConsumerConfig.normalize(settings)
     with connect(connection) as (client, _):
-        check_selection(client.topic(topic), column_names(columns), settings)
+        info = client.topic(topic)
+    check_selection(info, column_names(columns), settings)
     # The stream keeps the caller's settings instead of the discovered addresses, because the brokers may move.
     member |= {**connection, "group_id": group_id, "auto_offset_reset": auto_offset_reset}
     config = ConsumerConfig.parse({"isolation_level": isolation_level} | ConsumerConfig.normalize(settings | member))
@@ -140,7 +176,6 @@ def stream_topic(
     member["isolation_level"] = config.isolation_level
     read = partial(
         read_topic,
-        columns=columns,
         on_missing=on_missing,
         isolation_level=isolation_level,
         override_num_blocks=override_num_blocks,
@@ -148,7 +183,49 @@ def stream_topic(
         ray_remote_args=ray_remote_args,
         **settings,
     )
-    return TopicStream(partial(RangeConsumer, topic, parsed_trigger, max_records, on_missing, member), read, connection)
+    join = partial(RangeConsumer, topic, parsed_trigger, max_records, on_missing, member)
+    return TopicStream(join, partial(_read_dataset, read, connection, info, column_names(columns)), connection)
+
+
+def _read_dataset(
+    read: Callable[..., Any],
+    connection: Mapping[str, Any],
+    original: TopicInfo,
+    columns: Sequence[str] | None,
+    offsets: TopicRange,
+) -> Any:
+    """Returns the dataset for a range, in the schema that the topic had when the stream was created.
+
+    `TopicStream.range` has no schema version, so that a repeated dataset keeps its digest after a schema change.
+    """
+    if original.typed and original.topic_id.hex() == offsets.topic_id:
+        with connect(connection) as (client, _):
+            columns = _remaining_columns(original, client.topic(original.name), columns)
+        offsets = TopicRange(offsets.topic, offsets.intervals, offsets.topic_id, original.schema.version)
+    dataset = read(offsets, columns=columns)
+    # Ray Data would skip the rows that a failed attempt has written, even if that attempt was aborted or is replaced.
+    dataset.context.checkpoint_config = None
+    return dataset
+
+
+def _remaining_columns(original: TopicInfo, current: TopicInfo, columns: Sequence[str] | None) -> Sequence[str] | None:
+    """Returns the columns to read. In the original schema, a column that was dropped would silently become null.
+
+    Raises:
+        SchemaMismatch: One of `columns` was dropped.
+    """
+    layout = TopicLayout(original)
+    current_ids = {column.id for column in TopicLayout(current).schema.root.children}
+    dropped = {column.name for column in layout.schema.root.children if column.id not in current_ids}
+    if not dropped:
+        return columns
+    if columns is None:
+        return [name for name in layout.table_schema.names if name not in dropped]
+    if missing := dropped.intersection(layout.project(columns).sources):
+        raise SchemaMismatch(
+            f"The columns {sorted(missing)} were dropped from topic {original.name!r}. Start the stream without them."
+        )
+    return columns
 
 
 def _is_member_setting(name: str) -> bool:
@@ -197,17 +274,32 @@ class TopicStream(Generic[T]):
             with consumer:
                 while (offsets := consumer.next_range()) is not None:
                     self.range, self._output = offsets, _Output.NOT_WRITTEN
-                    yield self._read(offsets)  # A `break` or an exception ends the generator here.
+                    yield self._create_dataset(consumer, offsets)  # A `break` or an exception ends the generator here.
                     self._finish(consumer, offsets)
         finally:
             self._consumer, self._output = None, _Output.NOT_ALLOWED
+
+    def _create_dataset(self, consumer: RangeConsumer, offsets: TopicRange) -> T:
+        """Returns the dataset for a range, however long the cluster is unavailable."""
+        while True:
+            try:
+                return self._read(offsets)
+            except RayQueueError as error:
+                if not error.retriable:
+                    consumer.store_failure(offsets, summary(error))
+                if not error.retriable or self._stopped:
+                    raise
+                log.warning("Failed to create the dataset for %r. Retrying: %s", offsets, error)
+                time.sleep(_OUTAGE_WAIT_S)
 
     def _finish(self, consumer: RangeConsumer, offsets: TopicRange) -> None:
         output, self._output = self._output, _Output.NOT_ALLOWED
         if output is _Output.NOT_WRITTEN:
             consumer.commit_range(offsets)
-        elif output is _Output.UNCONFIRMED:
+        if output is _Output.UNCONFIRMED:
             consumer.rewind()
+        else:
+            consumer.core.report_success(_ends_of(offsets))
 
     def write(
         self,
@@ -223,7 +315,7 @@ class TopicStream(Generic[T]):
 
         The topic receives the results of each input record exactly once, even if the driver is killed. The write is
         that of `write_topic(atomic=True)`. It first aborts the write of a previous driver that has started the same
-        dataset.
+        dataset. If an outage or a full disk interrupts the write, the call waits and executes the dataset again.
 
         Call this method once for each dataset, as the last step in the loop. The stream does not repeat a dataset after
         its write has been committed, even if a later step fails. If you catch an error of this method, the loop
@@ -255,11 +347,26 @@ class TopicStream(Generic[T]):
                 "to another topic, run another stream with its own group_id. To retry a write, continue the loop."
             )
         self._output = _Output.UNCONFIRMED
-        plan = TransactionPlan.for_stream(self._consumer.progress_after(self.range))
+        consumer, offsets = self._consumer, self.range
         options = {"ray_remote_args": ray_remote_args, "concurrency": concurrency}
-        result = write_dataset(dataset, topic, key_column, plan, producer_config, options, self._connection)
-        self._output = _Output.COMMITTED
-        return result
+        pause = _OUTAGE_WAIT_S
+        while True:
+            try:
+                plan = TransactionPlan.for_stream(consumer.progress_after(offsets))
+                result = write_dataset(dataset, topic, key_column, plan, producer_config, options, self._connection)
+            except RayQueueError as error:
+                consumer.core.report_failure(error)
+                if not _is_outage(error):
+                    if isinstance(error, _DEFINITE_FAILURES):
+                        consumer.store_failure(offsets, summary(error))
+                    raise
+                log.warning("The write of %r was interrupted: %s", offsets, error)
+                if not consumer.resume_range(offsets, pause):
+                    raise
+                pause = min(2 * pause, _LONGEST_OUTAGE_WAIT_S)
+            else:
+                self._output = _Output.COMMITTED
+                return result
 
     def stop(self) -> None:
         """Ends the loop after the current dataset, and commits that dataset unless its `write` has failed.
@@ -271,6 +378,16 @@ class TopicStream(Generic[T]):
         consumer = self._consumer
         if consumer is not None:
             consumer.stop()
+
+
+def _is_outage(error: RayQueueError) -> bool:
+    """Returns whether a write has failed only because the cluster could not accept it for a while."""
+    chain = [cause for cause in causes(error) if isinstance(cause, RayQueueError)]
+    if any(isinstance(cause, TooManyProducers) for cause in chain):
+        return False  # The write itself occupies the places.
+    cause = chain[-1]
+    is_corrupt = isinstance(cause, (CorruptLog, CorruptRemoteObject))
+    return cause.retriable or (isinstance(cause, _OUTAGE_ERRORS) and not is_corrupt)
 
 
 # Planning
@@ -331,12 +448,14 @@ class StartedDataset(NamedTuple):
     end: int
 
     def __str__(self) -> str:
-        return f"begun: dataset {self.digest} of {self.partitions} partitions, to {self.end}"
+        return f"{STARTED_DATASET_PREFIX}{self.digest} of {self.partitions} partitions, to {self.end}"
 
     @classmethod
     def parse(cls, metadata: str | None) -> StartedDataset | None:
         """Parses the metadata of a committed offset. Returns None if it does not describe a dataset."""
-        match = re.fullmatch(r"begun: dataset ([0-9a-f]+) of ([0-9]+) partitions, to ([0-9]+)", metadata or "")
+        if (failure := StreamFailure.decode(metadata or "")) is not None:
+            metadata = failure.started
+        match = re.fullmatch(STARTED_DATASET_PREFIX + "([0-9a-f]+) of ([0-9]+) partitions, to ([0-9]+)", metadata or "")
         return None if match is None else cls(match[1], int(match[2]), int(match[3]))
 
 
@@ -445,7 +564,7 @@ class RangeConsumer(InternalConsumer):
     def __init__(
         self, topic: str, trigger: Trigger, max_records: int, on_missing: OnMissing, settings: Mapping[str, Any]
     ) -> None:
-        defaults = {"max_poll_interval_ms": INT32_MAX}
+        defaults = {"max_poll_interval_ms": _LONG_DATASET_MS}
         config = defaults | ConsumerConfig.normalize(settings) | {"enable_auto_commit": False}
         super().__init__(ConsumerOptions(watermarks_only=True), config)
         self._topic = topic
@@ -515,11 +634,47 @@ class RangeConsumer(InternalConsumer):
             WriteFailed: That is already the case. The transaction would only fence the new owner.
         """
         assert self._member is not None
-        if not self._commit_start(current):
+        if not self._commit(_starts_of(current)):
             raise WriteFailed(
                 f"The stream has lost partitions of {current!r}, so it wrote nothing. Their next owner repeats them."
-            )
+            ) from PartitionNotOwned("The group has rejected the commit.")
         return self._member._replace(positions=_ends_of(current))
+
+    def resume_range(self, current: TopicRange, pause: float) -> bool:
+        """Begins the most recent range again, once the consumer is a member and `pause` seconds have passed.
+
+        Returns:
+            False if another member owns or has processed a part of the range, or if the consumer was stopped.
+        """
+        self.rewind()
+        earliest = time.monotonic() + pause
+        while not self._stopped:
+            self._wait_for_change(_OUTAGE_WAIT_S)
+            if self._starting:
+                self._start_partitions()
+            if not self._starting and time.monotonic() >= earliest and self.driver.run(self._is_settled()):
+                positions = {state.partition: position for state, position in self._positions().items()}
+                if any(positions.get(partition) != start for partition, start, _ in current):
+                    return False
+                if self._start_range(current):
+                    return True
+        return False
+
+    async def _is_settled(self) -> bool:
+        return not self.core.needs_attention and self.core.require_group("write").is_settled()
+
+    def store_failure(self, current: TopicRange, error: str) -> None:
+        """Stores why the most recent range was not committed, so that the status can show it after the loop has ended.
+
+        The caller must be sure that no transaction commits the range, because this commits its start again.
+        """
+        offsets = _starts_of(current)
+        for offset in offsets:
+            offset.metadata = StreamFailure(error, offset.metadata or "").encode()
+        try:
+            self.commit(offsets=offsets)
+        except RayQueueError as failure:
+            log.warning("Failed to store the error of the stream in its group: %s", failure)
 
     def rewind(self) -> None:
         """Continues at the group's offsets, once the transactions that have stored offsets there have ended."""
@@ -538,7 +693,10 @@ class RangeConsumer(InternalConsumer):
         self._starting.update(partitions)
 
     def _start_partitions(self) -> None:
-        """Commits the start of partitions without an offset. After a crash, "latest" would otherwise skip records."""
+        """Looks up the offsets of new partitions, and commits those that are missing, unmarked or show a failure.
+
+        Without a committed start, "latest" would skip records after a crash.
+        """
         starting = sorted(self._starting.intersection(self.assignment()))
         try:
             # A position is known only after the previous owner's transaction has ended, so the offsets are then final.
@@ -547,8 +705,13 @@ class RangeConsumer(InternalConsumer):
         except RayQueueError as error:
             _log_or_raise(error, f"Failed to look up the start of {len(starting)} partitions of {self._topic}")
             return
-        uncommitted = [partition for partition in committed if partition.offset is None]
-        if self._commit([TopicPartition(tp.topic, tp.partition, positions[tp]) for tp in uncommitted]):
+        updates = []
+        for tp in committed:
+            metadata = str(StartedDataset.parse(tp.metadata) or STREAM_MARK)
+            if tp.metadata != metadata:
+                offset = positions[tp] if tp.offset is None else tp.offset
+                updates.append(TopicPartition(tp.topic, tp.partition, offset, metadata))
+        if self._commit(updates):
             for partition in committed:
                 self._planner.on_assigned(partition.partition, partition.metadata, _now_ms())
             self._starting.clear()
@@ -592,18 +755,16 @@ class RangeConsumer(InternalConsumer):
         self._planner.on_measured(dataset, gaps)
         if not self._planner.next_dataset(pending, now_ms):
             return None
+        return dataset if self._start_range(dataset) else None
+
+    def _start_range(self, dataset: TopicRange) -> bool:
+        """Stores a range in the group and moves past it. Returns False if its partitions were lost."""
         self._member = self.consumer_group_metadata()
-        if not self._commit_start(dataset):
-            return None
+        if not self._commit(_starts_of(dataset)):
+            return False
         self._planner.on_started(dataset, _now_ms())
         self._seek_past(dataset)
-        return dataset
-
-    def _commit_start(self, dataset: TopicRange) -> bool:
-        describe = partial(StartedDataset, dataset.digest, len(dataset.intervals))
-        return self._commit(
-            [TopicPartition(self._topic, partition, start, str(describe(end))) for partition, start, end in dataset]
-        )
+        return True
 
     def _seek_past(self, dataset: TopicRange) -> None:
         for partition, _, end in dataset:
@@ -637,6 +798,7 @@ class RangeConsumer(InternalConsumer):
                     raise OffsetOutOfRange(f"{problem}. Pass on_missing='earliest' to read the remaining records.")
                 log.warning("%s. The stream continues at the start of the log.", problem)
                 self.seek(state.key, low)
+                self._commit([TopicPartition(self._topic, state.partition, low, STREAM_MARK)])
 
     def _commit(self, offsets: list[TopicPartition]) -> bool:
         """Commits, however long the coordinator is unavailable. Returns False if the partitions were lost."""
@@ -660,8 +822,13 @@ class RangeConsumer(InternalConsumer):
             return False
 
 
+def _starts_of(offsets: TopicRange) -> list[TopicPartition]:
+    describe = partial(StartedDataset, offsets.digest, len(offsets.intervals))
+    return [TopicPartition(offsets.topic, partition, start, str(describe(end))) for partition, start, end in offsets]
+
+
 def _ends_of(offsets: TopicRange) -> list[TopicPartition]:
-    return [TopicPartition(offsets.topic, partition, end) for partition, _, end in offsets]
+    return [TopicPartition(offsets.topic, partition, end, STREAM_MARK) for partition, _, end in offsets]
 
 
 def _log_or_raise(error: RayQueueError, failure: str) -> None:

@@ -1,7 +1,8 @@
 """The one model of a cluster's health. It does no I/O.
 
 `rayqueue.status`, `rayqueue doctor` and the console differ only in how they obtain the metadata and a `ClusterReport`.
-They all pass both to `HealthModel`, and add no rules of their own.
+They all pass both to `HealthModel`, and add no rules of their own. The rules for groups need the descriptions of the
+admin client, so they are in `client.admin.group_findings`.
 """
 
 from __future__ import annotations

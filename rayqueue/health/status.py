@@ -25,8 +25,8 @@ class Finding:
     """One reason why a cluster is not healthy.
 
     Attributes:
-        subject: The affected part of the cluster: `"coordinator"`, `"brokers"`, `"disks"`, `"partitions"` or
-            `"transactions"`.
+        subject: The affected part of the cluster: `"coordinator"`, `"brokers"`, `"disks"`, `"partitions"`,
+            `"groups"` or `"transactions"`.
         description: What is wrong.
         advice: How to fix it, or `""` if the description includes that.
     """

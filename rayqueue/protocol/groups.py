@@ -6,9 +6,12 @@ leads the partition serves the group. An `error` field holds an error code, whic
 
 from __future__ import annotations
 
+import re
+from typing import Annotated
+
 from rayqueue.format.codec import partition_of
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 # Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
 JOIN_EPOCH = 0  # The member joins or rejoins, and owns no partitions.
@@ -126,6 +129,7 @@ class GroupHeartbeatRequest(ApiMessage):
             coordinator ignores this field unless `member_epoch` is the current one.
         subscriptions: The names and patterns from which the member derived `topics`. The group stores the first report
             of each, to recognize the partitions that are created later.
+        problem: Why the member makes no progress and what the operator can do, or "". Every heartbeat has this field.
     """
 
     group_id: Name
@@ -142,6 +146,7 @@ class GroupHeartbeatRequest(ApiMessage):
     owned: LongList[GroupPartition] | None = None
     subscriptions: LongList[SubscribedExpression] = []
     ray_process: RayProcess = RayProcess()
+    problem: Annotated[Name, Since(2, ignorable=True)] = ""
 
 
 class GroupHeartbeatResponse(ApiMessage):
@@ -193,6 +198,24 @@ class CommittedOffset(FrozenApiMessage, frozen=True):
     leader_epoch: int = -1
     metadata: str = ""
     commit_ms: int = 0
+
+
+# A pipeline is a stream, a stage or a loop of `transaction()` blocks. It would repeat its results if its offsets
+# expired. The metadata of its offsets is therefore a JSON object that starts with the type "rayqueue.KIND", and a group
+# with such an offset never expires. The mark is a part of the offset, so a restore from the object store keeps it.
+STREAM_MARK = '{"type":"rayqueue.stream"}'
+TRANSACTION_MARK = '{"type":"rayqueue.transaction"}'
+# The offset of a stream has this form instead while a dataset is being processed.
+STARTED_DATASET_PREFIX = "begun: dataset "
+_PIPELINE_TYPE = re.compile(r'\{"type":"rayqueue\.[a-z]+"')
+
+
+def pipeline_mark(metadata: str) -> str:
+    """Returns the metadata of a pipeline's offset without its progress, or "" if the offset is not a pipeline's."""
+    if metadata.startswith(STARTED_DATASET_PREFIX):
+        return STREAM_MARK
+    match = _PIPELINE_TYPE.match(metadata)
+    return "" if match is None else match[0] + "}"
 
 
 class OffsetCommitRequest(ApiMessage):
@@ -292,6 +315,7 @@ class MemberDescription(ApiMessage):
         regex: The regular expression of a Kafka client that uses KIP-848, or "". `topics` includes its matches.
         classic_metadata: The metadata of a member of a stable classic group, for the selected protocol.
         classic_assignment: The assignment of a member of a stable classic group, as the leader has encoded it.
+        problem: The `problem` of the member's last heartbeat.
     """
 
     member_id: str
@@ -310,6 +334,7 @@ class MemberDescription(ApiMessage):
     classic_metadata: bytes = b""
     classic_assignment: bytes = b""
     ray_process: RayProcess = RayProcess()
+    problem: Annotated[str, Since(2, ignorable=True)] = ""
 
 
 class DescribeGroupResponse(ApiMessage):

@@ -101,3 +101,24 @@ def test_dataset_reads_and_copies_debezium_events(env: Env, ray_connection: None
     pq.write_table(table, tmp_path / "events.parquet")  # Parquet rejects nulls in a required column.
     rayqueue.write_topic(dataset, target, **settings)
     assert contents(env, target) == contents(env, source)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_connection")
+def test_running_stream_keeps_its_schema_without_inventing_values(env: Env) -> None:
+    topic = env.topic(schema=pa.schema({"km": pa.float32(), "note": pa.string()}))
+    whole, selected = (
+        rayqueue.stream_topic(topic, f"{topic}-{name}", "available_now", columns, bootstrap_servers=env.servers)
+        for name, columns in (("whole", None), ("selected", ["note"]))
+    )
+    env.admin.alter_topic_schema(topic, **CHANGES | {"widen": {"km": pa.float64()}})
+    env.write_table(topic, pa.table({"distance": [1.5], "tip": [2]}))
+    for dataset in whole:
+        assert dataset.drop_columns(["topic", "partition", "offset", "timestamp"]).take_all() == [{"km": 1.5}]
+    assert whole.range.offsets == 1
+    with pytest.raises(errors.SchemaMismatch):
+        list(selected)
+
+    env.write_table(topic, pa.table({"distance": [0.1]}))  # The stream's float32 would round it.
+    with pytest.raises(errors.SchemaMismatch):
+        next(iter(whole)).take_all()

@@ -16,6 +16,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 import ray
+from ray.data.checkpoint import CheckpointConfig
 
 import rayqueue
 from rayqueue import TopicPartition, errors
@@ -252,3 +253,53 @@ def test_dataset_is_repeated_until_its_only_write_succeeds(env: Env) -> None:
         stream.write(dataset, target)
     assert ranges == [ranges[0]] * 2
     assert env.admin.describe_group(group).lag == 0
+
+
+# Ray Data's checkpoints
+
+
+@pytest.fixture
+def checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> CheckpointConfig:
+    config = CheckpointConfig(id_column="id", checkpoint_path=str(tmp_path / "checkpoints"))
+    monkeypatch.setattr(ray.data.DataContext.get_current(), "checkpoint_config", config)
+    return config
+
+
+def test_atomic_write_rejects_the_checkpoints_of_its_dataset(env: Env, checkpoints) -> None:
+    topic, dataset = env.topic(schema=pa.schema({"id": pa.int64()})), ray.data.range(4, override_num_blocks=1)
+    ray.data.DataContext.get_current().checkpoint_config = None  # The dataset has its own copy.
+    with pytest.raises(errors.ConfigError):
+        rayqueue.write_topic(dataset, topic, atomic=True, bootstrap_servers=env.servers)
+    assert not all_offsets(topic, env.servers)
+
+    ray.data.DataContext.get_current().checkpoint_config = checkpoints
+    dataset.context.checkpoint_config = None
+    assert rayqueue.write_topic(dataset, topic, atomic=True, bootstrap_servers=env.servers).records == 4
+
+
+def test_datasets_of_a_stream_use_no_checkpoints(env: Env, checkpoints) -> None:
+    source, target = (env.topic(schema=pa.schema({"id": pa.int64()})) for _ in range(2))
+    env.write_table(source, pa.table({"id": range(4)}))
+    group = unique_name("group")
+    stream = open_stream(env, source, group, columns=["id"])
+    for _ in stream:
+        with pytest.raises(errors.ConfigError):
+            stream.write(ray.data.range(4), target)
+        break
+    assert [finding.subject for finding in env.admin.describe_health().findings if group in str(finding)] == ["groups"]
+
+    unfinished = stream.range
+    env.write_table(source, pa.table({"id": [4]}))
+    written = [(stream.write(dataset, target).records, stream.range) for dataset in stream]
+    assert written[0] == (4, unfinished)
+    assert [message.value["id"] for message in env.read(target)] == list(range(5))
+    assert ray.data.DataContext.get_current().checkpoint_config is checkpoints
+
+
+def test_offsets_of_several_partitions_cannot_identify_checkpointed_rows(env: Env, checkpoints) -> None:
+    topic = env.topic(partitions=2)
+    fill_partitions(env, topic, 2, 1)
+    checkpoints.id_column = "offset"
+    with pytest.raises(errors.ConfigError):
+        rayqueue.read_topic(topic, bootstrap_servers=env.servers)
+    assert rayqueue.read_topic(topic, {0: "earliest"}, bootstrap_servers=env.servers).count() == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from pkgutil import resolve_name
 from typing import Any
 
 import pyarrow as pa
@@ -263,6 +264,28 @@ def test_commit_survives_the_loss_of_its_coordinator_and_a_restart(start_cluster
     producer.commit_transaction(TIMEOUT)
     write(producer, topic, [b"second"])
     assert values(env, topic) == [b"first", b"second"]
+
+
+@pytest.mark.slow
+def test_loop_continues_after_a_commit_that_has_timed_out(start_cluster: Callable[..., Env], monkeypatch) -> None:
+    env = start_cluster(config={"offsets.topic.num.partitions": 1})
+    source, target = env.topic(), env.topic()
+    env.fill(source, 2)
+    consumer, producer = member(env, source, "loop"), transactional(env, max_block_ms=3000)
+    name = "rayqueue.client.producer.transactions.TransactionManager.commit"
+    commit = resolve_name(name)
+
+    async def commit_without_a_coordinator(manager: Any, timeout: float | None) -> None:
+        env.cluster.stop_group_coordinator(0)
+        await commit(manager, 0.1)
+
+    with monkeypatch.context() as patch, pytest.raises(errors.CommitTimeout), producer.transaction(consumer):
+        producer.produce(target, take(consumer, 1)[0].value).result(TIMEOUT)
+        patch.setattr(name, commit_without_a_coordinator)
+    env.cluster.start_group_coordinator(0)
+    with producer.transaction(consumer):
+        producer.produce(target, take(consumer, 1)[0].value)
+    assert values(env, target) == [b"0", b"1"]
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 import rayqueue
 from rayqueue import aio
+from rayqueue.admin import with_group_findings
 from rayqueue.errors import InvalidReplicationFactor, StorageError, UnknownTopicOrPartition
 from rayqueue.health.status import ClusterStatus
 from rayqueue.testing import InProcessCluster, wait_until
@@ -54,6 +55,25 @@ def test_full_disk_is_reported_until_space_is_back(env: Monitored) -> None:
         writable = [env.scrape().value("rayqueue_disk_writable", process=f"broker-{n}/replica-0") for n in (0, 1)]
         assert writable == [number != leader for number in (0, 1)]
     assert_verdict(env, set())  # No producer has written since.
+
+
+@pytest.mark.slow
+def test_member_that_does_not_poll_is_reported_while_records_wait(env: Monitored) -> None:
+    env.admin.create_topic("events", 1, 1)
+    settings = {"max_poll_interval_ms": 200, "heartbeat_interval_ms": 50, "enable_auto_commit": False}
+    with (
+        rayqueue.Producer(env.servers) as producer,
+        rayqueue.Consumer("events", env.servers, group_id="stuck", **settings) as consumer,
+    ):
+        wait_until(lambda: consumer.poll(0.05) is None and consumer.assignment())
+        wait_until(lambda: env.admin.describe_group("stuck").members[0].problem)
+        without_groups = env.admin.describe_health()
+        assert without_groups.healthy
+        producer.produce("events", b"x").result()
+        assert_verdict(env, {"groups"})
+        # This is how `rayqueue.status` completes what it has collected through Ray.
+        assert not with_group_findings(without_groups, env.servers).healthy
+    assert_verdict(env, set())
 
 
 @pytest.mark.slow

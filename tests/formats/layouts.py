@@ -33,6 +33,7 @@ from rayqueue.actors.coordinator_directory import CoordinatorAddresses, Coordina
 from rayqueue.actors.deployment import local_ray, portable, ray_actors
 from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.client.admin.stages import StageProgress
+from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.client.consumer import message
 from rayqueue.client.queue.handle import Task
 from rayqueue.config import names
@@ -57,6 +58,7 @@ from rayqueue.metadata import state as metadata_state
 from rayqueue.net import framing
 from rayqueue.protocol import controller, groups, metrics, replica, share, transactions
 from rayqueue.protocol.api import Api
+from rayqueue.protocol.groups import STREAM_MARK, TRANSACTION_MARK
 from rayqueue.ray_api import named_actors
 from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.delegation import Delegation
@@ -239,6 +241,9 @@ def _progress() -> Layouts:
     yield from describe.lenient_json("stage progress", StageProgress)
     yield "transactional id of a stage's worker", StageSpec(print, "source", "target", "group").transactional_id(3)
     yield "offset metadata of a stream", str(StartedDataset("0123456789abcdef", 2, 300))
+    yield from describe.lenient_json("failure of a stream", StreamFailure)
+    yield "offset metadata of a stream between two datasets", STREAM_MARK
+    yield "offset metadata of a transaction block", TRANSACTION_MARK
     position = rayqueue.ConsumerGroupMetadata("group", positions=[rayqueue.TopicPartition("topic", 3, 100)])
     yield "transactional id of a stream", TransactionPlan.for_stream(position).transactional_id
     yield "producer id of a write's task", hex(task_producer_id(write_id=5, task=3))

@@ -35,6 +35,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
+from rayqueue.client.admin.group_findings import group_findings, may_have_findings
 from rayqueue.client.admin.queues import DeadLetterBacklog, QueueDescription
 from rayqueue.client.admin.restores import StoredTopic, TopicRestore, describe_restore, describe_stored_topic
 from rayqueue.client.admin.schema_changes import (
@@ -76,6 +77,7 @@ from rayqueue.config.names import (
 from rayqueue.config.settings import merge
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
+    AuthorizationError,
     BrokerNotAvailable,
     ConcurrentTransactions,
     ConfigError,
@@ -108,7 +110,7 @@ from rayqueue.format.schema.schemas import (
     serialize_schema,
 )
 from rayqueue.health.model import HealthModel
-from rayqueue.health.status import ClusterStatus
+from rayqueue.health.status import ClusterStatus, Finding
 from rayqueue.net.addresses import format_urls
 from rayqueue.protocol import registry, security
 from rayqueue.protocol import transactions as transaction_rpc
@@ -165,6 +167,7 @@ from rayqueue.protocol.groups import (
     GroupPartition,
     ListGroupsRequest,
     OffsetCommitRequest,
+    pipeline_mark,
 )
 from rayqueue.protocol.health import DESCRIBE_HEALTH, REPORT_TIMEOUT_S
 from rayqueue.protocol.replica import (
@@ -513,7 +516,43 @@ class AdminCore:
         metadata = await self._bounded(self._metadata.refresh(None, index))
         status = HealthModel(metadata).status(report, wall_ms())
         url = format_urls(status.bootstrap_servers, uses_tls=self._network.security.tls)
-        return dataclasses.replace(status, schema_registry_url=url)
+        return await self.add_group_findings(dataclasses.replace(status, schema_registry_url=url))
+
+    async def add_group_findings(self, status: ClusterStatus) -> ClusterStatus:
+        """Adds the problems of the groups to a status, or the reason why they are unknown."""
+        if all(topic.name != GROUPS_TOPIC for topic in status.topics):
+            return status
+        if any(topic == GROUPS_TOPIC for topic, _ in status.offline):
+            return status  # The status already has that finding, and the requests would only time out.
+        try:
+            findings = await self._scheduler.with_timeout(self._find_group_problems(), DESCRIBE_TIMEOUT_S)
+        except RayQueueError as error:
+            return dataclasses.replace(status, groups_error=str(error))
+        return dataclasses.replace(status, findings=[*status.findings, *findings])
+
+    async def _find_group_problems(self) -> list[Finding]:
+        async def look_up(group: str) -> DescribeGroupResponse | None:
+            # A group can be deleted after it was listed, and a user can list groups without describing them.
+            with contextlib.suppress(GroupNotFound, AuthorizationError):
+                return await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))
+            return None
+
+        names = [summary.group for summary in await self.list_groups() if summary.group and summary.type != SHARE_GROUP]
+        suspects = [group for group in await self._look_up_each(look_up, names) if group and may_have_findings(group)]
+        if not suspects:
+            return []
+        known = await self._all_topics()
+        by_id = {topic.topic_id: topic for topic in known.values()}
+        consumed = [(group, descriptions.group_topics(group, known, by_id)) for group in suspects]
+        involved = list({topic.name: topic for _, topics in consumed for topic in topics}.values())
+        logs = await self._describe_logs(involved)
+        ranges: set[descriptions.RangeKey] = set()
+        for group, topics in consumed:
+            ranges |= descriptions.group_ranges(group.offsets, (), topics, logs)
+        skipped = await self._count_skipped(ranges, involved)
+        return group_findings(
+            descriptions.describe_group(group, topics, logs, {}, skipped, wall_ms()) for group, topics in consumed
+        )
 
     async def elect_leaders(self, partitions: Iterable[PartitionLike] | None, unclean: bool) -> int:
         if partitions is None:
@@ -634,9 +673,11 @@ class AdminCore:
                 request = AlterShareOffsetsRequest(group, starts[first : first + MAX_CHANGED_PARTITIONS])
                 await self._call_group(group, ALTER_SHARE_OFFSETS, request)
         elif after and not dry_run:
-            offsets = [
-                CommittedOffset(infos[name].topic_id, number, offset) for (name, number), offset in after.items()
-            ]
+            marks = {(commit.topic_id, commit.partition): pipeline_mark(commit.metadata) for commit in committed}
+            offsets = []
+            for (name, number), offset in after.items():
+                topic_id = infos[name].topic_id
+                offsets.append(CommittedOffset(topic_id, number, offset, metadata=marks.get((topic_id, number), "")))
             response = await self._call_group(group, OFFSET_COMMIT, OffsetCommitRequest(group, "", 0, offsets))
             for code, message in zip(response.errors, response.messages, strict=True):
                 if code:

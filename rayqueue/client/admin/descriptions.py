@@ -358,6 +358,7 @@ class GroupMember:
         behind_s: The time since the member was asked to give up partitions, in seconds, or 0.
         ray_job_id: The Ray job in which the member runs, or `""` if it is unknown.
         ray_actor_id: The Ray actor in which the member runs, or `""`.
+        problem: The reason why the member has made no progress for its `max.poll.interval.ms`, or `""`.
     """
 
     member_id: str
@@ -373,6 +374,7 @@ class GroupMember:
     behind_s: float
     ray_job_id: str = ""
     ray_actor_id: str = ""
+    problem: str = ""
 
 
 @dataclass(frozen=True)
@@ -876,6 +878,7 @@ def _describe_member(member: MemberDescription) -> GroupMember:
         behind_s=member.revoking_ms / 1000,
         ray_job_id=member.ray_process.job_id,
         ray_actor_id=member.ray_process.actor_id,
+        problem=member.problem,
     )
 
 

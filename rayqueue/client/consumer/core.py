@@ -25,6 +25,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import pyarrow as pa
 
+from rayqueue._internal.error_text import summary
 from rayqueue.client.arguments import (
     PartitionMap,
     as_int64,
@@ -597,15 +598,24 @@ class ConsumerCore:
         return partial(self.fetcher.take_table, count, names)
 
     def empty_table(self, columns: tuple[str, ...] | None) -> pa.Table:
-        """Returns a table without rows, in the schema of the first assigned topic. Any thread may call it."""
+        """Returns a table without rows, in the schema of one of the consumer's topics. Any thread may call it."""
         decoders = self.fetcher.decoders
-        for state in list(self.subscriptions.assignment.values())[:1]:
-            decoder = None if decoders is None else decoders.of(state.layout)
-            schema = state.layout.project(columns).schema if decoder is None else decoder.provisional_schema(columns)
+        if (layout := self._any_layout()) is not None:
+            decoder = None if decoders is None else decoders.of(layout)
+            schema = layout.project(columns).schema if decoder is None else decoder.provisional_schema(columns)
             return pa.Table.from_batches([], schema)
         if decoders is not None:
             return pa.Table.from_batches([], decoders.of_untyped("", b"").provisional_schema(columns))
         return pa.Table.from_batches([], untyped_table_schema(columns))
+
+    def _any_layout(self) -> TopicLayout | None:
+        """Returns the columns of the first assigned topic. A member without partitions uses a subscribed topic."""
+        for state in list(self.subscriptions.assignment.values()):
+            return state.layout
+        for name in sorted(self.membership.topics if self.membership is not None else ()):
+            if (info := self.metadata.topics.get(name)) is not None:
+                return self.subscriptions.create_layout(info)
+        return None
 
     # Iterations that end
 
@@ -864,6 +874,16 @@ class ConsumerCore:
             topic_ids={key: state.topic_id for key, state in self.subscriptions.assignment.items()},
             has_lost_records=self.fetcher.has_lost_results,
         )
+
+    def report_failure(self, error: BaseException) -> None:
+        """Records that the returned records could not be processed. The status reports a failure that lasts."""
+        if self.membership is not None:
+            self.membership.progress.on_failure(summary(error), self.scheduler.now())
+
+    def report_success(self, positions: Iterable[TopicPartition]) -> None:
+        """Records that the records before these positions have been processed and committed."""
+        if self.membership is not None:
+            self.membership.progress.on_success(frozenset((tp.topic, tp.partition, tp.offset) for tp in positions))
 
     def _with_topic_id(self, topic: str, offset: CommittedOffset) -> tuple[str, CommittedOffset]:
         known = self.subscriptions.assignment.get((topic, offset.partition))

@@ -42,6 +42,7 @@ from functools import partial
 from typing import Any
 
 from rayqueue._internal.validation import validate
+from rayqueue.client.consumer.progress import MemberProgress
 from rayqueue.client.network.client import Channel, NodeConnection, copy_error
 from rayqueue.client.network.coordinators import ATTEMPT_TIMEOUT_S, CoordinatorConnection, coordinator_endpoint
 from rayqueue.client.network.discovery import current_ray_process
@@ -153,6 +154,7 @@ class GroupMembership:
         polled: The consumer sets this to True in every call that reads records. Any thread may set it.
         polling: The consumer keeps this True while such a call waits for records. Any thread may set it.
         rebalances: The number of times that the coordinator has changed the assignment.
+        progress: Decides whether the heartbeats report a problem, and how long the session is.
     """
 
     def __init__(
@@ -176,6 +178,7 @@ class GroupMembership:
         self.polled = False
         self.polling = False
         self.rebalances = 0
+        self.progress = MemberProgress(config)
 
         self._metadata = metadata
         self._network = metadata.network
@@ -190,6 +193,7 @@ class GroupMembership:
         self._heartbeat_task: ScheduledTask[None] | None = None
         self._wakeup: Future[None] = Future()
         self._heartbeat_interval = config.heartbeat_interval_ms / 1000
+        self._session_timeout_ms = config.session_timeout_ms  # The value that was last sent to the coordinator.
         self._heartbeat_is_urgent = False
         self._must_send_subscription = False
         self._must_send_owned = False
@@ -479,6 +483,7 @@ class GroupMembership:
         """Returns a heartbeat with the fields that have changed since the last one on this connection."""
         config = self._config
         request = GroupHeartbeatRequest(self.group_id, self.member_id, self.epoch, config.group_instance_id or "")
+        request.problem = self.progress.problem(self._scheduler.now())
         if self.state is MemberState.LEAVING:
             request.member_epoch = LEAVE_STATIC_EPOCH if request.instance_id else LEAVE_EPOCH
         if self._must_send_subscription:
@@ -486,7 +491,7 @@ class GroupMembership:
             request.client_id = config.client_id[:MAX_NAME_CHARACTERS]
             request.ray_process = self._ray_process
             request.local_brokers = [one.broker_id for one in self._metadata.brokers if may_be_local_host(one.host)]
-            request.session_timeout_ms = config.session_timeout_ms
+            request.session_timeout_ms = self._session_timeout_ms = self.progress.session_timeout_ms
             if config.max_poll_interval_action == "leave":
                 request.rebalance_timeout_ms = config.max_poll_interval_ms
             request.topics = sorted(self.topics)
@@ -527,7 +532,7 @@ class GroupMembership:
         self._heartbeat_task.last_error, self._failures = None, 0
         if self._unanswered_since is not None:
             # The session counts from the time of sending, so that it ends here before it ends on the coordinator.
-            remaining = self._unanswered_since + self._config.session_timeout_ms / 1000 - self._scheduler.now()
+            remaining = self._unanswered_since + self._session_timeout_ms / 1000 - self._scheduler.now()
             reason = "the coordinator did not respond within session.timeout.ms."
             self._set_timer(remaining, partial(self._rejoin, reason, 0.0))
             self._unanswered_since = None
@@ -552,15 +557,24 @@ class GroupMembership:
     # Monitoring
 
     async def _monitor(self) -> None:
-        """Enforces `max.poll.interval.ms`, and logs a warning when the coordinator becomes unreachable."""
+        """Enforces `max.poll.interval.ms`, notices pauses of the process, and logs an unreachable coordinator."""
         scheduler, poll_interval = self._scheduler, self._config.max_poll_interval_ms / 1000
         polled_at = connected_at = scheduler.now()
+        interval = min(MONITOR_INTERVAL_S, poll_interval / 4, self._config.session_timeout_ms / 4000)
+        self.progress.is_overdue = False
         while True:
-            await scheduler.sleep(min(MONITOR_INTERVAL_S, poll_interval / 4))
+            due = scheduler.now() + interval
+            await scheduler.sleep(interval)
             now = scheduler.now()
+            self.progress.on_tick(now - due, now)
+            if self.progress.session_timeout_ms != self._session_timeout_ms:
+                self._must_send_subscription = True
+                self._heartbeat_now()
             if self.polled or self.polling:
+                self.progress.is_overdue = False
                 self.polled, polled_at = self.polling, now  # A call that is still waiting counts in the next check too.
             elif now - polled_at >= poll_interval:
+                self.progress.is_overdue = True
                 self._on_poll_interval_exceeded(now - polled_at)
                 polled_at = math.inf
             if self._connection_error() is None:

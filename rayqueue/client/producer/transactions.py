@@ -112,6 +112,7 @@ class TransactionManager:
         self._renewals: ScheduledTask[None] | None = None
         self._sequences = itertools.count(1)
         self._block: object = None  # Identifies the last `transaction()` block that has begun a transaction.
+        self._block_rewinds = False  # The argument `rewinds` of the block that has begun the current transaction.
         self._committed_offsets: tuple[str, NamedOffsets] | None = None  # The last ones, with their group id.
         # The remaining attributes describe the current transaction.
         self._batches_before = 0
@@ -176,15 +177,26 @@ class TransactionManager:
         if self.state is State.ABORTING:
             await self.abort(None)
         self._require(State.READY)
-        self._pending, self._offsets, self._has_writers = None, None, False
+        self._pending, self._offsets, self._has_writers, self._block_rewinds = None, None, False, False
         self._batches_before = self._sender.sent_batches
         self._enter(State.OPEN)
 
-    async def initialize_and_begin(self, block: object = None) -> None:
-        """Starts a `transaction()` block. `block` identifies it in case the call is interrupted or fails."""
+    async def initialize_and_begin(self, block: object = None, rewinds: bool = False) -> None:
+        """Starts a `transaction()` block.
+
+        Args:
+            block: Identifies the block in case the call is interrupted or fails.
+            rewinds: Whether the block moves a consumer back to its group's offsets after an error. The application then
+                needs no outcome of a commit that has timed out, so the next block only waits for that outcome.
+        """
         await self.initialize(None)
+        if self.state is State.COMMITTING and self._block_rewinds:
+            try:
+                await self.commit(None)
+            except TransactionAbortable:
+                await self.abort(None)
         await self.begin()
-        self._block = block
+        self._block, self._block_rewinds = block, rewinds
 
     def is_open_outside(self, block: object) -> bool:
         """Returns whether a transaction is open that `block` has not begun."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+import numpy as np
 import pyarrow as pa
 
 from rayqueue.errors import SchemaMismatch
@@ -219,7 +220,7 @@ def _convert(
     """Converts the values of the field `source` to `kind`, which is the storage type of `target`."""
     if not target.children:
         try:
-            return array if array.type == kind else array.cast(kind)
+            return array if array.type == kind else _cast_exactly(array, kind)
         except pa.ArrowInvalid as error:
             raise SchemaMismatch(
                 f"Field {target.path!r} was widened to {array.type} after this reader had fixed its type as {kind}, "
@@ -233,6 +234,16 @@ def _convert(
         for old, new, child_type in _matched_children(array, source, target, kind)
     ]
     return with_children(array, kind, children)
+
+
+def _cast_exactly(array: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Casts an array, or raises `ArrowInvalid` if that changes a value. Arrow itself would round floats."""
+    result = array.cast(kind)
+    if pa.types.is_floating(kind) and kind.bit_width < array.type.bit_width:
+        exact, rounded = (values.to_numpy(zero_copy_only=False) for values in (array, result))
+        if not np.array_equal(exact, rounded, equal_nan=True):
+            raise pa.ArrowInvalid("it would be rounded")
+    return result
 
 
 def _added_bytes(array: pa.Array, source: SchemaField, target: SchemaField, kind: pa.DataType) -> float:

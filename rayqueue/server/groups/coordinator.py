@@ -290,12 +290,14 @@ class MemberSession:
         member: The member's metadata as of its last heartbeat.
         sent_epoch: The member epoch of the last assignment that was sent on the active stream.
         revoking_since_ms: The time since which the member has had partitions to release, or None.
+        problem: The `problem` of the member's last heartbeat.
     """
 
     member: MemberMetadata
     last_heartbeat_ms: int
     sent_epoch: int = NO_EPOCH
     revoking_since_ms: int | None = None
+    problem: str = ""
 
 
 class GroupCoordinatorShard(CoordinatorShard):
@@ -776,6 +778,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             session_timeout_ms=member.session_timeout_ms,
             regex=member.kafka.regex if member.kafka else "",
             ray_process=member.ray_process,
+            problem=session.problem,
         )
 
     def _describe_classic_member(self, group: ConsumerGroup, member_id: str) -> MemberDescription:
@@ -827,6 +830,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             interval_ms = self._config.heartbeat_interval_ms
             return GroupHeartbeatResponse(group_id, member_id, self.epoch, request.member_epoch, interval_ms)
         group = self._update_member(request, None)
+        self._sessions[group_id, member_id].problem = request.problem
         self._streams.mark_accepted((group_id, member_id))
         return self._heartbeat_response(group, member_id)
 
@@ -1048,6 +1052,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         cutoff_ms = self._wall_ms - self._config.offsets_retention_ms
 
         def tombstones(group: ConsumerGroup) -> list[Record]:
+            if offsets.belongs_to_pipeline(group):
+                return []
             expired = offsets.expired_offsets(group, self._topics, cutoff_ms)
             if not group.size and not group.pending_offsets and len(expired) == len(group.offsets):
                 return offsets.delete_group(group)

@@ -31,6 +31,7 @@ from rayqueue.protocol.groups import (
     OffsetCommitResponse,
     OffsetFetchRequest,
     OffsetFetchResponse,
+    pipeline_mark,
 )
 from rayqueue.protocol.transactions import Marker
 from rayqueue.server.groups.assignors import Topics
@@ -331,6 +332,11 @@ def offset_tombstones(group: ConsumerGroup, partitions: Iterable[GroupPartition]
 def subscription_tombstones(group: ConsumerGroup, expressions: Iterable[str]) -> list[Record]:
     """Returns the records that delete the initial partitions of these names and patterns."""
     return [(SubscriptionKey(group.group_id, expression), None) for expression in expressions]
+
+
+def belongs_to_pipeline(group: ConsumerGroup) -> bool:
+    """Returns whether a group stores the progress of a pipeline. Nothing in such a group expires."""
+    return any(pipeline_mark(stored.metadata) for stored in group.offsets.values())
 
 
 def expired_subscriptions(group: ConsumerGroup, cutoff_ms: int) -> list[str]:
