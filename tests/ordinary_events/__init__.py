@@ -1,0 +1,1 @@
+"""Each feature meets each ordinary event that concerns it. `table.py` lists the pairs."""

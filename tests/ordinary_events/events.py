@@ -1,0 +1,385 @@
+"""The ordinary events. Each one is a function that receives a running application.
+
+Before an event, one worker has processed some records. After it, the application must process new records, pass its
+checks, and leave the cluster healthy. An event that can stop an application calls `expect_report`, removes the cause
+as the status advises, and calls `follow_advice`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+import pytest
+
+import rayqueue
+from rayqueue import Acl, errors
+from rayqueue.actors import group_coordinator, partition_replica
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.testing import wait_until
+from tests.ordinary_events.dependency import SLOW_CALL_S
+from tests.ordinary_events.feature import Feature
+from tests.ordinary_events.world import GROUP, PARTITIONS, PASSWORD, SOURCE, TARGET, TIERED, TIMEOUT, Setup, World
+
+# An outage of this length outlasts every timeout of an impatient application, as ten minutes outlast the defaults.
+OUTAGE_S = 3.5
+HOUR_MS = 3_600_000
+MONTH_S = 31 * 24 * 3600
+
+
+class Event(NamedTuple):
+    happen: Callable[[Feature], None]
+    setup: Setup
+
+
+EVENTS: dict[str, Event] = {}
+
+
+def event(**setup: Any) -> Callable[[Callable[[Feature], None]], Callable[[Feature], None]]:
+    """Declares an event. The arguments are those of `Setup`."""
+
+    def declare(function: Callable[[Feature], None]) -> Callable[[Feature], None]:
+        EVENTS[function.__name__] = Event(function, Setup(**setup))
+        return function
+
+    return declare
+
+
+def _redeploy_with(app: Feature, **settings: Any) -> None:
+    app.settings |= settings
+    app.redeploy()
+
+
+def _feed_until_a_call_is_affected(app: Feature) -> None:
+    app.world.feed()
+    if app.has_workers:
+        app.wait_for(app.world.dependency.has_affected_a_call, "a call of the dependency")
+
+
+# The application
+
+
+@event()
+def redeployed(app: Feature) -> None:
+    app.scale(2)
+    app.wait_for_members()
+    app.world.feed()
+    app.redeploy()
+
+
+@event()
+def scaled_beyond_the_partitions_and_back(app: Feature) -> None:
+    app.world.feed()
+    app.scale(PARTITIONS + 1)
+    app.wait_for_members()
+    app.keep_working()
+    app.world.feed()
+    app.scale(1)
+
+
+@event()
+def scaled_to_zero(app: Feature) -> None:
+    app.scale(0)
+    app.world.feed()
+    assert app.world.problems() == []
+    app.scale(1)
+
+
+@event()
+def stopped_for_a_month(app: Feature) -> None:
+    world = app.world
+    app.scale(0)
+    world.feed()
+    if app.has_workers:  # An operator's reset must not make the offsets expire.
+        current = {(one.topic, one.partition): one.committed for one in world.admin.describe_group(GROUP).offsets}
+        world.admin.reset_group_offsets(GROUP, current)
+    world.admin.reset_group_offsets("witness", topics=[SOURCE])
+    world.cluster.stop()
+    _let_a_month_pass(world)
+    world.cluster.start()
+    # All groups have one shard, whose check expires them in one step.
+    wait_until(lambda: all(group.group != "witness" for group in world.admin.list_groups()), TIMEOUT)
+    app.may_repeat = not app.is_exactly_once  # The offsets of a plain consumer group expire, as in Kafka.
+    app.scale(1)
+
+
+def _let_a_month_pass(world: World) -> None:
+    """Advances the wall clock of this process, and makes the group coordinators look for expired offsets at once."""
+
+    def shortened(*arguments: Any, original: Any = group_coordinator.coordinator_config) -> Any:
+        return dataclasses.replace(original(*arguments), retention_check_interval_ms=100)
+
+    world.patch.setattr(group_coordinator, "coordinator_config", shortened)
+    world.patch.setattr(time, "time_ns", lambda real=time.time_ns: real() + MONTH_S * 10**9)
+    world.patch.setattr(time, "time", lambda real=time.time: real() + MONTH_S)
+    world.patch.setattr(partition_replica, "ReplicaContext", partial(ReplicaContext, wall_clock=time.time))
+
+
+# The topics
+
+
+@event()
+def source_gains_a_column(app: Feature) -> None:
+    app.world.admin.alter_topic_schema(SOURCE, add={"note": pa.string()})
+    app.keep_working(note="new")
+
+
+@event()
+def source_gains_a_column_before_a_deployment(app: Feature) -> None:
+    app.scale(0)
+    app.world.admin.alter_topic_schema(SOURCE, add={"note": pa.string()})
+    app.world.feed(note="new")
+    app.scale(1)
+    app.expect_report()
+    app.world.admin.alter_topic_schema(TARGET, add={"note": pa.string()})
+    app.follow_advice()
+
+
+@event()
+def target_gains_a_column(app: Feature) -> None:
+    app.world.admin.alter_topic_schema(TARGET, add={"note": pa.string()})
+
+
+@event()
+def source_gains_partitions(app: Feature) -> None:
+    _redeploy_with(app, auto_offset_reset="latest")  # The first records of a new partition must not be skipped.
+    app.wait_for_members()
+    app.world.admin.create_partitions(SOURCE, PARTITIONS + 1)
+
+
+@event()
+def target_gains_partitions(app: Feature) -> None:
+    app.world.feed()
+    app.world.admin.create_partitions(TARGET, PARTITIONS + 1)
+
+
+@event()
+def settings_change(app: Feature) -> None:
+    changes = {"compression.type": "zstd", "message.timestamp.type": "LogAppendTime", "flush.messages": 1}
+    app.world.feed()
+    for topic in (SOURCE, TARGET):
+        app.world.admin.alter_topic_config(topic, changes)
+    app.world.admin.alter_cluster_config({"transactional.id.expiration.ms": 1, "producer.id.expiration.ms": 1000})
+
+
+@event()
+def retention_deletes_processed_records(app: Feature) -> None:
+    _expire_source(app.world)
+
+
+@event()
+def retention_deletes_waiting_records(app: Feature) -> None:
+    app.scale(0)
+    app.world.expected -= app.world.feed()
+    _expire_source(app.world)
+    app.world.feed()
+    app.scale(1)
+    app.expect_report()
+    if app.was_reported:
+        app.settings["on_missing"] = "earliest"
+    app.follow_advice()
+
+
+def _expire_source(world: World) -> None:
+    world.admin.alter_topic_config(SOURCE, {"retention.ms": 1})
+    wait_until(lambda: all(p.start_offset == p.end_offset for p in world.admin.describe_topic(SOURCE).partitions))
+    world.admin.alter_topic_config(SOURCE, {"retention.ms": -1})
+
+
+# The user's code
+
+
+@event()
+def dependency_is_down(app: Feature) -> None:
+    _redeploy_with(app, max_poll_interval_ms=500, heartbeat_interval_ms=100)
+    with app.dependency_down():
+        app.world.feed()
+        if app.report is None:
+            app.wait_for(app.world.dependency.has_affected_a_call, "a call of the dependency")
+        app.expect_report()
+    app.follow_advice()
+
+
+@event(is_impatient=True)
+def every_call_is_slow(app: Feature) -> None:
+    _redeploy_with(app, max_poll_interval_ms=int(2000 * SLOW_CALL_S))
+    with app.world.dependency.being("slow"):
+        app.world.feed()
+        app.expect_report()
+        if app.was_reported:
+            app.producer_overrides["transaction_timeout_ms"] = 60_000
+            app.redeploy()
+        app.catch_up()
+
+
+@event()
+def call_hangs(app: Feature) -> None:
+    _redeploy_with(app, max_poll_interval_ms=500, heartbeat_interval_ms=100)
+    with app.world.dependency.being("hanging"):
+        _feed_until_a_call_is_affected(app)
+        app.expect_report()
+
+
+@event(is_impatient=True)
+def every_call_holds_the_gil(app: Feature) -> None:
+    app.producer_overrides["transaction_timeout_ms"] = 60_000
+    app.redeploy()
+    with app.world.dependency.being("holding the GIL"):
+        app.keep_working()
+
+
+# The cluster
+
+
+@event()
+def connections_are_reset(app: Feature) -> None:
+    with app.world.dependency.being("hanging"):
+        _feed_until_a_call_is_affected(app)
+        with app.world.cluster.cut_client_link(0):
+            pass
+
+
+@event(is_impatient=True)
+def cluster_is_down(app: Feature) -> None:
+    app.scale(2)
+    app.wait_for_members()
+    with app.world.dependency.being("hanging"):
+        _feed_until_a_call_is_affected(app)
+        app.world.cluster.stop(timeout_s=0)
+    time.sleep(OUTAGE_S)
+    app.world.cluster.start()
+
+
+@event()
+def cluster_is_restarted(app: Feature) -> None:
+    app.world.feed()
+    app.world.cluster.stop()
+    app.world.cluster.start()
+
+
+@event(brokers=3)
+def brokers_are_restarted_in_turn(app: Feature) -> None:
+    """Stands for an upgrade too. `tests/deployment` tests the previous release."""
+    world = app.world
+    for broker_id in range(3):
+        world.feed()
+        world.cluster.stop_broker(broker_id)
+        world.cluster.start_broker(broker_id)
+        app.wait_for(lambda: not world.problems(), "all replicas to be in sync")
+
+
+@event(is_impatient=True)
+def disk_fills_up(app: Feature) -> None:
+    world = app.world
+    app.scale(0)
+    for _ in range(3):
+        world.feed()
+    with world.cluster.full_disk(0):
+        app.scale(1)
+        app.expect_report()
+        time.sleep(OUTAGE_S)
+    app.catch_up()
+
+
+@event(has_users=True)
+def second_user_works_in_the_cluster(app: Feature) -> None:
+    world = app.world
+    world.admin.create_user("guest", PASSWORD)
+    kinds = ("topic", "group", "transactional_id")
+    world.admin.create_acls([Acl("guest", "all", kind, "guest-", "prefixed") for kind in kinds])
+    guest = world.login("guest")
+    world.feed()
+    with rayqueue.AdminClient(**guest) as admin, rayqueue.Producer(**guest, transactional_id="guest-1") as producer:
+        admin.create_topic("guest-notes", schema=pa.schema({"id": pa.int64()}))
+        with producer.transaction():
+            producer.produce("guest-notes", {"id": -1})
+        assert world.read("guest-notes", group_id="guest-readers", **guest) == [-1]
+        assert admin.list_topics() == ["guest-notes"]
+        assert [group.group for group in admin.list_groups()] == ["guest-readers"]
+
+        def take_over(transactional_id: str) -> None:
+            with rayqueue.Producer(**guest, transactional_id=transactional_id) as intruder:
+                intruder.init_transactions()
+
+        attempts: list[Callable[[], object]] = [
+            lambda: world.read(SOURCE, **guest),
+            lambda: world.read("guest-notes", group_id=GROUP, **guest),
+            lambda: admin.reset_group_offsets(GROUP, {("guest-notes", 0): 0}),
+            lambda: admin.delete_group(GROUP),
+            lambda: admin.delete_records({(SOURCE, 0): 1}),
+            lambda: admin.alter_topic_config(SOURCE, {"retention.ms": 1}),
+            lambda: admin.restore_topic("guest-copy", world.admin.describe_topic(SOURCE).remote_uri or world.store),
+            admin.describe_health,
+        ]
+        for transaction in world.admin.list_transactions(include_idle=True):
+            if transaction.transactional_id != "guest-1":
+                attempts.append(lambda name=transaction.transactional_id: take_over(name))
+                attempts.append(lambda name=transaction.transactional_id: admin.abort_transaction(name))
+        for attempt in attempts:
+            with pytest.raises(errors.AuthorizationError):
+                attempt()
+
+
+# Restores
+
+
+@event(is_tiered=True)
+def cluster_is_moved(app: Feature) -> None:
+    world = app.world
+    for topic in (SOURCE, TARGET):
+        world.admin.alter_topic_config(topic, {"remote.upload.interval.ms": HOUR_MS})
+    if app.has_workers:
+        app.keep_working()
+    app.scale(0)
+    world.feed()
+    world.cluster.stop()
+    _restore_in_a_new_cluster(world)
+    world.admin.alter_topic_config(SOURCE, TIERED)
+    app.scale(1)
+
+
+@event(is_tiered=True)
+def cluster_is_lost(app: Feature) -> None:
+    """The source has been uploaded, but the last results have not."""
+    world = app.world
+    world.admin.alter_topic_config(TARGET, {"remote.upload.interval.ms": HOUR_MS})
+    app.keep_working()
+    app.scale(0)
+    world.feed()
+    _wait_for_upload(world)
+    world.cluster.stop(timeout_s=0)
+    _restore_in_a_new_cluster(world, force=True)
+    app.may_repeat = app.has_workers
+    app.scale(1)
+
+
+@event(is_tiered=True)
+def restore_is_tested(app: Feature) -> None:
+    world = app.world
+    world.admin.alter_topic_config(SOURCE, {"local.retention.bytes": 0})
+    _wait_for_upload(world)
+    wait_until(lambda: all(p.local_start_offset for p in world.admin.describe_topic(SOURCE).partitions), TIMEOUT)
+    trial = world.start_cluster()
+    with rayqueue.AdminClient(trial.bootstrap_servers) as admin:
+        with pytest.raises(errors.ConfigError):
+            admin.restore_topic(SOURCE)
+        admin.restore_topic(SOURCE, read_only=True)
+        assert set(world.read(SOURCE, bootstrap_servers=trial.bootstrap_servers)) == world.expected
+        app.keep_working()
+        admin.delete_topic(SOURCE)
+    trial.stop()
+    assert set(world.read(SOURCE)) == world.expected
+
+
+def _wait_for_upload(world: World) -> None:
+    wait_until(lambda: all(p.upload_lag == 0 for p in world.admin.describe_topic(SOURCE).partitions), TIMEOUT)
+
+
+def _restore_in_a_new_cluster(world: World, force: bool = False) -> None:
+    world.use(world.start_cluster())
+    for topic in world.admin.list_stored_topics(world.store):
+        world.admin.restore_topic(topic.name, force=force)

@@ -1,0 +1,117 @@
+"""The expected outcome of each pair of a feature and an event, and the test of one pair.
+
+A pair that the table does not list must continue correctly without help.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from contextlib import closing
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from tests.ordinary_events.events import EVENTS
+from tests.ordinary_events.feature import Feature, Reported
+from tests.ordinary_events.features import ConsumerGroup, Stream, TieredTopic, TransactionalLoop
+from tests.ordinary_events.world import World
+
+
+class NotApplicable(NamedTuple):
+    """The event does not concern the feature."""
+
+    reason: str
+
+
+_FULL_DISK = Reported("The disk of broker 0")
+_HANGING_CALL = Reported("has not asked for records")
+_NO_TARGET = NotApplicable("The results are not stored in a topic.")
+_NO_WORKERS = NotApplicable("The cluster does the work, so there is no application to deploy or to scale.")
+_NO_USER_CODE = NotApplicable("The cluster runs no code of the user.")
+
+TABLE: dict[type[Feature], dict[str, Reported | NotApplicable]] = {
+    ConsumerGroup: {
+        "target_gains_a_column": _NO_TARGET,
+        "target_gains_partitions": _NO_TARGET,
+        "call_hangs": _HANGING_CALL,
+        "disk_fills_up": _FULL_DISK,
+    },
+    TransactionalLoop: {
+        "dependency_is_down": Reported("ConnectionError: The service is down"),
+        "every_call_is_slow": Reported("transaction.timeout.ms"),
+        "call_hangs": _HANGING_CALL,
+        "disk_fills_up": _FULL_DISK,
+    },
+    Stream: {
+        "source_gains_a_column_before_a_deployment": Reported("'note'", ends_workers=True),
+        "retention_deletes_waiting_records": Reported("on_missing='earliest'", ends_workers=True),
+        "dependency_is_down": Reported("ConnectionError: The service is down", ends_workers=True),
+        "call_hangs": _HANGING_CALL,
+        "disk_fills_up": _FULL_DISK,
+    },
+    TieredTopic: {
+        "redeployed": _NO_WORKERS,
+        "scaled_beyond_the_partitions_and_back": _NO_WORKERS,
+        "scaled_to_zero": _NO_WORKERS,
+        "source_gains_a_column_before_a_deployment": _NO_WORKERS,
+        "target_gains_a_column": _NO_TARGET,
+        "target_gains_partitions": _NO_TARGET,
+        "dependency_is_down": Reported("orders"),
+        "every_call_is_slow": _NO_USER_CODE,
+        "call_hangs": _NO_USER_CODE,
+        "every_call_holds_the_gil": _NO_USER_CODE,
+        "disk_fills_up": _FULL_DISK,
+    },
+}
+
+# These pairs run in `make test`.
+_FAST = {(ConsumerGroup, "redeployed"), (TransactionalLoop, "scaled_beyond_the_partitions_and_back")}
+# These pairs run only in `make soak`, because a pair that CI runs covers most of their code. All others are slow.
+_SOAK = {
+    (ConsumerGroup, "every_call_is_slow"),
+    (ConsumerGroup, "disk_fills_up"),
+    (Stream, "scaled_to_zero"),
+    (Stream, "target_gains_partitions"),
+    (Stream, "every_call_is_slow"),
+    (Stream, "cluster_is_restarted"),
+    (Stream, "restore_is_tested"),
+    (TieredTopic, "connections_are_reset"),
+    (TieredTopic, "cluster_is_down"),
+    (TieredTopic, "brokers_are_restarted_in_turn"),
+}
+
+
+def pairs(*features: type[Feature]) -> list[Any]:
+    """Returns the parameters of a test for each event that concerns these features."""
+    parameters = []
+    for feature in features:
+        assert TABLE[feature].keys() <= EVENTS.keys()
+        for name in EVENTS:
+            if not isinstance(TABLE[feature].get(name), NotApplicable):
+                marks = [] if (feature, name) in _FAST else [pytest.mark.slow]
+                if (feature, name) in _SOAK:
+                    marks.append(pytest.mark.soak)
+                parameters.append(pytest.param(feature, name, marks=marks, id=f"{feature.__name__}-{name}"))
+    return parameters
+
+
+def run_pair(feature: type[Feature], name: str, directory: Path) -> None:
+    """Lets an event happen to a working application, and checks that the application is correct afterwards."""
+    happen, setup = EVENTS[name]
+    outcome = TABLE[feature].get(name)
+    setup = dataclasses.replace(setup, is_tiered=setup.is_tiered or feature.needs_tiering)
+    with closing(World(directory, setup)) as world:
+        app = feature(world, outcome if isinstance(outcome, Reported) else None)
+        try:
+            world.feed()
+            app.scale(1)
+            app.catch_up()
+            happen(app)
+            assert app.was_reported == isinstance(outcome, Reported)
+            app.keep_working()
+            app.wait_for(lambda: not world.problems(), "the cluster to be healthy")
+        finally:
+            app.scale(0)
+        app.check()
+        assert world.problems() == []

@@ -1,0 +1,121 @@
+"""The cluster, the topics and the input that a feature and an event share."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+import rayqueue
+from rayqueue.testing import InProcessCluster
+from tests.ordinary_events.dependency import Dependency
+
+SOURCE, TARGET, GROUP = "orders", "results", "application"
+SCHEMA = pa.schema({"id": pa.int64()})
+PARTITIONS = 2
+# The limit for anything that is expected to happen. It is generous because tests share the machine with other work.
+TIMEOUT = 60.0
+TOKEN = "secret-token-0123456789"
+PASSWORD = "a password"
+TIERED = {"remote.storage.enable": True, "remote.upload.interval.ms": 100}
+
+_CLUSTER = {
+    "retention.ms": -1,
+    "log.retention.check.interval.ms": 100,
+    "group.initial.rebalance.delay.ms": 0,
+    "offsets.topic.num.partitions": 1,
+}
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What an event needs from the world.
+
+    Attributes:
+        cluster: Further settings of the cluster.
+        is_tiered: Whether the source and the target are tiered topics.
+        is_impatient: Whether the application's timeouts are so short that a few seconds stand for ten minutes. On a
+            loaded machine they can expire at any time, so a feature without transactions may repeat results.
+        has_users: Whether the cluster has a token, and the application is a user with only the documented permissions.
+    """
+
+    brokers: int = 1
+    cluster: Mapping[str, Any] = field(default_factory=dict)
+    is_tiered: bool = False
+    is_impatient: bool = False
+    has_users: bool = False
+
+
+class World:
+    """A cluster with a source and a target. The records of the source have the ids 0, 1, 2 and so on.
+
+    Attributes:
+        expected: The ids for which there must be a result.
+        connection: The settings with which the application connects.
+        patch: Its changes last until the clusters have stopped.
+    """
+
+    def __init__(self, directory: Path, setup: Setup) -> None:
+        self.setup = setup
+        self.store = directory / "store"
+        self.dependency = Dependency(directory / "dependency")
+        self.expected: set[int] = set()
+        self._directory = directory
+        self._ids = itertools.count()
+        self._cluster_numbers = itertools.count()
+        self._stack = ExitStack()
+        self.patch = self._stack.enter_context(pytest.MonkeyPatch.context())
+        self.use(self.start_cluster())
+        for topic in (SOURCE, TARGET):
+            self.admin.create_topic(topic, PARTITIONS, schema=SCHEMA, config=TIERED if setup.is_tiered else {})
+
+    def close(self) -> None:
+        self._stack.close()
+
+    def start_cluster(self) -> InProcessCluster:
+        """Starts a cluster with an empty data directory. All clusters have the same object store."""
+        config = {**_CLUSTER, "remote.storage.uri": self.store, **self.setup.cluster}
+        if self.setup.has_users:
+            config["token"] = TOKEN
+        directory = self._directory / f"cluster-{next(self._cluster_numbers)}"
+        return self._stack.enter_context(InProcessCluster(directory, self.setup.brokers, config))
+
+    def use(self, cluster: InProcessCluster) -> None:
+        """Makes the operator, and the workers that start from now on, connect to a cluster."""
+        self.cluster = cluster
+        self.superuser = {"bootstrap_servers": cluster.bootstrap_servers, "token": cluster.token}
+        self.connection = self.login("application") if self.setup.has_users else self.superuser
+        self.admin = self._stack.enter_context(rayqueue.AdminClient(**self.superuser))
+        self.producer = rayqueue.Producer(**self.superuser)
+        self._stack.callback(self.producer.close, 0)
+
+    def login(self, user: str) -> dict[str, Any]:
+        return {"bootstrap_servers": self.cluster.bootstrap_servers, "sasl_username": user, "sasl_password": PASSWORD}
+
+    def feed(self, **columns: Any) -> set[int]:
+        """Writes three records to each partition of the source, and returns their ids. `columns` has other values."""
+        written = set()
+        for partition in range(len(self.admin.describe_topic(SOURCE).partitions)):
+            ids = [next(self._ids) for _ in range(3)]
+            table = pa.table({"id": ids} | {name: [value] * len(ids) for name, value in columns.items()})
+            self.producer.produce_batch(SOURCE, table, partition=partition).result(TIMEOUT)
+            written.update(ids)
+        self.expected |= written
+        return written
+
+    def read(self, topic: str, **connection: Any) -> list[int]:
+        """Returns the ids of the committed records of a topic."""
+        settings = connection or self.superuser
+        with rayqueue.Consumer(topic, auto_offset_reset="earliest", stop_at="latest", **settings) as consumer:
+            return [message.value["id"] for message in consumer]
+
+    def problems(self) -> list[str]:
+        """Returns what `rayqueue status` lists as problems."""
+        status = self.admin.describe_health()
+        return status.problems + ([status.groups_error] if status.groups_error else [])
