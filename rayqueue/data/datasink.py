@@ -112,8 +112,12 @@ def write_dataset(
     options: Mapping[str, Any],
     settings: Mapping[str, Any],
     keep_partitions: bool | None = False,
+    omitted: frozenset[str] = frozenset(),
 ) -> TopicWrite:
-    """Implements `write_topic` and `TopicStream.write`. `options` has the arguments of `write_datasink`."""
+    """Implements `write_topic` and `TopicStream.write`.
+
+    `options` contains the arguments of `write_datasink`, and `omitted` names columns that are not written.
+    """
     if not isinstance(dataset, Dataset):
         raise ConfigError(
             f"write_topic takes a ray.data.Dataset, not {type(dataset).__name__}. Use Producer.produce_batch for "
@@ -129,10 +133,10 @@ def write_dataset(
         info = client.topic(topic, refresh=True)
         target = WriteTarget.of(info, connection, key_column, producer_config, keep_partitions)
         if schema is not None:
-            _check_schema(schema, info, target)
+            _check_schema(pa.schema(field for field in schema if field.name not in omitted), info, target)
         write_id = client.run(client.metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id
         starts = client.list_offsets(topic, dict.fromkeys(range(len(info.partitions)), LATEST_TIMESTAMP))
-        create_sink = partial(TopicDatasink, target, _writable_fields(LogSchema(info.schema)), write_id)
+        create_sink = partial(TopicDatasink, target, _writable_fields(LogSchema(info.schema)), omitted, write_id)
         lookup = f"rayqueue.written_by({topic!r}, {write_id})"
         log.info("Started write %d to topic %s", write_id, topic)
         try:
@@ -256,6 +260,7 @@ class TopicDatasink(Datasink[TaskResult]):
     Args:
         target: The topic.
         schema: The result of `_writable_fields` for the topic.
+        omitted: The names of the columns that are not written.
         write_id: The id of the write.
         transaction: The transaction that the tasks join, or None.
 
@@ -264,10 +269,16 @@ class TopicDatasink(Datasink[TaskResult]):
     """
 
     def __init__(
-        self, target: WriteTarget, schema: pa.Schema, write_id: int, transaction: AddWriterRequest | None
+        self,
+        target: WriteTarget,
+        schema: pa.Schema,
+        omitted: frozenset[str],
+        write_id: int,
+        transaction: AddWriterRequest | None,
     ) -> None:
         self._target = target
         self._schema = schema
+        self._omitted = omitted
         self._write_id = write_id
         self._transaction = transaction
         self.results: list[TaskResult] = []
@@ -287,6 +298,7 @@ class TopicDatasink(Datasink[TaskResult]):
                 if not block.num_rows():  # An empty block may have other columns.
                     continue
                 table = block.to_arrow()
+                table = table.drop_columns(list(self._omitted.intersection(table.column_names)))
                 # Slicing lets the writer send the first rows while it converts the next ones.
                 for start in range(0, table.num_rows, STRIPE_ROWS):
                     yield _restore_types(table.slice(start, STRIPE_ROWS), self._schema)

@@ -125,8 +125,8 @@ def stream_topic(
     Streams with the same `group_id` share the topic's partitions. The group's offsets never expire. The stream waits
     for as long as the cluster is unavailable.
 
-    The datasets of a typed topic have the schema that the topic had at the time of this call, except for columns that
-    were dropped since. They do not use Ray Data's checkpoints, because the stream stores its own progress.
+    Each dataset of a typed topic has the current schema. The datasets do not use Ray Data's checkpoints, because the
+    stream stores its own progress.
 
     Args:
         topic: The name of the topic.
@@ -176,6 +176,7 @@ def stream_topic(
     member["isolation_level"] = config.isolation_level
     read = partial(
         read_topic,
+        columns=columns,
         on_missing=on_missing,
         isolation_level=isolation_level,
         override_num_blocks=override_num_blocks,
@@ -184,48 +185,14 @@ def stream_topic(
         **settings,
     )
     join = partial(RangeConsumer, topic, parsed_trigger, max_records, on_missing, member)
-    return TopicStream(join, partial(_read_dataset, read, connection, info, column_names(columns)), connection)
+    return TopicStream(join, partial(_read_dataset, read), connection, info)
 
 
-def _read_dataset(
-    read: Callable[..., Any],
-    connection: Mapping[str, Any],
-    original: TopicInfo,
-    columns: Sequence[str] | None,
-    offsets: TopicRange,
-) -> Any:
-    """Returns the dataset for a range, in the schema that the topic had when the stream was created.
-
-    `TopicStream.range` has no schema version, so that a repeated dataset keeps its digest after a schema change.
-    """
-    if original.typed and original.topic_id.hex() == offsets.topic_id:
-        with connect(connection) as (client, _):
-            columns = _remaining_columns(original, client.topic(original.name), columns)
-        offsets = TopicRange(offsets.topic, offsets.intervals, offsets.topic_id, original.schema.version)
-    dataset = read(offsets, columns=columns)
+def _read_dataset(read: Callable[[TopicRange], Any], offsets: TopicRange) -> Any:
+    dataset = read(offsets)
     # Ray Data would skip the rows that a failed attempt has written, even if that attempt was aborted or is replaced.
     dataset.context.checkpoint_config = None
     return dataset
-
-
-def _remaining_columns(original: TopicInfo, current: TopicInfo, columns: Sequence[str] | None) -> Sequence[str] | None:
-    """Returns the columns to read. In the original schema, a column that was dropped would silently become null.
-
-    Raises:
-        SchemaMismatch: One of `columns` was dropped.
-    """
-    layout = TopicLayout(original)
-    current_ids = {column.id for column in TopicLayout(current).schema.root.children}
-    dropped = {column.name for column in layout.schema.root.children if column.id not in current_ids}
-    if not dropped:
-        return columns
-    if columns is None:
-        return [name for name in layout.table_schema.names if name not in dropped]
-    if missing := dropped.intersection(layout.project(columns).sources):
-        raise SchemaMismatch(
-            f"The columns {sorted(missing)} were dropped from topic {original.name!r}. Start the stream without them."
-        )
-    return columns
 
 
 def _is_member_setting(name: str) -> bool:
@@ -251,8 +218,14 @@ class TopicStream(Generic[T]):
     """
 
     def __init__(
-        self, join: Callable[[], RangeConsumer], read: Callable[[TopicRange], T], connection: Mapping[str, Any]
+        self,
+        join: Callable[[], RangeConsumer],
+        read: Callable[[TopicRange], T],
+        connection: Mapping[str, Any],
+        source: TopicInfo,
     ) -> None:
+        self._source = source  # As it was when the stream was created.
+        self._omitted_columns: set[str] = set()
         self._join = join
         self._read = read
         self._consumer: RangeConsumer | None = None
@@ -315,7 +288,8 @@ class TopicStream(Generic[T]):
 
         The topic receives the results of each input record exactly once, even if the driver is killed. The write is
         that of `write_topic(atomic=True)`. It first aborts the write of a previous driver that has started the same
-        dataset. If an outage or a full disk interrupts the write, the call waits and executes the dataset again.
+        dataset. If an outage or a full disk interrupts the write, the call waits and executes the dataset again. A
+        column that the source has gained since the stream was created is left out for as long as the topic lacks it.
 
         Call this method once for each dataset, as the last step in the loop. The stream does not repeat a dataset after
         its write has been committed, even if a later step fails. If you catch an error of this method, the loop
@@ -353,7 +327,10 @@ class TopicStream(Generic[T]):
         while True:
             try:
                 plan = TransactionPlan.for_stream(consumer.progress_after(offsets))
-                result = write_dataset(dataset, topic, key_column, plan, producer_config, options, self._connection)
+                omitted = self._columns_to_omit(topic)
+                result = write_dataset(
+                    dataset, topic, key_column, plan, producer_config, options, self._connection, omitted=omitted
+                )
             except RayQueueError as error:
                 consumer.core.report_failure(error)
                 if not _is_outage(error):
@@ -367,6 +344,24 @@ class TopicStream(Generic[T]):
             else:
                 self._output = _Output.COMMITTED
                 return result
+
+    def _columns_to_omit(self, topic: str) -> frozenset[str]:
+        """Returns the columns that the source has gained while the stream was running, and that a typed topic lacks."""
+        if not self._source.typed:
+            return frozenset()
+        with connect(self._connection) as (client, _):
+            source, target = client.topic(self._source.name), client.topic(topic, refresh=True)
+        if not target.typed or source.topic_id != self._source.topic_id:
+            return frozenset()
+        known_ids = {column.id for column in TopicLayout(self._source).schema.root.children}
+        added = {column.name for column in TopicLayout(source).schema.root.children if column.id not in known_ids}
+        omitted = frozenset(added.difference(TopicLayout(target).table_schema.names))
+        for name in sorted(omitted - self._omitted_columns):
+            log.warning(
+                "Topic %s has gained the column %r. It is not written until %s has it.", source.name, name, topic
+            )
+        self._omitted_columns |= omitted
+        return omitted
 
     def stop(self) -> None:
         """Ends the loop after the current dataset, and commits that dataset unless its `write` has failed.

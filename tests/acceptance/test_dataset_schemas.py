@@ -105,20 +105,25 @@ def test_dataset_reads_and_copies_debezium_events(env: Env, ray_connection: None
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_connection")
-def test_running_stream_keeps_its_schema_without_inventing_values(env: Env) -> None:
-    topic = env.topic(schema=pa.schema({"km": pa.float32(), "note": pa.string()}))
-    whole, selected = (
-        rayqueue.stream_topic(topic, f"{topic}-{name}", "available_now", columns, bootstrap_servers=env.servers)
-        for name, columns in (("whole", None), ("selected", ["note"]))
-    )
-    env.admin.alter_topic_schema(topic, **CHANGES | {"widen": {"km": pa.float64()}})
-    env.write_table(topic, pa.table({"distance": [1.5], "tip": [2]}))
-    for dataset in whole:
-        assert dataset.drop_columns(["topic", "partition", "offset", "timestamp"]).take_all() == [{"km": 1.5}]
-    assert whole.range.offsets == 1
-    with pytest.raises(errors.SchemaMismatch):
-        list(selected)
+def test_stream_writes_a_new_column_once_its_target_has_it(env: Env) -> None:
+    source, target = (env.topic(schema=pa.schema({"id": pa.int64()})) for _ in range(2))
+    stream = rayqueue.stream_topic(source, source, "available_now", bootstrap_servers=env.servers)
+    for number, changed in enumerate((source, target)):
+        env.admin.alter_topic_schema(changed, add={"note": pa.string()})
+        env.write_table(source, pa.table({"id": [number], "note": ["new"]}))
+        for dataset in stream:
+            assert "note" in dataset.columns()
+            stream.write(dataset, target)
+    assert [message.value for message in env.read(target)] == [{"id": 0, "note": None}, {"id": 1, "note": "new"}]
 
-    env.write_table(topic, pa.table({"distance": [0.1]}))  # The stream's float32 would round it.
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_connection")
+def test_reader_with_an_older_schema_does_not_round_a_widened_float(env: Env) -> None:
+    topic = env.topic(schema=pa.schema({"km": pa.float32()}))
+    env.admin.alter_topic_schema(topic, widen={"km": pa.float64()})
+    env.write_table(topic, pa.table({"km": [0.1]}))
+    current = rayqueue.topic_range(topic, bootstrap_servers=env.servers)
+    older = rayqueue.TopicRange(topic, current.intervals, current.topic_id, schema_version=1)
     with pytest.raises(errors.SchemaMismatch):
-        next(iter(whole)).take_all()
+        rayqueue.read_topic(older, bootstrap_servers=env.servers).take_all()

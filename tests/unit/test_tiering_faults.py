@@ -25,9 +25,11 @@ from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.format.tiered.parquet_files import FileReader, FileWriter, describe_file
 from rayqueue.format.tiered.store import open_store
 from rayqueue.protocol.controller import RemotePointer
+from rayqueue.protocol.groups import STREAM_MARK
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import RemoteState
 from rayqueue.server.tiering import shutdown
+from rayqueue.server.tiering.checkpoints import without_progress
 from rayqueue.server.tiering.restore import with_manifests
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
@@ -150,3 +152,10 @@ class TestShutdown:
         broker.cancel_shutdown()
         record.result(TIMEOUT)
         consumer.commit(offsets={("events", 0): 1})
+
+
+def test_pipeline_without_published_offsets_is_restored_with_its_mark() -> None:
+    group = GroupOffsets(group_id="g", is_share_group=False, offsets={0: 4}, metadata={0: STREAM_MARK})
+    published = replace(DESCRIPTOR, groups=without_progress((group,), ()))
+    (restored,) = with_manifests(published, [Manifest(end_offset=5)] * 2, is_exact=False).groups
+    assert (restored.offsets, restored.metadata) == ({0: 0, 1: 0}, {0: STREAM_MARK, 1: STREAM_MARK})

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from rayqueue.format.tiered.manifests import GroupOffsets
 from rayqueue.metadata.state import ClusterState
+from rayqueue.protocol.groups import pipeline_mark
 
 PartitionKey = tuple[bytes, int]
 Groups = tuple[GroupOffsets, ...]
@@ -98,5 +99,8 @@ def without_progress(current: Groups, safe: Groups) -> Groups:
             offsets[number] = source.offsets[number]
             if number in source.metadata:
                 metadata[number] = source.metadata[number]
+        for number in group.metadata.keys() - offsets.keys():
+            if mark := pipeline_mark(group.metadata[number]):  # It keeps the restored offset from expiring.
+                metadata[number] = mark
         chosen.append(replace(group, offsets=offsets, metadata=metadata))
     return tuple(chosen)

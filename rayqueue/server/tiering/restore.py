@@ -31,6 +31,7 @@ from rayqueue.format.tiered.manifests import (
 from rayqueue.format.tiered.parquet_files import FileReader
 from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
 from rayqueue.metadata.state import ClusterState, effective_configs
+from rayqueue.protocol.groups import pipeline_mark
 from rayqueue.protocol.replica import TASK_BITS, WRITE_ID_BITS, WRITER_PRODUCER_BASE
 from rayqueue.protocol.tiering import StoredTopicInfo
 from rayqueue.server.tiering.file_recovery import FileRecovery
@@ -304,10 +305,13 @@ def _restored_offsets(group: GroupOffsets, manifests: Sequence[Manifest], is_exa
     Otherwise the stored offset is only old.
     """
     offsets, metadata = {}, {}
+    mark = max(map(pipeline_mark, group.metadata.values()), default="")  # It keeps the offsets from expiring.
     for number, manifest in enumerate(manifests):
         stored = group.offsets.get(number)
         offset = manifest.start_offset if stored is None else min(stored, manifest.end_offset)
         offsets[number] = offset if is_exact else max(offset, manifest.start_offset)
         if offsets[number] == stored and number in group.metadata:
             metadata[number] = group.metadata[number]
+        elif mark:
+            metadata[number] = mark
     return replace(group, offsets=offsets, metadata=metadata)
