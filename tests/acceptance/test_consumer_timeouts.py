@@ -91,6 +91,7 @@ ADMIN_ARGUMENTS = {
     "reset_group_offsets": ("g",),
     "restore_topic": ("t",),
     "rebuild_manifests": ("t",),
+    "list_remote_files": ("t",),
     "describe_subject": ("s",),
     "get_schema": (1,),
     "create_user": ("u", "password"),
