@@ -153,6 +153,8 @@ COVERAGE_TESTS := $(addprefix tests/unit/,controller groups raft replication sha
 COVERAGE_TESTS += tests/unit/test_iceberg_faults.py tests/unit/test_tiering_faults.py tests/registry/test_tiering.py
 COVERAGE_TESTS += tests/scenarios tests/simulation tests/wire tests/kafka/test_share_groups.py tests/kafka/test_transactions.py
 COVERAGE_TESTS += $(patsubst %,tests/acceptance/test_%.py,iceberg queue queue_admin share_consumer tiering transactions transaction_admin)
+COVERAGE_TESTS += $(patsubst %,tests/acceptance/test_%.py,power_failure remote_files restore)
+COVERAGE_TESTS += $(patsubst %,tests/unit/test_%.py,checkpoints iceberg_changes iceberg_expiry)
 coverage: $(DEV)
 	$(BIN)/coverage run --data-file build/coverage -m pytest --quiet -m "not soak" --timeout 600 $(COVERAGE_TESTS) $(ARGS)
 	$(BIN)/coverage report --data-file build/coverage

@@ -57,7 +57,7 @@ def upload_remaining(run_round: Round, tiered_topics: Callable[[], list[str]], t
 
 def _describe_progress(waiting: list[MissingUpload]) -> str:
     offsets, first = sum(upload.offsets or 0 for upload in waiting), waiting[0]
-    return f"Uploading the last records: {offsets:,} offsets remain. Topic {first.topic}: {first.reason}"
+    return f"Uploading the last records. Remaining offsets: {offsets:,}. Topic {first.topic}: {first.reason}"
 
 
 def _report(missing: list[MissingUpload]) -> None:
