@@ -58,7 +58,7 @@ def test_file_that_is_not_rewritten_is_listed_with_a_warning(env: Env, monkeypat
     upload_separately(env, topic, files=2, records=5)
     env.admin.delete_records({(topic, 0): 7})
     assert offsets_in(env.admin.list_remote_files(topic)) == list(range(5, 10))
-    assert any(record.levelname == "WARNING" and topic in record.getMessage() for record in caplog.records)
+    wait_until(lambda: any(log.levelname == "WARNING" and topic in log.getMessage() for log in caplog.records), TIMEOUT)
 
 
 def test_pandas_and_duckdb_read_the_files_of_several_schema_versions(env: Env):

@@ -547,7 +547,7 @@ def test_restore_reports_a_group_whose_records_have_expired(start_tiered, caplog
     old.admin.delete_records({(topic, 0): 10})
     wait_until(lambda: published_offsets(directory) == {group: {"0": 4}} and not data_files(old, topic), TIMEOUT)
     assert new.admin.restore_topic(topic, force=True).expired_offsets == {group: 6}
-    assert f"6 offsets of group {group}" in caplog.text
+    wait_until(lambda: f"6 offsets of group {group}" in caplog.text, TIMEOUT)  # A client logs on another thread.
 
 
 def test_new_group_is_published_before_the_interval_has_passed(start_tiered, group):
