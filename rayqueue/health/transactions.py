@@ -64,7 +64,7 @@ def _hanging_finding(name: str, partitions: list[tuple[str, int]], groups: list[
     owner = f"of {name!r}" if name else "with an unknown transactional id"
     description = (
         f"A hanging transaction {owner} blocks {', '.join(blocked[:MAX_LISTED])}{others}. No coordinator knows it as "
-        "open, so it never ends by itself."
+        "open, so it never times out."
     )
     if name:
         arguments = shlex.quote(name)

@@ -320,7 +320,7 @@ class AdminCore:
         await self._await_brokers(response.index)
         for group, count in response.expired_offsets.items():
             log.warning(
-                "Topic %s no longer has the next %d offsets of group %s, so their results may be missing for good.",
+                "Topic %s no longer has the next %d offsets of group %s, so their results may be lost.",
                 name,
                 count,
                 group,

@@ -60,8 +60,8 @@ class MemberProgress:
         interval = f"{self._poll_interval:g} s (max.poll.interval.ms)"
         if self._excessive_pauses > 1:
             return (
-                "Its process repeatedly stops for so long that the member loses its partitions, for example in a call "
-                "that holds the GIL. Use smaller batches, or raise max.poll.interval.ms."
+                "Its process has repeatedly paused for longer than its session timeout, so the member has lost its "
+                "partitions. A call that holds the GIL can cause this. Use smaller batches, or raise max.poll.interval.ms."
             )
         if now - self._failing_since >= self._poll_interval:
             return (
