@@ -15,3 +15,8 @@ def boot_ms() -> int:
 def wall_ms() -> int:
     """Returns the clock for timestamps and retention, in milliseconds since the epoch."""
     return time.time_ns() // 1_000_000
+
+
+def utc_text(time_ms: int) -> str:
+    """Formats a time in milliseconds since the epoch, as in `2026-03-02 09:14:07 UTC`."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_ms / 1000))

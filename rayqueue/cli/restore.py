@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rayqueue._internal.clock import utc_text
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
 from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
@@ -192,7 +192,7 @@ def _print_restore(restored: TopicRestore) -> None:
 
 
 def _time_text(time_ms: int | None) -> str | None:
-    return None if time_ms is None else time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_ms / 1000))
+    return None if time_ms is None else utc_text(time_ms)
 
 
 @click.command("rebuild-manifests")

@@ -7,13 +7,12 @@ upload.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
 import numpy as np
 from msgspec.structs import replace
 
-from rayqueue._internal.clock import wall_ms
+from rayqueue._internal.clock import utc_text, wall_ms
 from rayqueue.errors import ConfigError, CorruptRemoteObject, UnknownTopicOrPartition, UnsupportedVersion
 from rayqueue.format.log.batches import int64_values
 from rayqueue.format.schema.log_schema import SchemaHistory
@@ -142,7 +141,7 @@ def running_owner_error(topic: RemoteTopic, name: str, manifests: Sequence[Manif
     """Returns the error that refuses a restore."""
     uploads = "It has not uploaded any records yet."
     if (uploaded_ms := _last_upload_ms(manifests)) >= 0:
-        uploads = time.strftime("Its last upload was at %Y-%m-%d %H:%M:%S UTC.", time.gmtime(uploaded_ms / 1000))
+        uploads = f"Its last upload was at {utc_text(uploaded_ms)}."
     return ConfigError(
         f"The cluster that owns topic {name!r} in {topic.uri} has not shut down cleanly, so it may still be running. "
         f"{uploads} To move the topic, shut that cluster down first. To test the backup or to read the history, pass "
