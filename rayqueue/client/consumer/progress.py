@@ -61,7 +61,8 @@ class MemberProgress:
         if self._excessive_pauses > 1:
             return (
                 "Its process has repeatedly paused for longer than its session timeout, so the member has lost its "
-                "partitions. A call that holds the GIL can cause this. Use smaller batches, or raise max.poll.interval.ms."
+                "partitions. A call that holds the GIL can cause this. Use smaller batches, or raise "
+                "max.poll.interval.ms."
             )
         if now - self._failing_since >= self._poll_interval:
             return (
