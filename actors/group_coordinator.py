@@ -172,7 +172,7 @@ class GroupCoordinator(BrokerActor):
                 await asyncio.sleep(0)  # Heartbeats and commits wait for at most one shard.
         for number, share_shard in enumerate(self._shares.shards):
             if share_shard.machine.is_loaded:
-                metrics.share_shards[number] = share_shard.machine.describe_groups()
+                metrics.share_shards[number] = share_shard.machine.describe_groups(wall_ms())
                 await asyncio.sleep(0)
         for number, transaction_shard in enumerate(self._transactions.runtime.shards):
             if transaction_shard.machine.is_loaded:

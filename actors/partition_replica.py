@@ -151,7 +151,8 @@ class PartitionReplica(BrokerActor):
             on_write_failure=self.disk_probe.write_failed,
             verify_transaction=TransactionVerifier(self.metadata, transaction_coordinators).queue,
             # The manager of the share groups needs the context, so it is created below. No request arrives before that.
-            check_queue_room=lambda topic_id, offset, count: shares.queue(topic_id).check_room(offset, count),
+            check_queue_room=lambda batch, offset: shares.check_put(batch, offset),
+            on_delayed_batch=lambda topic_id, header: shares.queue(topic_id).add_delayed_batch(header),
             on_queue_leadership=lambda topic_id: shares.schedule_queue(topic_id),
         )
         manager = self.manager = ReplicaManager(

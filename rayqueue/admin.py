@@ -816,6 +816,8 @@ class AdminClient:
         retry_delay: float | None = None,
         lock_timeout: float | None = None,
         exist_ok: bool = False,
+        *,
+        time_limit: float | None = None,
     ) -> None:
         """Creates a queue with its dead-letter queue. The arguments are those of `rayqueue.Queue`.
 
@@ -826,7 +828,7 @@ class AdminClient:
             InvalidTopic: The name is invalid, or belongs to a topic that is not a queue.
             ConfigError: An argument is invalid.
         """
-        request = open_queue_request(name, maxsize, max_deliveries, retry_delay, lock_timeout)
+        request = open_queue_request(name, maxsize, max_deliveries, retry_delay, lock_timeout, time_limit=time_limit)
         self._run(AdminCore.create_queue, request, exist_ok)
 
     def delete_queue(self, name: str) -> None:

@@ -28,10 +28,13 @@ class Queue:
         max_deliveries: int | None = None,
         retry_delay: float | None = None,
         lock_timeout: float | None = None,
+        time_limit: float | None = None,
         format: Literal["pickle", "json", "bytes"] = "pickle",
         **settings: Any,
     ) -> None:
-        self._handle = QueueHandle.create(maxsize, name, max_deliveries, retry_delay, lock_timeout, format, settings)
+        self._handle = QueueHandle.create(
+            maxsize, name, max_deliveries, retry_delay, lock_timeout, format, settings, time_limit
+        )
 
     @property
     def name(self) -> str:
@@ -52,7 +55,7 @@ class Queue:
         return reduce_by_stable_name(self, vars(self))
 
     async def qsize(self) -> int:
-        """Returns the number of items that wait for a consumer or for the end of a retry delay."""
+        """Returns the number of items that wait for a consumer or for the end of a delay."""
         return (await run_async(self._handle.size())).size
 
     async def in_flight(self) -> int:
@@ -68,9 +71,13 @@ class Queue:
         response = await run_async(self._handle.size())
         return 0 < response.max_size <= response.size
 
-    async def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
+    async def put(
+        self, item: Any, block: bool = True, timeout: float | None = None, *, delay: float | None = None
+    ) -> None:
         """Adds an item. See `rayqueue.Queue.put`. A cancelled call may still add the item."""
-        await run_async(self._handle.put([await item if isinstance(item, ray.ObjectRef) else item], block, timeout))
+        await run_async(
+            self._handle.put([await item if isinstance(item, ray.ObjectRef) else item], block, timeout, delay)
+        )
 
     async def put_nowait(self, item: Any) -> None:
         """Works like `put` with `block=False`."""
@@ -109,6 +116,14 @@ class Queue:
         calls = DeadLetterCalls(self._handle.settings)
         result = await calls.run_async(lambda client: client.resend(self.name, count, None))
         return result.resent
+
+    async def join(self, timeout: float | None = None) -> None:
+        """Waits until no item is waiting, delayed or in flight. See `rayqueue.Queue.join`."""
+        await run_async(self._handle.join(timeout))
+
+    async def purge(self) -> int:
+        """Removes the waiting and the delayed items, and returns their number. See `rayqueue.Queue.purge`."""
+        return await run_async(self._handle.purge())
 
     async def shutdown(self) -> None:
         """Deletes an unnamed queue. A named queue keeps its items."""

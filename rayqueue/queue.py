@@ -21,8 +21,8 @@ class Queue:
     it. `receive` removes an item only after you have processed it, and otherwise delivers it again.
 
     A queue is thread-safe, and you can pass it to tasks and actors. While the cluster is unavailable, a call retries
-    until its timeout. Without a timeout, `get` and `receive` keep waiting, and the other calls raise an error after two
-    minutes. The methods raise `UnknownTopicOrPartition` if the queue has been deleted.
+    until its timeout. Without a timeout, `get`, `receive` and `join` keep waiting, and the other calls raise an error
+    after two minutes. The methods raise `UnknownTopicOrPartition` if the queue has been deleted.
 
     Opening an existing queue changes the settings that you pass, and keeps the others.
 
@@ -35,7 +35,10 @@ class Queue:
         retry_delay: The time between the first failed delivery of an item and the next one, in seconds. It doubles with
             each further failure, up to five minutes. The default is 0.
         lock_timeout: The time after which the items of a frozen or unreachable consumer are delivered again, in
-            seconds. The default is 30. It does not limit how long a task may run.
+            seconds. The default is 30. It doubles for an item whose lock has expired. It does not limit how long a task
+            may run.
+        time_limit: The time after which a delivery by `receive` fails, in seconds, up to a year. By default, there is
+            no limit. See `Task.time_left`.
         format: How this handle stores and reads items: `"pickle"`, `"json"` or `"bytes"`. Unpickling can run any code,
             so a reader that uses `"pickle"` must trust every client that can write to the queue.
         **settings: Client settings, such as `bootstrap_servers`, `cluster` or `token`.
@@ -43,6 +46,7 @@ class Queue:
     Raises:
         ConfigError: An argument or a setting is invalid.
         InvalidTopic: The name is invalid, or belongs to a topic that is not a queue.
+        UnsupportedVersion: `time_limit` needs a cluster whose upgrade to 0.3 is finalized.
         ClusterNotRunning: No cluster is running. Call `rayqueue.start()` first.
     """
 
@@ -55,10 +59,13 @@ class Queue:
         max_deliveries: int | None = None,
         retry_delay: float | None = None,
         lock_timeout: float | None = None,
+        time_limit: float | None = None,
         format: Literal["pickle", "json", "bytes"] = "pickle",
         **settings: Any,
     ) -> None:
-        self._handle = QueueHandle.create(maxsize, name, max_deliveries, retry_delay, lock_timeout, format, settings)
+        self._handle = QueueHandle.create(
+            maxsize, name, max_deliveries, retry_delay, lock_timeout, format, settings, time_limit
+        )
         run(self._handle.open())
 
     @property
@@ -84,7 +91,7 @@ class Queue:
     # The size
 
     def qsize(self) -> int:
-        """Returns the number of items that wait for a consumer or for the end of a retry delay."""
+        """Returns the number of items that wait for a consumer or for the end of a delay."""
         return run(self._handle.size()).size
 
     def size(self) -> int:
@@ -109,7 +116,7 @@ class Queue:
 
     # Putting
 
-    def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
+    def put(self, item: Any, block: bool = True, timeout: float | None = None, *, delay: float | None = None) -> None:
         """Adds an item, and returns when it has been replicated.
 
         Args:
@@ -117,19 +124,27 @@ class Queue:
                 by its value. An item must not contain one.
             block: Whether to wait while the queue is full.
             timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
+            delay: The time for which the item is not delivered, in seconds, up to a year. Other items pass it in the
+                meantime. It counts toward `maxsize`, and a queue holds up to 140,000 delayed items.
 
         Raises:
             Full: The queue had no room in time. The item was not added.
             SerializationError: The item cannot be serialized, or contains an `ObjectRef`.
             RecordTooLarge: The item exceeds 64 MiB.
             DeliveryTimeout: The cluster became unavailable, and the item may or may not have been added.
+            ConfigError: The delay is invalid.
+            UnsupportedVersion: A delay needs a cluster whose upgrade to 0.3 is finalized.
             ValueError: The timeout is negative.
         """
-        run(self._handle.put([ray.get(item) if isinstance(item, ray.ObjectRef) else item], block, timeout))
+        run(self._handle.put([ray.get(item) if isinstance(item, ray.ObjectRef) else item], block, timeout, delay))
 
-    async def put_async(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
+    async def put_async(
+        self, item: Any, block: bool = True, timeout: float | None = None, *, delay: float | None = None
+    ) -> None:
         """Works like `put`, without blocking the event loop. A cancelled call may still add the item."""
-        await run_async(self._handle.put([await item if isinstance(item, ray.ObjectRef) else item], block, timeout))
+        await run_async(
+            self._handle.put([await item if isinstance(item, ray.ObjectRef) else item], block, timeout, delay)
+        )
 
     def put_nowait(self, item: Any) -> None:
         """Works like `put` with `block=False`."""
@@ -202,6 +217,28 @@ class Queue:
         return calls.run(lambda client: client.resend(self.name, count, None)).resent
 
     # Ending
+
+    def join(self, timeout: float | None = None) -> None:
+        """Waits until no item is waiting, delayed or in flight. An item that has become a dead letter is finished.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
+
+        Raises:
+            RequestTimeout: The queue was not empty in time. The error is also a `TimeoutError`.
+            ValueError: The timeout is negative.
+        """
+        run(self._handle.join(timeout))
+
+    def purge(self) -> int:
+        """Permanently removes the waiting and the delayed items, and returns their number.
+
+        Running tasks and dead letters remain. If a failover interrupts the call, the number can be too low.
+
+        Raises:
+            UnsupportedVersion: The queue's leader runs release 0.2.
+        """
+        return run(self._handle.purge())
 
     def shutdown(self, force: bool = False, grace_period_s: int = 5) -> None:
         """Deletes an unnamed queue. A named queue keeps its items, because other processes may open it later.

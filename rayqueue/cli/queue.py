@@ -140,6 +140,12 @@ def _parse_seconds(text: str) -> float:
     callback=parsed_by(_parse_seconds),
     help="Time after which the items of a frozen or unreachable consumer are delivered again. Default: 30s.",
 )
+@click.option(
+    "--time-limit",
+    metavar="DURATION",
+    callback=parsed_by(_parse_seconds),
+    help="Time after which a delivery fails although its worker is alive, such as 10m. Default: no limit.",
+)
 @click.option("--exist-ok", is_flag=True, help="If the queue exists, apply the given options to it instead of failing.")
 @json_option
 @connection_options
@@ -149,6 +155,7 @@ def create(
     max_deliveries: int | None,
     retry_delay: float | None,
     lock_timeout: float | None,
+    time_limit: float | None,
     exist_ok: bool,
     as_json: bool,
     connection: ConnectionOptions,
@@ -164,13 +171,48 @@ def create(
     with connection.admin() as admin:
         existed = exist_ok and name in admin.list_topics()
         try:
-            admin.create_queue(name, max_size, max_deliveries, retry_delay, lock_timeout, exist_ok)
+            admin.create_queue(
+                name, max_size, max_deliveries, retry_delay, lock_timeout, exist_ok, time_limit=time_limit
+            )
         except TopicAlreadyExists as error:
             raise TopicAlreadyExists(f"{error} Pass --exist-ok to accept an existing queue.") from None
         if as_json:
             output.write_json(admin.describe_queue(name).to_dict())
         else:
             output.write(f"Queue {name} already exists." if existed else f"Created queue {name}.")
+
+
+@queue_commands.command()
+@click.argument("name")
+@click.option("-y", "--yes", is_flag=True, help="Remove the items without asking for confirmation.")
+@json_option
+@connection_options
+def purge(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
+    """Permanently remove the waiting and the delayed items of a queue.
+
+    Running tasks and dead letters remain. To remove the dead letters, purge the queue dlq.NAME.
+
+    Examples:
+
+    \b
+        rayqueue queue purge thumbnails
+        rayqueue queue purge dlq.thumbnails --yes
+    """
+    with connection.admin() as admin:
+        queue = admin.describe_queue(name)
+    if not yes:
+        output.info(f"{name} has {output.count_text(queue.waiting, 'waiting item')}.")
+        confirm(
+            f"Permanently remove the waiting and the delayed items of {name}?",
+            "Nothing was removed. Pass --yes to remove the items without confirmation.",
+        )
+    from rayqueue.client.queue.handle import QueueHandle, run
+
+    count = run(QueueHandle(name, "bytes", connection.settings()).purge())
+    if as_json:
+        output.write_json({"name": name, "removed": count})
+    else:
+        output.write(f"Removed {output.count_text(count, 'item')} from {name}.")
 
 
 @queue_commands.command()

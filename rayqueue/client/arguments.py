@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from numbers import Integral, Real
 from typing import Any, TypeVar
 
 from rayqueue.config.names import check_topic_name
-from rayqueue.config.settings import INT64_MAX, merge, text
+from rayqueue.config.settings import INT64_MAX, merge, parse_duration, text
 from rayqueue.errors import ConfigError, OffsetOutOfRange
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
 from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, TopicPartition
@@ -45,6 +46,21 @@ def check_text(value: Any, name: str) -> str:
         return text(value)
     except ValueError as error:
         raise ConfigError(f"{name} must be {error}, not {value!r}.") from None
+
+
+def duration_ms(value: Any, name: str, max_ms: int) -> int:
+    """Converts the argument `name` to milliseconds. It is a number of seconds, a `timedelta` or a text such as `"2s"`.
+
+    Raises:
+        ConfigError: The value has none of these forms, is negative, or exceeds `max_ms`.
+    """
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(value, str) and value.strip()[-1:].isalpha():
+        with suppress(ValueError):  # The error below describes the valid forms.
+            seconds = parse_duration(value) / 1000
+    if isinstance(seconds, bool) or not isinstance(seconds, Real) or seconds < 0 or not seconds <= max_ms / 1000:
+        raise ConfigError(f"{name} must be a number of seconds from 0 to {max_ms // 1000}, not {value!r}.")
+    return round(float(seconds) * 1000)
 
 
 def timeout_seconds(timeout: float | None) -> float | None:

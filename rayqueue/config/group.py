@@ -15,6 +15,8 @@ from rayqueue.errors import ConfigError
 MAX_RECORD_LOCKS = 10_000
 # Kafka's protocol has 16 bits for a delivery count.
 MAX_DELIVERY_COUNT = 2**15 - 1
+# The longest delay and the longest time limit.
+MAX_DELAY_MS = 366 * 24 * 3600 * 1000
 DEAD_LETTER_SETTING = "errors.deadletterqueue.topic.name"
 
 
@@ -23,6 +25,13 @@ def _start_position(value: Any) -> str:
     if position == "none":
         raise ValueError("earliest, latest, or by_duration:P1DT2H30M")
     return position
+
+
+def _time_limit(value: Any) -> int:
+    limit_ms: int = milliseconds(-1, MAX_DELAY_MS)(value)
+    if not limit_ms:
+        raise ValueError("a positive time, or -1 for no limit")
+    return limit_ms
 
 
 def _topic_name_or_empty(value: Any) -> str:
@@ -48,6 +57,13 @@ class GroupConfig(Config, kind="group"):
         "Time that a member has to acknowledge a record or to renew its lock, in milliseconds. After this time, the "
         "record is delivered again.",
     )
+    share_record_time_limit_ms: int = setting(
+        -1,
+        _time_limit,
+        "Time after which a delivery fails even if the member renews its lock, in milliseconds. It can be up to a "
+        "year, or -1 for no limit.",
+        level=2,
+    )
     share_renew_acknowledge_enable: bool = setting(True, boolean, "Whether members can renew their locks (KIP-1222).")
     share_delivery_count_limit: int = setting(
         5,
@@ -70,8 +86,8 @@ class GroupConfig(Config, kind="group"):
     share_partition_max_record_locks: int = setting(
         2_000,
         integer(1, MAX_RECORD_LOCKS),
-        "Maximum number of records in one partition that have been delivered and are not finished. At this limit, the "
-        "group receives no new records from the partition.",
+        "Maximum number of records in one partition that members have locked. At this limit, the group receives no "
+        "further records from the partition. Records that wait for a retry do not count.",
     )
     share_session_timeout_ms: int = setting(
         45_000,

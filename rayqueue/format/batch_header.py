@@ -59,6 +59,8 @@ CODEC_ATTRIBUTES = {
     "snappy": COMPRESSION_CODES["lz4"] | SUBSTITUTE_CODEC,
     "gzip": COMPRESSION_CODES["zstd"] | SUBSTITUTE_CODEC,
 }
+# The batch was put into a queue with a delay. min_timestamp holds the time, by the leader's clock, at which it ends.
+DELAYED_BATCH = 1 << 14
 
 MAX_BATCH_OFFSETS = 1 << 31  # The stored header has a 32-bit distance between the first and the last offset.
 

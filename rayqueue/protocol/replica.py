@@ -10,6 +10,7 @@ from typing import Annotated
 
 import msgspec
 
+from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.versions import ApiMessage, Since
 
@@ -59,6 +60,7 @@ class ProduceBatch(ApiMessage, gc=False):
         transactional_id: The id of the transaction that the batch belongs to, or "".
         adds_partition: Whether the producer uses version 2 of the transaction protocol (KIP-890). The batch then adds
             its partition to the transaction, and each transaction starts with the sequence number 0.
+        delay_ms: The time after the append at which a queue may deliver the records. It needs feature level 2.
     """
 
     topic_id: TopicId
@@ -78,6 +80,7 @@ class ProduceBatch(ApiMessage, gc=False):
     is_pipelined: bool = False
     transactional_id: Name = ""
     adds_partition: bool = False
+    delay_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_DELAY_MS), Since(2)] = 0
 
 
 class ProduceRequest(ApiMessage, gc=False):

@@ -18,14 +18,17 @@ from typing import Annotated
 
 import msgspec
 
+from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
+from rayqueue.protocol.features import FIRST_LEVEL
 from rayqueue.protocol.groups import AssignedTopic, GroupPartition, RayProcess
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
-MAX_MEMBER_ID_CHARACTERS = 64  # The id is stored with every lock.
+MAX_MEMBER_ID_BYTES = 64  # The id is stored with every lock.
 MAX_ERROR_CHARACTERS = 1_000
 MAX_ACKNOWLEDGEMENTS = 25_000
 NO_SEQUENCE = 0
+RETRY_DELAY = -1  # As the delay of a release, it stands for the retry delay of the group.
 
 # The headers that a dead letter has after those of its record (KIP-1191). Their values are UTF-8 text.
 DEAD_LETTER_PREFIX = "__dlq.errors."
@@ -62,6 +65,7 @@ class Acknowledgement(FrozenApiMessage, frozen=True, gc=False):
     Attributes:
         delivery_count: The delivery that is meant, or 0 for any. It protects a lock that the member has acquired again.
         error: The reason for a release or a rejection, or "". A dead letter has it in a header.
+        delay_ms: The time after which a released item of a queue is delivered again, or `RETRY_DELAY`.
     """
 
     first_offset: Offset
@@ -69,6 +73,7 @@ class Acknowledgement(FrozenApiMessage, frozen=True, gc=False):
     type: AcknowledgeType
     delivery_count: Count = 0
     error: ErrorText = ""
+    delay_ms: Annotated[int, msgspec.Meta(ge=RETRY_DELAY, le=MAX_DELAY_MS), Since(2)] = RETRY_DELAY
 
 
 class HeldRecords(ApiMessage):
@@ -79,7 +84,7 @@ class HeldRecords(ApiMessage):
 
 
 class ShareFetchRequest(ApiMessage):
-    """Acquires records of one topic. The locks end when the connection closes.
+    """Acquires records of one topic. The locks end unless the member replaces a closed connection in time.
 
     Attributes:
         number: Identifies the request among the waiting ones of this member.
@@ -93,7 +98,8 @@ class ShareFetchRequest(ApiMessage):
         provisional: Whether the member acts on a record only after its acknowledgement has been confirmed. The leader
             then does not store the lock, and a queue still counts the record.
         held: After a failed request or connection, all locks that the member knows of. The leader returns the other
-            locks that the member got before this connection or from a previous leader. It is None otherwise.
+            locks that the member got before this connection or from a previous leader. In a queue, it restores the
+            member's expired locks if their items are still available. It is None otherwise.
     """
 
     group_id: Name
@@ -131,6 +137,8 @@ class ShareFetchResponse(ApiMessage, gc=False):
         lock_duration_ms: The time for which the records are locked.
         throttle_ms: The time after which the member's quota allows a fetch, or 0. If it is positive, the leader has
             ignored the request.
+        time_limit_ms: The time after which these deliveries fail even if their locks are renewed, or -1.
+        feature_level: The level of the cluster, which decides whether an acknowledgement can have a delay.
     """
 
     parts: list[SharePart]
@@ -138,6 +146,8 @@ class ShareFetchResponse(ApiMessage, gc=False):
     has_records: bool
     lock_duration_ms: int
     throttle_ms: int = 0
+    time_limit_ms: Annotated[int, Since(2, ignorable=True)] = -1
+    feature_level: Annotated[int, Since(2, ignorable=True)] = FIRST_LEVEL
 
 
 class CancelShareFetchRequest(ApiMessage):
@@ -187,35 +197,52 @@ class QueueSizeRequest(ApiMessage):
 
     Attributes:
         room: The response waits until the queue has room for this many items, or for `max_wait_ms`.
+        until_empty: Whether the response instead waits until all items are finished, and until that has been stored.
     """
 
     topic_id: TopicId
     room: Count = 0
     max_wait_ms: Count = 0
+    until_empty: Annotated[bool, Since(2, ignorable=True)] = False
 
 
 class QueueSizeResponse(ApiMessage):
     """The number of items in a queue.
 
     Attributes:
-        size: The items that wait for a delivery or for the end of a retry delay.
+        size: The items that wait for a delivery or for the end of a delay.
         max_size: The limit for `size`, or 0 if there is none.
         in_flight: The items that a consumer is processing, or that are being written to the dead-letter queue.
+        delayed: The part of `size` that waits for the end of a delay.
     """
 
     size: int
     max_size: int
     in_flight: int
+    delayed: Annotated[int, Since(2, ignorable=True)] = 0
+
+
+class PurgeQueueRequest(ApiMessage):
+    """Removes the waiting and the delayed items of a queue. The response is sent when that has been stored."""
+
+    topic_id: TopicId
+
+
+class PurgeQueueResponse(ApiMessage):
+    """`count` is the number of removed items."""
+
+    count: int
 
 
 QUEUE_SIZE = Api(10_123, "QueueSize", QueueSizeRequest, QueueSizeResponse)
+PURGE_QUEUE = Api(10_124, "PurgeQueue", PurgeQueueRequest, PurgeQueueResponse, min_version=2)
 
 
 # The stored state
 
 
 class RecordState(enum.IntEnum):
-    """The state of a record that has been delivered and is not finished. The values are Kafka's."""
+    """The state of a record that has been delivered or delayed, and is not finished. The values are Kafka's."""
 
     AVAILABLE = 0
     ACQUIRED = 1
@@ -227,8 +254,10 @@ class StateBatch(FrozenApiMessage, frozen=True, gc=False):
 
     Attributes:
         delivery_count: The number of deliveries so far, including the one that holds the lock.
-        member_id: The member that holds the lock, or "".
-        retry_at_ms: The wall-clock time from which available records may be delivered, or 0 if they may be now.
+        member_id: The member that holds the lock, or "". An available item of a queue can have the member whose lock
+            was abandoned, because its result may still arrive.
+        retry_at_ms: The wall-clock time from which available records may be delivered, or 0 if they may be now. For
+            locked records, it is the end of their time limit, or 0.
         abandoned: Whether the last failed delivery ended without an acknowledgement.
         error: The last error of records that are being archived.
     """
@@ -316,10 +345,11 @@ class SharePartitionSummary(ApiMessage):
 
     Attributes:
         start_offset: The offset of the oldest unfinished record, or `next_offset` if there is none.
-        available: The number of records below `next_offset` that wait for another delivery.
+        available: The number of records below `next_offset` that wait for a delivery.
         in_flight: The number of records that are locked or are being written to the dead-letter topic.
         dead_count: The number of records that the group has given up.
         leader_epoch: The epoch of the last leader that has loaded the state, or -1.
+        delayed: The part of `available` that waits for the end of a delay.
     """
 
     partition: GroupPartition
@@ -329,6 +359,7 @@ class SharePartitionSummary(ApiMessage):
     in_flight: int
     dead_count: int
     leader_epoch: int
+    delayed: Annotated[int, Since(2, ignorable=True)] = 0
 
     def waiting(self, log_start: int, end: int) -> int:
         """Returns the number of offsets below `end` that wait for a delivery, including those that will be skipped."""

@@ -391,6 +391,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     share.DESCRIBE_SHARE_OFFSETS: Permission(_group(DESCRIBE), restrict=_restrict_share_state),
     share.ALTER_SHARE_OFFSETS: Permission(_alter_share_offsets, audit=_fields("group_id")),
     share.QUEUE_SIZE: Permission(_topic_id(DESCRIBE)),
+    share.PURGE_QUEUE: Permission(_topic_id(DELETE), audit=lambda request: request.topic_id.hex()),
     controller.OPEN_QUEUE: Permission(_open_queue, _set_user, audit=_fields("name")),
     # Transactions
     transactions.INIT_TRANSACTIONS: Permission(_transactional_id(WRITE)),

@@ -108,7 +108,7 @@ def test_dead_letter_has_the_record_its_source_and_its_error(new_group):
     }
 
 
-@pytest.mark.parametrize("limit", [1, 4])
+@pytest.mark.parametrize("limit", [2, 4])
 def test_record_that_kills_its_member_does_not_take_its_neighbours(new_group, limit):
     group = new_group({"share.delivery.count.limit": limit, "share.auto.offset.reset": "earliest"})
     group.produce(6)

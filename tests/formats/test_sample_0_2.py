@@ -125,6 +125,7 @@ class TestCluster:
         assert values(env, "payments", isolation_level="read_committed") == [b"committed", b"later"]
         assert env.read("plain", group_id="payers")[0].offset == 0
 
+    @pytest.mark.slow  # The holder of the stored lock has ten seconds to reach the new leader.
     def test_queue_delivers_only_its_unfinished_items(self, env):
         queue = rayqueue.Queue(name="jobs", bootstrap_servers=env.servers)
         received = {}
@@ -143,6 +144,19 @@ class TestCluster:
         asyncio.run(handles["aio"].put("reply"))  # It had not been opened, so it creates its queue now.
         replies = env.admin.describe_queue("replies")
         assert (replies.max_size, replies.waiting) == (7, 1)
+
+    def test_queue_rejects_delays_and_time_limits_until_the_upgrade_is_finalized(self, env):
+        with pytest.raises(rayqueue.errors.UnsupportedVersion):
+            rayqueue.Queue(name="limited", time_limit=60, bootstrap_servers=env.servers)
+        queue = rayqueue.Queue(bootstrap_servers=env.servers)
+        with pytest.raises(rayqueue.errors.UnsupportedVersion):
+            queue.put("item", delay=60)
+        queue.put_nowait_batch(["item", "purged"])
+        with queue.receive(timeout=TIMEOUT) as task, pytest.raises(rayqueue.errors.UnsupportedVersion):
+            task.release(delay=60)
+        assert queue.purge() == 1
+        queue.join(TIMEOUT)
+        queue.shutdown()
 
     def test_dead_letter_has_its_source_and_its_error(self, env):
         (letter,) = env.admin.list_dead_letters("jobs")

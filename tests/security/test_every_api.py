@@ -49,7 +49,7 @@ NEEDS = {
     **dict.fromkeys(["ListOffsets", "OffsetForLeaderEpoch", "FindTimestamps", "CountSkipped"], ("describe topic",)),
     **dict.fromkeys(["FindGaps", "FindWritten", "DescribeProducers", "QueueSize"], ("describe topic",)),
     **dict.fromkeys(["Measure", "VerifyBatch"], ("read topic",)),
-    "DeleteRecords": ["delete topic"],
+    **dict.fromkeys(["DeleteRecords", "PurgeQueue"], ("delete topic",)),
     "DescribeLogDirs": ["describe cluster"],
     **dict.fromkeys(["JoinGroup", "SyncGroup", "Heartbeat", "LeaveGroup"], MEMBER),
     **dict.fromkeys(["GroupHeartbeat", "ConsumerGroupHeartbeat"], ("read group", "describe topic")),

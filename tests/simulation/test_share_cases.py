@@ -13,6 +13,7 @@ import pytest
 from rayqueue.net.connection import ClientConnection
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import SHARE_FETCH, ShareFetchRequest
+from rayqueue.server.share.share_partition import SENDING_TIME_MS
 from tests.simulation.framework import Scheduler, Trace
 from tests.simulation.partitions.transport import SimulatedConnector, TcpNetwork
 from tests.simulation.shares.checker import Checker
@@ -95,12 +96,13 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[Script]:
     script.cluster.close()
 
 
-def test_fetch_acquires_again_if_its_locks_expire_during_the_read(script: Script) -> None:
+@pytest.mark.parametrize("read_ms", [LOCK_MS, LOCK_MS + SENDING_TIME_MS])
+def test_slow_read_does_not_use_a_delivery(script: Script, read_ms: int) -> None:
     script.stalled.add("read")
     fetch = script.fetch("a", [1], max_bytes=1)
-    script.run(LOCK_MS * 1_100)
+    script.run(read_ms * 1_100)
     script.resume()
-    assert delivered(fetch) == [(1, 0, 2)]
+    assert delivered(fetch) == [(1, 0, 1)]
 
 
 def test_fetch_of_a_replaced_connection_does_not_give_back_a_later_lock(script: Script) -> None:

@@ -394,7 +394,7 @@ class GroupOffset:
         error: The reason why the leader did not respond, or `""`.
         lag_s: The age of the first record that counts as lag, in seconds. It is measured from the record's timestamp.
             It is 0 without lag, and `None` if the leader did not respond.
-        waiting: In a share group, the number of records that wait for a delivery or for the end of a retry delay. It is
+        waiting: In a share group, the number of records that wait for a delivery or for the end of a delay. It is
             `None` in other groups, and if the leader did not respond.
         in_flight: In a share group, the number of records that are locked. It is `None` in other groups.
         dead: In a share group, the number of records that the group has ever given up. It is `None` in other groups.
@@ -402,6 +402,7 @@ class GroupOffset:
             open transaction ends, so they do not count as lag.
         skipped_offsets: The number of offsets ahead of the group that markers and aborted records take. They do not
             count as lag either. It is `None` if the leader did not respond.
+        delayed: In a share group, the part of `waiting` that waits for the end of a delay, and otherwise `None`.
     """
 
     topic: str
@@ -419,6 +420,7 @@ class GroupOffset:
     dead: int | None = None
     blocked_offsets: int = 0
     skipped_offsets: int | None = 0
+    delayed: int | None = None
 
     @property
     def last_stable_offset(self) -> int | None:
@@ -852,11 +854,15 @@ def describe_share_offsets(
     result = []
     for offset in offsets:
         if (summary := stored.get((offset.topic, offset.partition))) is None:
-            result.append(replace(offset, waiting=offset.lag, in_flight=0, dead=0))
+            result.append(replace(offset, waiting=offset.lag, in_flight=0, dead=0, delayed=0))
             continue
         start, end, ahead = offset.start, offset.last_stable_offset, offset.skipped_offsets
         waiting = None if start is None or end is None or ahead is None else summary.waiting(start, end) - ahead
-        result.append(replace(offset, waiting=waiting, in_flight=summary.in_flight, dead=summary.dead_count))
+        result.append(
+            replace(
+                offset, waiting=waiting, in_flight=summary.in_flight, dead=summary.dead_count, delayed=summary.delayed
+            )
+        )
     return result
 
 

@@ -16,7 +16,8 @@ from rayqueue.client.admin.descriptions import (
     first_unconsumed,
     start_offsets,
 )
-from rayqueue.config.group import GroupConfig
+from rayqueue.client.arguments import duration_ms
+from rayqueue.config.group import MAX_DELAY_MS, GroupConfig
 from rayqueue.config.names import check_topic_name, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import TopicConfig
@@ -36,12 +37,13 @@ class QueueDescription:
     Attributes:
         name: The name of the queue.
         max_size: The number of waiting items at which the queue rejects further ones, or 0 if there is no limit.
-        waiting: The number of items that wait for a consumer or for the end of a retry delay.
+        waiting: The number of items that wait for a consumer or for the end of a delay.
         in_flight: The number of items that consumers have received and have not finished.
         dead: The number of items that the queue has ever given up.
         dead_letters: The number of items that are in its dead-letter queue now. It is `None` without such a queue.
         oldest_age_s: The time since the oldest unfinished item was put, in seconds, or 0 if there is no such item.
         error: The reason why the queue's own figures are missing, or `""`.
+        delayed: The part of `waiting` that waits for the end of a delay.
     """
 
     name: str
@@ -52,6 +54,7 @@ class QueueDescription:
     dead_letters: int | None = None
     oldest_age_s: float | None = None
     error: str = ""
+    delayed: int | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
@@ -209,7 +212,7 @@ def describe_queue(
             queue.name, max_size, dead_letters=letter_count, error="The share coordinator did not respond."
         )
     return QueueDescription(
-        queue.name, max_size, own.waiting, own.in_flight, own.dead, letter_count, own.lag_s, own.error
+        queue.name, max_size, own.waiting, own.in_flight, own.dead, letter_count, own.lag_s, own.error, own.delayed
     )
 
 
@@ -220,6 +223,7 @@ def open_queue_request(
     retry_delay: float | None,
     lock_timeout: float | None,
     expiration_ms: int | None = None,
+    time_limit: float | None = None,
 ) -> OpenQueueRequest:
     """Validates the arguments of `rayqueue.Queue`, and returns the request that creates or changes the queue."""
     topic: dict[str, Any] = {} if expiration_ms is None else {"queue.expiration.ms": expiration_ms}
@@ -231,6 +235,7 @@ def open_queue_request(
         "share.delivery.count.limit": max_deliveries,
         "share.retry.backoff.ms": _milliseconds(retry_delay, "retry_delay"),
         "share.record.lock.duration.ms": _milliseconds(lock_timeout, "lock_timeout"),
+        "share.record.time.limit.ms": _time_limit_ms(time_limit),
     }
     changes = {key: text for key, text in GroupConfig.to_changes(group).items() if text is not None}
     check_topic_name(name)
@@ -244,8 +249,14 @@ def delete_queue_request(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> D
 
 
 def _milliseconds(seconds: float | None, name: str) -> int | None:
-    if seconds is None:
-        return None
-    if isinstance(seconds, bool) or not isinstance(seconds, Real) or not 0 <= seconds <= INT32_MAX / 1000:
-        raise ConfigError(f"{name} must be a non-negative number of seconds, not {seconds!r}.")
-    return round(seconds * 1000)
+    return None if seconds is None else duration_ms(seconds, name, INT32_MAX)
+
+
+def _time_limit_ms(seconds: float | None) -> int | None:
+    limit_ms = None if seconds is None else duration_ms(seconds, "time_limit", MAX_DELAY_MS)
+    if limit_ms == 0:
+        raise ConfigError(
+            f"time_limit must be at least a millisecond, not {seconds!r}. To remove the limit of a queue, set "
+            "share.record.time.limit.ms=-1 for the group with the queue's name."
+        )
+    return limit_ms

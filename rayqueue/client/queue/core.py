@@ -34,7 +34,9 @@ from rayqueue.errors import (
     QueueFull,
     RayQueueError,
     RecordTooLarge,
+    RequestTimeout,
     UnknownTopicOrPartition,
+    UnsupportedVersion,
     from_code,
 )
 from rayqueue.format.batch_header import SEQUENCE_MODULUS
@@ -53,9 +55,11 @@ from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest
 from rayqueue.protocol.share import (
     DEAD_LETTER_MESSAGE,
+    PURGE_QUEUE,
     QUEUE_SIZE,
     Acknowledgement,
     AcknowledgeType,
+    PurgeQueueRequest,
     QueueSizeRequest,
     QueueSizeResponse,
 )
@@ -73,6 +77,8 @@ MAX_CONCURRENT_SIZE_REQUESTS = 8
 MAX_BATCH_BYTES = 96 << 20
 # An item that was acknowledged for a cancelled `get` waits this long for the next one, and is then put back.
 RESTORE_DELAY_S = 0.5
+# The pause between two requests for a condition that the leader does not wait for.
+POLL_INTERVAL_S = 0.1
 NO_ROOM_ERROR = b"A cancelled call had removed the item, and the queue had no room for it when the client closed."
 
 
@@ -120,10 +126,12 @@ class _Put:
     """The progress of one `put`.
 
     Attributes:
+        delay_ms: The time for which the queue keeps the items before it delivers them.
         producer: The producer under which an attempt has an unknown outcome, or None. Every retry must then use it.
     """
 
     items: EncodedItems
+    delay_ms: int
     producer: _Producer | None = None
 
 
@@ -256,11 +264,45 @@ class QueueCore:
         finally:
             self._size_slots.release()
 
-    async def _request_size(self, room: int, wait: float) -> QueueSizeResponse:
+    async def _request_size(self, room: int, wait: float, until_empty: bool = False) -> QueueSizeResponse:
         await self._ensure_open()
         connection = await self._leaders.connect(self._partition)
-        request = QueueSizeRequest(self.topic_id, room, math.ceil(wait * 1000))
+        request = QueueSizeRequest(self.topic_id, room, math.ceil(wait * 1000), until_empty)
         return await self._leaders.call(connection, self._partition, QUEUE_SIZE, request, wait)
+
+    async def join(self, timeout: float | None) -> None:
+        """Waits until all items are finished. It keeps waiting while the cluster is unavailable.
+
+        Raises:
+            RequestTimeout: The queue still has items after `timeout` seconds, or its leader has not responded.
+        """
+        await self._metadata.bootstrap()
+        now = self._scheduler.now
+        deadline = math.inf if timeout is None else now() + timeout
+        while True:
+            remaining = max(0.0, deadline - now())
+            request = self._network.retry(partial(self._request_size, 0, min(MAX_WAIT_S, remaining), until_empty=True))
+            limit = None if timeout is None else remaining + RESPONSE_MARGIN_S
+            response = await self._scheduler.with_timeout(request, limit)
+            if not response.size and not response.in_flight:
+                return
+            if now() >= deadline:
+                raise RequestTimeout(
+                    f"The queue {self.name!r} still has {response.size - response.delayed} waiting items, "
+                    f"{response.delayed} delayed ones and {response.in_flight} in flight."
+                )
+            await self._scheduler.sleep(min(POLL_INTERVAL_S, deadline - now()))  # A leader of 0.2 does not wait.
+
+    async def purge(self) -> int:
+        """Removes the waiting and the delayed items, and returns their number."""
+        await self._metadata.bootstrap()
+        return await self._bounded(self._network.retry(self._request_purge), None)
+
+    async def _request_purge(self) -> int:
+        await self._ensure_open()
+        connection = await self._leaders.connect(self._partition)
+        request = PurgeQueueRequest(self.topic_id)
+        return (await self._leaders.call(connection, self._partition, PURGE_QUEUE, request)).count
 
     async def _bounded(self, operation: Operation[T], timeout: float | None) -> T:
         """Runs an operation within the user's timeout and its margin, and at most for `OUTAGE_TIMEOUT_S`."""
@@ -269,7 +311,7 @@ class QueueCore:
 
     # Putting
 
-    async def put(self, items: EncodedItems, block: bool, timeout: float | None) -> None:
+    async def put(self, items: EncodedItems, block: bool, timeout: float | None, delay_ms: int = 0) -> None:
         """Appends items, and returns when they have been replicated.
 
         Raises:
@@ -278,7 +320,7 @@ class QueueCore:
             RayQueueError: Nothing was written.
         """
         await self._metadata.bootstrap()
-        put, now = _Put(items), self._scheduler.now
+        put, now = _Put(items, delay_ms), self._scheduler.now
         deadline = now() + timeout if block and timeout else None
         try:
             while True:
@@ -287,6 +329,10 @@ class QueueCore:
                 except QueueFull:
                     if not block or timeout == 0 or not await self._wait_for_room(items.size, deadline):
                         raise
+                    if delay_ms:  # The queue may have reached its limit for delayed items instead.
+                        await self._scheduler.sleep(POLL_INTERVAL_S)
+                        if deadline is not None and now() >= deadline:
+                            raise
         except RayQueueError as error:
             if put.producer is None:
                 raise
@@ -319,8 +365,11 @@ class QueueCore:
             finally:
                 self._put_order.release()
             was_unknown, put.producer = put.producer is not None, producer
-            request = self._produce_request(put.items, producer)
+            request = self._produce_request(put.items, put.delay_ms, producer)
             response = await self._leaders.call(connection, self._partition, PRODUCE, request, 0.0, [put.items.message])
+        except UnsupportedVersion:
+            put.producer = None  # The request was not sent.
+            raise
         finally:
             self._put_slots.release()
         (result,) = response.results
@@ -339,7 +388,7 @@ class QueueCore:
             return self._idle_producers.pop()
         return _Producer((await self._metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id)
 
-    def _produce_request(self, items: EncodedItems, producer: _Producer) -> ProduceRequest:
+    def _produce_request(self, items: EncodedItems, delay_ms: int, producer: _Producer) -> ProduceRequest:
         batch = ProduceBatch(
             topic_id=self.topic_id,
             partition=0,
@@ -352,6 +401,7 @@ class QueueCore:
             max_timestamp=items.timestamp_ms,
             attributes=0,
             crc=items.crc,
+            delay_ms=delay_ms,
         )
         return ProduceRequest(-1, self._network.config.request_timeout_ms, [batch])
 

@@ -23,6 +23,7 @@ from ray.util.queue import Empty, Full
 
 from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.admin.queues import open_queue_request
+from rayqueue.client.arguments import duration_ms
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
@@ -30,12 +31,15 @@ from rayqueue.client.queue.core import ItemRequest, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.client.share.core import error_text
 from rayqueue.config.clients import AdminConfig
+from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
-from rayqueue.errors import InvalidRecordState, QueueFull, RayQueueError, SerializationError
+from rayqueue.errors import InvalidRecordState, QueueFull, RayQueueError, SerializationError, UnsupportedVersion
 from rayqueue.protocol.controller import OpenQueueRequest
+from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.protocol.share import (
     DEAD_LETTER_MESSAGE,
+    RETRY_DELAY,
     Acknowledgement,
     AcknowledgeType,
     QueueSizeResponse,
@@ -140,11 +144,14 @@ class QueueHandle:
         lock_timeout: float | None,
         format_name: str,
         settings: Mapping[str, Any],
+        time_limit: float | None = None,
     ) -> QueueHandle:
         """Validates the arguments of `rayqueue.Queue`, and returns a handle that has not been opened."""
         queue_name = f"{UNNAMED_PREFIX}{uuid.uuid4().hex}" if name is None else name
         expiration_ms = UNNAMED_EXPIRATION_MS if name is None else None
-        request = open_queue_request(queue_name, maxsize, max_deliveries, retry_delay, lock_timeout, expiration_ms)
+        request = open_queue_request(
+            queue_name, maxsize, max_deliveries, retry_delay, lock_timeout, expiration_ms, time_limit
+        )
         handle = cls(queue_name, format_name, settings, request)
         handle.is_unnamed = name is None
         return handle
@@ -200,15 +207,29 @@ class QueueHandle:
         self.max_size = response.max_size
         return response
 
-    def put(self, items: Iterable[Any], block: bool, timeout: float | None) -> Steps[None]:
+    def join(self, timeout: float | None) -> Steps[None]:
+        timeout, started = _checked_timeout(True, timeout), time.monotonic()
+        session = yield from self.open(timeout)
+        yield session.driver, session.core.join(_remaining(timeout, started))
+
+    def purge(self) -> Steps[int]:
+        session = yield from self.open()
+        count: int = yield session.driver, session.core.purge()
+        return count
+
+    def put(self, items: Iterable[Any], block: bool, timeout: float | None, delay: float | None = None) -> Steps[None]:
         """Appends all items or none of them."""
         timeout = _checked_timeout(block, timeout)
+        delay_ms = 0 if delay is None else duration_ms(delay, "delay", MAX_DELAY_MS)
         values = [self._format.encode(item) for item in items]
         started = time.monotonic()
         session = yield from self.open(timeout)
         if values:
             try:
-                yield session.driver, session.core.put(encode_items(values), block, _remaining(timeout, started))
+                yield (
+                    session.driver,
+                    session.core.put(encode_items(values), block, _remaining(timeout, started), delay_ms),
+                )
             except QueueFull as error:
                 raise Full(str(error)) from None
 
@@ -237,7 +258,7 @@ class QueueHandle:
         wanted = ItemRequest(1, needs_response=timeout == 0)
         try:
             (item,) = yield from self._acquire(session, wanted, _remaining(timeout, started))
-            return Task(session, session.core.messages(wanted)[0], item)
+            return Task(session, session.core.messages(wanted)[0], item, wanted)
         except BaseException:
             session.driver.submit(session.core.abandon(wanted))
             raise
@@ -280,16 +301,27 @@ class Task:
         headers: The headers of the record. Those of a dead letter name its source and its last error.
     """
 
-    def __init__(self, session: QueueSession, message: Message, value: Any) -> None:
+    def __init__(self, session: QueueSession, message: Message, value: Any, request: ItemRequest) -> None:
         self.value = value
         self.delivery_count: int = message.delivery_count or 0
         self.offset = message.offset
         self.timestamp = message.timestamp
         self.headers = message.headers
         self._session = session
+        self._feature_level = request.feature_level
+        self._deadline = None if request.time_limit_ms < 0 else time.monotonic() + request.time_limit_ms / 1000
         returned = self._acknowledgement(AcknowledgeType.RETURN, None)
         self._finalizer = weakref.finalize(self, _finish_in_background, session, returned)
         self._finalizer.atexit = False
+
+    @property
+    def time_left(self) -> float | None:
+        """The seconds until this delivery exceeds the queue's `time_limit`, or `None` if the queue has no limit.
+
+        At 0, the delivery has failed, and the queue no longer accepts its outcome. Python cannot stop your code, so
+        check this value in a long loop, or pass it as a timeout.
+        """
+        return None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
 
     @property
     def error(self) -> str | None:
@@ -300,33 +332,43 @@ class Task:
     def acknowledge(self) -> None:
         """Removes the item from the queue, and returns when that has been replicated.
 
+        This succeeds even after the lock has expired, as it can during a call that holds the GIL.
+
         Raises:
-            InvalidRecordState: The task already has an outcome, or its lock has ended and the item is delivered again.
+            InvalidRecordState: The task already has an outcome, it has exceeded its time limit, or its lock has ended
+                and the item has become a dead letter.
         """
         run(self._finish(AcknowledgeType.ACCEPT))
 
-    def release(self, error: str | BaseException | None = None) -> None:
-        """Fails this delivery. The item is delivered again after the retry delay, or becomes a dead letter.
+    def release(self, error: str | BaseException | None = None, *, delay: float | None = None) -> None:
+        """Fails this delivery. The item is delivered again after a delay, or becomes a dead letter.
 
-        It raises the same errors as `acknowledge`.
+        Args:
+            error: The reason, which becomes the error of the dead letter if this was the last delivery.
+            delay: The time until the next delivery, in seconds, up to a year. The default is the queue's retry delay.
+
+        Raises:
+            InvalidRecordState: The task already has an outcome, or its delivery has failed and another one has started.
+            ConfigError: The delay is invalid. The task keeps its lock.
+            UnsupportedVersion: A delay needs a cluster whose upgrade to 0.3 is finalized. The task keeps its lock.
         """
-        run(self._finish(AcknowledgeType.RELEASE, error))
+        run(self._finish(AcknowledgeType.RELEASE, error, self._delay_ms(delay)))
 
     def reject(self, error: str | BaseException | None = None) -> None:
-        """Moves the item to the dead letters without another delivery. It raises the same errors as `acknowledge`."""
+        """Moves the item to the dead letters without another delivery. It raises the errors of `release`."""
         run(self._finish(AcknowledgeType.REJECT, error))
 
     def give_back(self) -> None:
-        """Returns the item to the queue without counting this delivery. It raises the same errors as `acknowledge`."""
+        """Returns the item to the queue without counting this delivery. It raises the errors of `release`."""
         run(self._finish(AcknowledgeType.RETURN))
 
     async def acknowledge_async(self) -> None:
         """Works like `acknowledge`, without blocking the event loop."""
         await run_async(self._finish(AcknowledgeType.ACCEPT))
 
-    async def release_async(self, error: str | BaseException | None = None) -> None:
+    async def release_async(self, error: str | BaseException | None = None, *, delay: float | None = None) -> None:
         """Works like `release`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.RELEASE, error))
+        await run_async(self._finish(AcknowledgeType.RELEASE, error, self._delay_ms(delay)))
 
     async def reject_async(self, error: str | BaseException | None = None) -> None:
         """Works like `reject`, without blocking the event loop."""
@@ -365,17 +407,37 @@ class Task:
         try:
             yield from self._finish(AcknowledgeType.ACCEPT if error is None else AcknowledgeType.RELEASE, error)
         except RayQueueError as failure:
-            if error is None and not isinstance(failure, InvalidRecordState):
+            if failure.retriable:  # An outage must not end the worker's loop.
+                log.warning("The outcome of %r is not confirmed yet. Retrying in the background: %s", self, failure)
+            elif self.time_left == 0 and isinstance(failure, InvalidRecordState):
+                log.warning("%r has exceeded the queue's time limit, so its delivery has failed.", self)
+            elif error is None and not isinstance(failure, InvalidRecordState):
                 raise
-            log.warning("Failed to finish %r, so the queue delivers the item again: %s", self, failure)
+            else:
+                log.warning("Failed to finish %r, so its delivery has failed: %s", self, failure)
 
-    def _finish(self, kind: AcknowledgeType, error: str | BaseException | None = None) -> Steps[None]:
+    def _delay_ms(self, delay: float | None) -> int:
+        if delay is None:
+            return RETRY_DELAY
+        delay_ms = duration_ms(delay, "delay", MAX_DELAY_MS)
+        if self._feature_level < LEVEL_OF_0_3:
+            raise UnsupportedVersion(
+                f"A delay needs a cluster with feature level {LEVEL_OF_0_3}. Upgrade the cluster to release 0.3, and "
+                "run 'rayqueue upgrade --finalize'."
+            )
+        return delay_ms
+
+    def _finish(
+        self, kind: AcknowledgeType, error: str | BaseException | None = None, delay_ms: int = RETRY_DELAY
+    ) -> Steps[None]:
         session = self._session
         self._finalizer.detach()
-        yield session.driver, session.core.finish(self._acknowledgement(kind, error))
+        yield session.driver, session.core.finish(self._acknowledgement(kind, error, delay_ms))
 
-    def _acknowledgement(self, kind: AcknowledgeType, error: str | BaseException | None) -> Acknowledgement:
-        return Acknowledgement(self.offset, self.offset + 1, kind, self.delivery_count, error_text(error))
+    def _acknowledgement(
+        self, kind: AcknowledgeType, error: str | BaseException | None, delay_ms: int = RETRY_DELAY
+    ) -> Acknowledgement:
+        return Acknowledgement(self.offset, self.offset + 1, kind, self.delivery_count, error_text(error), delay_ms)
 
 
 def _finish_in_background(session: QueueSession, acknowledgement: Acknowledgement) -> None:

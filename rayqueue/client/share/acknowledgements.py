@@ -77,15 +77,29 @@ class AcknowledgementSender:
         self._partitions: dict[GroupPartition, _PartitionLocks] = {}
         self._sequence = 0
         self._lock_duration = 0.0
+        self._confirmed_at = 0.0  # The last time at which the member knew that its locks were being renewed.
         self._timer: Timer | None = None
 
     def add_locks(self, partition: GroupPartition, offsets: range, delivery_count: int, lock_duration_ms: int) -> None:
         """Records that the member has acquired records."""
         lease = _Lease(delivery_count, self._scheduler.now())
+        if self._timer is None:
+            self._confirmed_at = lease.renewed_at
         self._locks_of(partition).leases.update(dict.fromkeys(offsets, lease))
         if self._timer is None or lock_duration_ms / 1000 < self._lock_duration:
             self._lock_duration = lock_duration_ms / 1000
             self._schedule_renewal()
+
+    def holds_locks(self, partition: GroupPartition) -> bool:
+        """Returns whether the member may still need a lock in a partition."""
+        locks = self._partitions.get(partition)
+        return locks is not None and bool(locks.leases or locks.calls)
+
+    @property
+    def has_missed_renewals(self) -> bool:
+        """Whether locks may have expired although they are renewed automatically, as after a call that held the GIL."""
+        is_renewing = self._auto_renew and self._timer is not None
+        return is_renewing and self._scheduler.now() - self._confirmed_at > self._lock_duration
 
     def held(self, partition: GroupPartition) -> HeldRecords:
         """Returns the records of a partition whose locks the member may still need."""
@@ -110,6 +124,14 @@ class AcknowledgementSender:
             locks.sender = self._scheduler.spawn(self._send_calls(partition, locks))
         return outcome
 
+    def release_all(self, error: str) -> None:
+        """Releases the records that the application has not acknowledged."""
+        for partition, locks in self._partitions.items():
+            for first, end, lease in list(runs(sorted(locks.leases.items()))):
+                self.send(
+                    partition, [Acknowledgement(first, end, AcknowledgeType.RELEASE, lease.delivery_count, error)]
+                )
+
     async def flush(self) -> None:
         """Waits until the acknowledgements that have been queued so far have an outcome."""
         for outcome in [locks.calls[-1][1] for locks in self._partitions.values() if locks.calls]:
@@ -127,7 +149,7 @@ class AcknowledgementSender:
             request = ShareAcknowledgeRequest(self._group_id, self._member_id, partition, self._sequence, calls)
             try:
                 response = await self._leaders.metadata.network.retry(partial(self._attempt, request))
-                self._lock_duration = response.lock_duration_ms / 1000
+                self._lock_duration, self._confirmed_at = response.lock_duration_ms / 1000, self._scheduler.now()
             except RayQueueError as error:
                 response = ShareAcknowledgeResponse([error.code] * len(calls), [str(error)] * len(calls), 0)
             for code, message in zip(response.errors, response.messages, strict=True):

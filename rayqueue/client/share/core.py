@@ -68,6 +68,7 @@ POLL_MARGIN_S = 0.5
 SUBSCRIBE_TIMEOUT_S = 30.0
 # Only the first ranges of a call have its error, so that the request stays small.
 MAX_ERRORS_PER_CALL = 100
+CLOSED_ERROR = "The consumer was closed before it acknowledged the record."
 
 Calls = dict[GroupPartition, list[Acknowledgement]]
 
@@ -363,7 +364,7 @@ class ShareConsumerCore:
     # Closing
 
     async def close(self, timeout: float | None = None) -> None:
-        """Sends the remaining acknowledgements, leaves the group and stops the client, which ends its locks."""
+        """Sends the remaining acknowledgements, releases the other records, leaves the group and stops the client."""
         self.closing = True
         self._cancel_polls()
         try:
@@ -376,6 +377,7 @@ class ShareConsumerCore:
     async def _leave(self) -> None:
         for task in filter(None, (self._subscribing, self._heartbeats)):
             task.cancel(ClientClosed("The consumer is closed. Create a new one."))
+        self._fetcher.acknowledgements.release_all(CLOSED_ERROR)
         await self._fetcher.flush()
         if self._member_epoch != JOIN_EPOCH:
             request = ShareHeartbeatRequest(self.config.group_id, self._fetcher.member_id, LEAVE_EPOCH)

@@ -3,10 +3,15 @@
 With one leader, a request waits there and acquires the records as soon as they arrive. With several leaders, that could
 acquire more than the caller wants. The member then asks all of them only whether they have records, and acquires from
 one at a time.
+
+After a request or a connection has failed, the member reports its locks to the leader, even if the application reads no
+further record. The leader then lets the member keep those locks, and takes back the records of a lost response without
+counting their delivery.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import uuid
 from collections.abc import Sequence
@@ -16,12 +21,13 @@ from typing import NamedTuple
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches
 from rayqueue.client.network.client import Channel, NodeConnection, copy_error
-from rayqueue.client.network.scheduler import Future, Semaphore
+from rayqueue.client.network.scheduler import Future, ScheduledTask, Semaphore
 from rayqueue.client.share.acknowledgements import AcknowledgementSender
 from rayqueue.client.share.leaders import LeaderClient, deleted_error, no_leader_error
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.features import FIRST_LEVEL
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import (
     CANCEL_SHARE_FETCH,
@@ -32,6 +38,8 @@ from rayqueue.protocol.share import (
     ShareFetchRequest,
     ShareFetchResponse,
 )
+
+log = logging.getLogger("rayqueue.consumer")
 
 # The wait is short for two reasons. The member notices a frozen leader only when a request is overdue. The leader can
 # lock records for an unreachable member for as long as that member's request waits.
@@ -68,6 +76,8 @@ class Demand:
         needs_response: Whether the fetch continues after its timeout until a leader has responded.
         acquired: The records, which all belong to one topic.
         values: The same records with decoded values, or None if `value.format` does not apply.
+        time_limit_ms: The time for which the member may process the records, or -1 if there is no limit.
+        feature_level: The level of the cluster when the records were acquired.
     """
 
     max_records: int
@@ -76,6 +86,8 @@ class Demand:
     needs_response: bool = False
     acquired: list[AcquiredBatches] = field(default_factory=list)
     values: list[DecodedBatches] | None = None
+    time_limit_ms: int = -1
+    feature_level: int = FIRST_LEVEL
 
 
 @dataclass(eq=False)
@@ -114,6 +126,8 @@ class ShareFetcher:
         self._ready_leaders: dict[Endpoint, None] = {}  # The leaders that probably have records.
         self._watched_at = -math.inf
         self._returns: dict[Future[None], None] = {}  # Each completes when records are back at their leader.
+        self._connections: set[NodeConnection] = set()  # The open connections that have delivered records.
+        self._reporting: ScheduledTask[None] | None = None
 
     async def fetch(self, demand: Demand, timeout: float | None) -> None:
         """Fills `demand.acquired`, or leaves it empty if no record is available within `timeout` seconds.
@@ -149,6 +163,25 @@ class ShareFetcher:
                 raise copy_error(self._last_error or no_leader_error())
 
         await self._metadata.network.retry(attempt)
+
+    def _start_reporting(self) -> None:
+        if (self._reporting is None or self._reporting.done) and not self._scheduler.stopped:
+            self._reporting = self._scheduler.spawn(self._report_locks())
+
+    async def _report_locks(self) -> None:
+        try:
+            await self.open_partitions()  # Each request for a partition that has failed lists the locks.
+        except RayQueueError as error:  # The topic was deleted or may no longer be read. The next call raises that.
+            log.debug("Failed to report the locks in group %r: %s", self._group_id, error)
+
+    def _connection_closed(self, connection: NodeConnection) -> None:
+        self._connections.remove(connection)
+        for topic_id, topic in self._leaders.topics.items():
+            for info in topic.partitions:
+                if self.acknowledgements.holds_locks(partition := GroupPartition(topic_id, info.partition)):
+                    self._failures.setdefault(partition, (0, self._scheduler.now()))
+                    self._last_error = self._leaders.as_retriable(connection.error)
+                    self._start_reporting()
 
     def give_back(
         self, acquired: Sequence[AcquiredBatches], failed: tuple[int, int] = (-1, -1), error: str = ""
@@ -191,6 +224,8 @@ class ShareFetcher:
         """Waits until the records of cancelled calls are back, and all acknowledgements have an outcome."""
         await self.wait_for_returns()
         await self.acknowledgements.flush()
+        if self._reporting is not None:
+            await self._scheduler.wait(self._reporting, MAX_RETURN_WAIT_S)
 
     def _fetchable(self) -> tuple[Partitions, float]:
         """Returns the partitions that can be fetched now, and the time at which to look for further ones."""
@@ -279,7 +314,8 @@ class ShareFetcher:
         if demand is not None:
             message.max_records, message.min_records = demand.max_records, demand.min_records
             message.provisional = demand.provisional
-        if not self._failures.keys().isdisjoint(partitions):  # A response with records may have been lost.
+        # A response with records may have been lost, or the member would receive a record that it is still processing.
+        if not self._failures.keys().isdisjoint(partitions) or self.acknowledgements.has_missed_renewals:
             message.held = [self.acknowledgements.held(partition) for partition in partitions]
         request = _Request(self._metadata.network.connection(leader, Channel.SHARE), message, demand)
         on_response = partial(self._on_response, request)
@@ -317,6 +353,14 @@ class ShareFetcher:
                 self.acknowledgements.add_locks(
                     one.partition, one.offsets, one.delivery_count, response.lock_duration_ms
                 )
+            if acquired and request.connection not in self._connections:
+                self._connections.add(request.connection)
+                request.connection.on_close(partial(self._connection_closed, request.connection))
+            if request.demand is not None:
+                request.demand.time_limit_ms = response.time_limit_ms
+                request.demand.feature_level = response.feature_level
+        if request.message.max_records and any(error.retriable for error in errors.values()):
+            self._scheduler.call_soon(self._start_reporting)
         for partition in partitions:
             if partition in errors:
                 self._failed(partition, errors[partition])

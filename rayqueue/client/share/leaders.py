@@ -1,6 +1,6 @@
 """Sends requests to partition leaders, and abandons a leader that has stopped responding and has been replaced.
 
-Closing a connection ends the member's locks there. A connection to a slow leader therefore stays open.
+Closing a connection puts the member's locks there at risk. A connection to a slow leader therefore stays open.
 """
 
 from __future__ import annotations

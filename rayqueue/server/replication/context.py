@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from rayqueue._internal.files import FileSystem
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError
+from rayqueue.format.batch_header import BatchHeader
 from rayqueue.protocol.metrics import ReplicationCounters
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.client_reads import ClientReadQueue
@@ -96,8 +97,8 @@ class ReplicaContext:
         clock: Returns the elapsed time in seconds. Unlike the loop's time, it advances during an iteration.
         verify_transaction: Starts the verification of a transactional batch in a task of this context. Its callback
             later receives the number of the transaction or an error.
-        check_queue_room: Raises an error if a queue must reject a batch. It receives the topic id, the offset of the
-            batch and its number of records.
+        check_queue_room: Raises an error if a queue must reject a batch. It receives the batch and its offset.
+        on_delayed_batch: Called with the topic id and the header of each delayed batch that a leader has appended.
         on_queue_leadership: Called with the topic id of a queue when this process becomes its leader.
 
     Attributes:
@@ -121,7 +122,8 @@ class ReplicaContext:
         on_write_failure: Callable[[int, str], None] = lambda size, reason: None,
         clock: Callable[[], float] = time.perf_counter,
         verify_transaction: VerifyTransaction | None = None,
-        check_queue_room: Callable[[bytes, int, int], None] = lambda topic_id, offset, count: None,
+        check_queue_room: Callable[[ProduceBatch, int], None] = lambda batch, offset: None,
+        on_delayed_batch: Callable[[bytes, BatchHeader], None] = lambda topic_id, header: None,
         on_queue_leadership: Callable[[bytes], None] = lambda topic_id: None,
     ) -> None:
         self.broker_id = broker_id
@@ -139,6 +141,7 @@ class ReplicaContext:
         self.shutdown_until_s = 0.0
         self.counters = ReplicationCounters()
         self.check_queue_room = check_queue_room
+        self.on_delayed_batch = on_delayed_batch
         self.on_queue_leadership = on_queue_leadership
         self.verify_transaction = verify_transaction or _reject_transaction
         self.writes: Callbacks = {}

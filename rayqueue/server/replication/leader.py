@@ -30,6 +30,7 @@ from rayqueue.errors import (
     UnknownLeaderEpoch,
 )
 from rayqueue.format.batch_header import (
+    DELAYED_BATCH,
     LOG_APPEND_TIME,
     NO_PRODUCER,
     NO_TIMESTAMP,
@@ -182,6 +183,8 @@ class Leader:
             traffic.records_in += record_count
             for written in batches:
                 traffic.bytes_in += len(written.metadata) + len(written.body)
+                if written.header.attributes & DELAYED_BATCH:
+                    self._context.on_delayed_batch(self._partition.topic.topic_id, written.header)
             self._stream_new_batches(batches, entries, decompressed_size)
         self.advance()
         if self._unified.high_watermark < next_offset:
@@ -279,7 +282,9 @@ class Leader:
         if duplicate is None and self._partition.remote is not None and not batch.transactional_id:
             self._check_not_shutting_down()
         if duplicate is None and self._partition.config.queue_enable:
-            self._context.check_queue_room(batch.topic_id, offset, batch.record_count)
+            self._context.check_queue_room(batch, offset)
+        elif duplicate is None and batch.delay_ms:
+            raise InvalidRecord(f"Topic {self._partition.topic.name!r} is not a queue, so it cannot delay records.")
         return duplicate
 
     def _check_not_shutting_down(self) -> None:
@@ -295,6 +300,8 @@ class Leader:
         min_timestamp, max_timestamp = batch.min_timestamp, batch.max_timestamp
         if self._partition.config.message_timestamp_type == "LogAppendTime":
             attributes, min_timestamp, max_timestamp = attributes | LOG_APPEND_TIME, wall_ms, wall_ms
+        if batch.delay_ms:
+            attributes, min_timestamp = attributes | DELAYED_BATCH, wall_ms + batch.delay_ms
         return BatchHeader(
             base_offset=base_offset,
             last_offset=base_offset + (batch.record_count or 1) - 1,  # A marker has no record, but takes an offset.

@@ -31,6 +31,7 @@ from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
 from rayqueue.server.replication.log_queries import offset_for_timestamp
 from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.shard_client import CoordinatorCaller
+from rayqueue.server.share.delayed_puts import find_delayed_puts
 from rayqueue.server.share.share_partition import Now, SharePartition
 
 log = logging.getLogger(__name__)
@@ -44,6 +45,11 @@ MAX_DEAD_LETTER_BACKOFF_S = 5.0
 FAILURES_TO_LOG = 10
 # A request waits this long for the share coordinator. The clients' default request timeouts are longer.
 COORDINATOR_WAIT_S = 5.0
+# The time that members have to reach the leader after a failover or a stall, as in a consumer group.
+RECOVERY_GRACE_MS = 10_000
+# A pause of the process or a write of the state is a *stall* if it lasts this long, or for a third of a lock.
+STALL_MS = 1_000
+TIMER_RESOLUTION_MS = 10
 
 
 @dataclass(frozen=True)
@@ -53,12 +59,14 @@ class ShareServices:
     Attributes:
         write_dead_letters: Works like `DeadLetterWriter.write`.
         new_owner_id: Returns a string that no other call in the cluster returns.
+        recovery_grace_ms: See `RECOVERY_GRACE_MS`.
     """
 
     context: ReplicaContext
     store: CoordinatorCaller
     write_dead_letters: Callable[[str, Partition, StateBatch], Awaitable[int]]
     new_owner_id: Callable[[], str]
+    recovery_grace_ms: int = RECOVERY_GRACE_MS
 
 
 class Waiter(Protocol):
@@ -127,6 +135,7 @@ class ActiveSharePartition:
         self._archiving: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline_ms: int | None = None
+        self._write_started_ms: int | None = None
         self._last_failure = "The state is being loaded."
         partition.add_consumer(self)
         self._loading = self._context.spawn(self._load(partition_count))
@@ -192,11 +201,16 @@ class ActiveSharePartition:
             )
             state = await self._services.store.call(LOAD_SHARE_STATE, request)
             log_end = partition.leader_log().end_offset
-            machine = SharePartition(self._config, state, partition.leader_epoch, self.now())
+            is_queue = partition.config.queue_enable
+            machine = SharePartition(self._config, state, partition.leader_epoch, self.now(), is_queue)
             self.stored_start_offset = machine.start_offset
             # After an unclean election, the log can have other records at offsets that the group has finished.
             machine.truncate(log_end if state.leader_epoch < 0 else partition.end_of_epoch(state.leader_epoch)[1])
             machine.skip(0, partition.log_start_offset)
+            if is_queue:  # The queue rejects delayed puts until the state is loaded, so this finds all of them.
+                for records in await find_delayed_puts(partition, machine.next_offset, self._context.wall_ms()):
+                    machine.add_delayed_put(records)
+            machine.extend_locks(self.now().monotonic_ms + self._services.recovery_grace_ms)
             return machine
 
         try:
@@ -259,13 +273,14 @@ class ActiveSharePartition:
         machine = self.machine
         if machine is None or not self.is_serving:
             return
-        if store:
+        has_started_delays = machine.has_delayed_puts and machine.start_delays(self.readable_end, self.now())
+        if store or has_started_delays:
             self._request_write()
         if self.waiters:
             self._offer_records(machine)
         if machine.is_archiving and self._archiving is None:
             self._archiving = self._context.spawn(self._archive(machine))
-        self._set_timer(machine.next_deadline_ms)
+        self.set_timer()
         self.condition.notify()
         validate(machine)
         self.close_if_unused()
@@ -282,20 +297,45 @@ class ActiveSharePartition:
         if promised and self.waiters:  # A member that was woken may find its records in another partition.
             self._context.loop.call_later(TICK_INTERVAL_S, self.wake)
 
-    def _set_timer(self, deadline_ms: int | None) -> None:
-        if deadline_ms is None or (self._timer_deadline_ms is not None and self._timer_deadline_ms <= deadline_ms):
+    # Time
+
+    def set_timer(self) -> None:
+        """Makes sure that the state's next deadline is noticed. While locks exist, the timer also detects stalls."""
+        if self.machine is None or self.error is not None or (deadline_ms := self.machine.next_deadline_ms) is None:
+            return
+        now_ms = self.now().monotonic_ms
+        if self.machine.has_locks:
+            deadline_ms = min(deadline_ms, now_ms + self._stall_ms)
+        # Each expiry passes over all locks, so deadlines that are close together share one.
+        deadline_ms = max(deadline_ms, now_ms + TIMER_RESOLUTION_MS)
+        if self._timer_deadline_ms is not None and self._timer_deadline_ms <= deadline_ms:
             return
         if self._timer is not None:
             self._timer.cancel()
-        # Each expiry passes over all batches, so deadlines that are close together share one.
-        delay_s = max(TICK_INTERVAL_S / 5, (deadline_ms - self.now().monotonic_ms) / 1000)
-        self._timer, self._timer_deadline_ms = self._context.loop.call_later(delay_s, self._expire), deadline_ms
+        self._timer = self._context.loop.call_later((deadline_ms - now_ms) / 1000, self._expire, deadline_ms)
+        self._timer_deadline_ms = deadline_ms
 
-    def _expire(self) -> None:
+    def _expire(self, due_ms: int) -> None:
         self._timer = self._timer_deadline_ms = None
         if self.machine is not None and self.is_serving:
+            self._excuse_stall(self.machine, due_ms)
+            if self._write_started_ms is not None:
+                self._excuse_stall(self.machine, self._write_started_ms)
             self.machine.expire(self.now())
             self.changed(store=self.machine.has_changes)
+
+    @property
+    def _stall_ms(self) -> int:
+        return min(STALL_MS, self._config.share_record_lock_duration_ms // 3)
+
+    def _excuse_stall(self, machine: SharePartition, since_ms: int) -> None:
+        """Extends the locks if the leader has been unable to confirm renewals for long, which is no member's fault.
+
+        A member sends one request at a time. While that one waits, the member cannot renew its other locks.
+        """
+        now_ms = self.now().monotonic_ms
+        if (stalled_ms := now_ms - since_ms) >= self._stall_ms:
+            machine.extend_locks(now_ms + min(2 * stalled_ms, self._services.recovery_grace_ms))
 
     # Storing
 
@@ -334,11 +374,14 @@ class ActiveSharePartition:
             change, start_offset = machine.take_change() if machine.has_changes else None, machine.start_offset
             self._sequence += change is not None
             request = WriteShareStateRequest(self.group_id, self.key, self._owner, self._sequence, change)
+            started_ms = self._write_started_ms = self.now().monotonic_ms
             try:
                 await self._retry("store", partial(self._services.store.call, WRITE_SHARE_STATE, request))
             except RayQueueError as error:
                 self._fenced(error)
                 return
+            self._write_started_ms = None
+            self._excuse_stall(machine, started_ms)
             self.stored_start_offset = start_offset
             _finish(self._current_write, None)
         self._writing = None

@@ -26,6 +26,7 @@ class ShareApis:
         server.register_callback(rpc.CANCEL_SHARE_FETCH, self._cancel_fetch)
         server.register_with_caller(rpc.SHARE_ACKNOWLEDGE, self._acknowledge)
         server.register(rpc.QUEUE_SIZE, self._queue_size)
+        server.register(rpc.PURGE_QUEUE, self._purge_queue)
 
     def _start_fetch(
         self, native: NativeSession, correlation_id: int, request: rpc.ShareFetchRequest, _: list[Buffer]
@@ -69,8 +70,9 @@ class ShareApis:
             for share, records, batches in result.deliveries
         ]
         errors = [rpc.PartitionError(key, error.code, str(error)) for key, error in result.errors.items()]
-        lock_duration_ms = self._manager.lock_duration_ms(request.group_id)
-        response = rpc.ShareFetchResponse(parts, errors, result.has_records, lock_duration_ms)
+        config = self._manager.group_config(request.group_id)
+        response = rpc.ShareFetchResponse(parts, errors, result.has_records, config.share_record_lock_duration_ms)
+        response.time_limit_ms, response.feature_level = config.share_record_time_limit_ms, self._manager.feature_level
         native.respond(rpc.SHARE_FETCH, correlation_id, response, [one.data.data for one in result.deliveries])
         self._fetch_durations.observe(perf_counter() - started_s)
 
@@ -95,9 +97,13 @@ class ShareApis:
         )
 
     async def _queue_size(self, request: rpc.QueueSizeRequest) -> rpc.QueueSizeResponse:
-        return await self._manager.queue(request.topic_id).size(
-            request.room, min(request.max_wait_ms / 1000, MAX_WAIT_S)
-        )
+        queue, max_wait_s = self._manager.queue(request.topic_id), min(request.max_wait_ms / 1000, MAX_WAIT_S)
+        if request.until_empty:
+            return await queue.wait_until_empty(max_wait_s)
+        return await queue.size(request.room, max_wait_s)
+
+    async def _purge_queue(self, request: rpc.PurgeQueueRequest) -> rpc.PurgeQueueResponse:
+        return rpc.PurgeQueueResponse(await self._manager.queue(request.topic_id).purge())
 
 
 async def _as_stored(_: Partition, batches: LogSlice, __: int) -> Encoded[LogSlice]:

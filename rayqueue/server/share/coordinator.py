@@ -44,7 +44,10 @@ from rayqueue.server.coordinator_runtime.shard import CoordinatorShard
 from rayqueue.server.share.share_partition import add_receipt
 
 VERSION = 0
-MAX_UPDATES = 64
+# A snapshot follows at least this many updates, and only when they have cost as much as the snapshot will. A large
+# state therefore does not make each write slower.
+MIN_UPDATES = 64
+UPDATE_OVERHEAD_ITEMS = 16  # An update costs as much as this many batches, in addition to its content.
 # A state with at most this many batches and receipts is written as a snapshot, because an update would save little.
 SMALL_STATE_ITEMS = 8
 # The records of one step must fit into one batch of the log, so a large deletion is divided into several appends.
@@ -115,11 +118,12 @@ class StoredSharePartition:
 
     Attributes:
         update_count: The number of updates since the snapshot.
+        update_items: The cost of those updates, as a number of batches.
     """
 
     def __init__(self, snapshot: Snapshot) -> None:
         self.owner, self.owner_epoch, self.sequence = snapshot.owner, snapshot.owner_epoch, snapshot.sequence
-        self.update_keys, self.update_count = snapshot.update_keys, 0
+        self.update_keys, self.update_count, self.update_items = snapshot.update_keys, 0, 0
         self.batches: dict[int, StateBatch] = {}
         self.receipts: dict[str, Receipt] = {}
         self.apply(snapshot.state)
@@ -138,9 +142,17 @@ class StoredSharePartition:
         for receipt in change.receipts:
             add_receipt(self.receipts, receipt)
 
-    def count_update(self) -> None:
+    def needs_snapshot(self, change: ShareState) -> bool:
+        """Returns whether a change that has been applied should be written as a snapshot instead of an update."""
+        size = len(self.batches) + len(self.receipts)
+        if size <= max(SMALL_STATE_ITEMS, _item_count(change)):
+            return True
+        return self.update_count >= MIN_UPDATES and self.update_items >= size
+
+    def count_update(self, change: ShareState) -> None:
         """Records that the log has one more update after the snapshot."""
         self.update_count += 1
+        self.update_items += UPDATE_OVERHEAD_ITEMS + _item_count(change)
         self.update_keys = max(self.update_keys, self.update_count)
 
     def state(self) -> ShareState:
@@ -150,17 +162,24 @@ class StoredSharePartition:
     def snapshot(self) -> Snapshot:
         return Snapshot(self.owner, self.owner_epoch, self.sequence, self.update_keys, self.state())
 
-    def summary(self, partition: GroupPartition) -> SharePartitionSummary:
-        available = in_flight = 0
+    def summary(self, partition: GroupPartition, wall_ms: int) -> SharePartitionSummary:
+        available = delayed = in_flight = 0
         for batch in self.batches.values():
-            if batch.state is RecordState.AVAILABLE:
-                available += batch.end_offset - batch.first_offset
-            else:
-                in_flight += batch.end_offset - batch.first_offset
+            count = batch.end_offset - batch.first_offset
+            if batch.state is not RecordState.AVAILABLE:
+                in_flight += count
+                continue
+            available += count
+            if batch.retry_at_ms > wall_ms:
+                delayed += count
         start = min(self.batches, default=self.next_offset)
         return SharePartitionSummary(
-            partition, start, self.next_offset, available, in_flight, self.dead_count, self.owner_epoch
+            partition, start, self.next_offset, available, in_flight, self.dead_count, self.owner_epoch, delayed
         )
+
+
+def _item_count(change: ShareState) -> int:
+    return len(change.batches) + len(change.removed) + len(change.receipts)
 
 
 @dataclass
@@ -184,9 +203,9 @@ class ShareCoordinatorShard(CoordinatorShard):
         self._deleted_topics: Collection[bytes] = ()
         self._unused_update_keys: list[UpdateKey] = []  # Their tombstones have not been written yet.
 
-    def describe_groups(self) -> list[ShareGroupState]:
+    def describe_groups(self, wall_ms: int) -> list[ShareGroupState]:
         """Summarizes all groups for monitoring. Unlike a response, the result may include uncommitted changes."""
-        return [self._describe(group_id) for group_id in self.groups]
+        return [self._describe(group_id, wall_ms) for group_id in self.groups]
 
     # Loading
 
@@ -210,7 +229,7 @@ class ShareCoordinatorShard(CoordinatorShard):
             elif decoded and stored and (decoded.owner, decoded.sequence) == (stored.owner, stored.sequence + 1):
                 stored.sequence = decoded.sequence
                 stored.apply(decoded.change)
-                stored.count_update()
+                stored.count_update(decoded.change)
         self._forget_if_empty(decoded_key.group_id)
 
     def _start_serving(self) -> None:
@@ -230,7 +249,7 @@ class ShareCoordinatorShard(CoordinatorShard):
             case LoadShareStateRequest():
                 return self._load(request)
             case ShareStateRequest():
-                return self._describe(request.group_id)
+                return self._describe(request.group_id, self._wall_ms)
             case AlterShareOffsetsRequest():
                 self._alter(request)
             case _:
@@ -268,22 +287,22 @@ class ShareCoordinatorShard(CoordinatorShard):
             return
         stored.sequence = request.sequence
         stored.apply(request.change)
-        if stored.update_count >= MAX_UPDATES or len(stored.batches) + len(stored.receipts) <= SMALL_STATE_ITEMS:
+        if stored.needs_snapshot(request.change):
             self._write_snapshot(group_id, partition, stored)
             return
         key = UpdateKey(group_id, partition.topic_id, partition.partition, stored.update_count)
         self._append([_CODEC.encode((key, Update(request.owner, request.sequence, request.change)))])
-        stored.count_update()
+        stored.count_update(request.change)
 
     def _write_snapshot(self, group_id: str, partition: GroupPartition, stored: StoredSharePartition) -> None:
-        stored.update_count = 0
+        stored.update_count = stored.update_items = 0
         self._append(
             [_CODEC.encode((SnapshotKey(group_id, partition.topic_id, partition.partition), stored.snapshot()))]
         )
 
-    def _describe(self, group_id: str) -> ShareGroupState:
+    def _describe(self, group_id: str, wall_ms: int) -> ShareGroupState:
         partitions = self.groups[group_id].partitions if group_id in self.groups else {}
-        return ShareGroupState(group_id, [partitions[key].summary(key) for key in sorted(partitions)])
+        return ShareGroupState(group_id, [partitions[key].summary(key, wall_ms) for key in sorted(partitions)])
 
     def _alter(self, request: AlterShareOffsetsRequest) -> None:
         group_id = request.group_id

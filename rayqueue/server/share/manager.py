@@ -3,6 +3,9 @@
 A fetch acquires records, reads them, stores the locks and only then responds. Storing the locks has three effects. A
 leader that has been replaced cannot deliver a record that its successor has finished. Delivery counts survive a
 failover. A member keeps its locks across a failover, so a long task does not run twice.
+
+A native member also keeps its locks if it replaces a closed connection within `group.disconnect.grace.ms`. A Kafka
+client gives up its records with its connection, so its locks end immediately.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from rayqueue.config.group import MAX_RECORD_LOCKS
+from rayqueue.config.group import MAX_RECORD_LOCKS, GroupConfig
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.errors import (
     InvalidGroup,
@@ -24,15 +27,18 @@ from rayqueue.errors import (
     RayQueueError,
     RecordTooLarge,
     UnknownTopicOrPartition,
+    UnsupportedVersion,
 )
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.metadata.records import GroupConfigRecord, Record
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import DeleteTopicsRequest
+from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.protocol.share import (
     MAX_ERROR_CHARACTERS,
-    MAX_MEMBER_ID_CHARACTERS,
+    MAX_MEMBER_ID_BYTES,
     NO_SEQUENCE,
     Acknowledgement,
     AcknowledgeType,
@@ -58,7 +64,7 @@ QUEUE_RELOAD_DELAY_S = 0.1
 
 
 class ShareSession:
-    """The use of this process by one member. Its locks end when the session closes.
+    """The use of this process by one member. It lasts as long as its connection.
 
     Attributes:
         connection: The connection on which the member sends its requests.
@@ -174,7 +180,8 @@ class DelayedShareFetch:
                 continue
             machine, end = share.serving_machine(), share.readable_end
             if not params.max_records:
-                self.has_records |= machine.deliverable_count(end) > 0
+                self.has_records |= machine.has_records_for(member_id, end, share.now())
+                share.set_timer()
                 continue
             ranges, is_isolated = machine.acquire(
                 member_id,
@@ -185,14 +192,12 @@ class DelayedShareFetch:
                 provisional=params.provisional,
                 has_other_records=bool(self.acquired),
             )
+            share.set_timer()  # Passing a suspected record starts a wait, even if nothing is acquired.
             if ranges:
                 self.acquired[share], topic_id = ranges, share.key.topic_id
                 remaining -= sum(one.end_offset - one.first_offset for one in ranges)
                 if is_isolated or not remaining:
                     break
-        if len(self.acquired) > 1:
-            for share in self.acquired:
-                share.serving_machine().note_other_records(member_id)
         return bool(self.acquired) or self.has_records
 
     async def wait(self, timeout_s: float) -> None:
@@ -265,8 +270,15 @@ class SharePartitionManager:
                 if is_snapshot or share.group_id in changed:
                     share.set_config(state.group_config(share.group_id))
 
+    @property
+    def feature_level(self) -> int:
+        return self._state.feature_level
+
+    def group_config(self, group_id: str) -> GroupConfig:
+        return self._state.group_config(group_id)
+
     def lock_duration_ms(self, group_id: str) -> int:
-        return self._state.group_config(group_id).share_record_lock_duration_ms
+        return self.group_config(group_id).share_record_lock_duration_ms
 
     # Sessions
 
@@ -285,8 +297,8 @@ class SharePartitionManager:
         if session is not None and session.connection is connection:
             return session
         check_id("group id", group_id)
-        if not 0 < len(member_id) <= MAX_MEMBER_ID_CHARACTERS:
-            raise InvalidGroup(f"The member id must have 1 to {MAX_MEMBER_ID_CHARACTERS} characters.")
+        if not 0 < len(member_id.encode()) <= MAX_MEMBER_ID_BYTES:
+            raise InvalidGroup(f"The member id must have 1 to {MAX_MEMBER_ID_BYTES} bytes.")
         if connection.closed or (session is not None and session.connection.number > connection.number):
             raise NotLeaderOrFollower(f"Member {member_id!r} no longer uses this connection.")
         if connection not in self._sessions_of:
@@ -300,15 +312,16 @@ class SharePartitionManager:
             successor.shares = self._end_session(session)
             for share in successor.shares.values():
                 if share.is_serving:
-                    share.serving_machine().mark_inherited(member_id)
+                    share.serving_machine().disconnect(member_id, deadline_ms=None)
+                    share.changed(store=share.serving_machine().has_changes)
         return successor
 
     def close_session(self, session: ShareSession) -> None:
-        """Ends a session and its locks."""
+        """Ends a session. Its locks end now, or after the grace period of a native member."""
         if not session.closed:
             del self._sessions[session.group_id, session.member_id]
             for share in self._end_session(session).values():
-                self._detach(session.member_id, share)
+                self._detach(session, share)
 
     def _end_session(self, session: ShareSession) -> dict[GroupPartition, ActiveSharePartition]:
         session.closed = True
@@ -323,13 +336,17 @@ class SharePartitionManager:
             self.close_session(session)
         del self._sessions_of[connection]
 
-    def _detach(self, member_id: str, share: ActiveSharePartition) -> None:
+    def _detach(self, session: ShareSession, share: ActiveSharePartition) -> None:
+        member_id, grace_ms = session.member_id, self._context.config.group_disconnect_grace_ms
         share.members.discard(member_id)
-        if share.is_serving and (machine := share.serving_machine()).holds_locks(member_id):
-            machine.abandon(member_id, share.now())
-            share.changed(store=True)
-        else:
+        if not share.is_serving or not (machine := share.serving_machine()).holds_locks(member_id):
             share.close_if_unused()
+            return
+        if session.connection.is_kafka:
+            machine.abandon(member_id, share.now())
+        else:
+            machine.disconnect(member_id, None if grace_ms < 0 else share.now().monotonic_ms + grace_ms)
+        share.changed(store=machine.has_changes)
 
     # Share partitions
 
@@ -341,6 +358,8 @@ class SharePartitionManager:
         if share is None or share.error is not None:
             share = session.shares[key] = self._activate(session.group_id, key)
             share.members.add(session.member_id)
+            if share.is_serving:
+                share.serving_machine().reconnect(session.member_id)
             if share.is_serving and key.topic_id not in self._queues:
                 share.changed(store=True)  # The write detects a reset, which requires that the group was empty.
         if (queue := self._queues.get(key.topic_id)) is not None:
@@ -399,6 +418,15 @@ class SharePartitionManager:
                 raise InvalidTopic(f"Topic {topic.name!r} is not a queue.")
             self._activate(topic.name, GroupPartition(topic_id, 0))
         return self._queues[topic_id]
+
+    def check_put(self, batch: ProduceBatch, offset: int) -> None:
+        """Raises an error unless a queue accepts a batch. It is the `check_queue_room` of `ReplicaContext`."""
+        if batch.delay_ms and self.feature_level < LEVEL_OF_0_3:  # A leader of release 0.2 would ignore the delay.
+            raise UnsupportedVersion(
+                f"A delay needs feature level {LEVEL_OF_0_3}, but the cluster has level {self.feature_level}. "
+                "Run 'rayqueue upgrade --finalize' first."
+            )
+        self.queue(batch.topic_id).check_room(offset, batch.record_count, is_delayed=batch.delay_ms > 0)
 
     def schedule_queue(self, topic_id: bytes) -> None:
         """Loads a queue that this process has begun to lead. It is the `on_queue_leadership` of `ReplicaContext`."""
@@ -488,9 +516,9 @@ class SharePartitionManager:
             except RayQueueError as error:
                 result.add_error(share.key, error)
                 continue
-            if params.held is not None and not session.closed and machine.holds_locks(session.member_id):
-                machine.reclaim(session.member_id, params.held.get(share.key, ()))
-                share.changed(store=True)
+            if params.held is not None and not session.closed:
+                machine.reclaim(session.member_id, params.held.get(share.key, ()), share.now())
+                share.changed(store=machine.has_changes)
             shares.append(share)
         session.turn += 1
         first = session.turn % max(1, len(shares))

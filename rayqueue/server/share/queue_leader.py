@@ -1,6 +1,7 @@
 """The duties that the leader of a queue has in addition to serving the queue's share group.
 
-The leader enforces `queue.max.size`, deletes the finished records, and deletes a queue that has expired.
+The leader enforces `queue.max.size`, reports the size, purges the queue on request, deletes the finished records, and
+deletes a queue that has expired.
 """
 
 from __future__ import annotations
@@ -9,11 +10,13 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-from rayqueue.errors import QueueFull, RayQueueError
+from rayqueue.errors import QueueFull, RayQueueError, RequestTimeout
+from rayqueue.format.batch_header import BatchHeader
 from rayqueue.protocol.share import QueueSizeResponse
 from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
 from rayqueue.server.replication.partition import FetchIsolation
-from rayqueue.server.share.active_partition import ActiveSharePartition
+from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSharePartition
+from rayqueue.server.share.share_partition import MAX_DELAYED_BATCHES, DelayedRecords
 
 log = logging.getLogger(__name__)
 
@@ -49,14 +52,19 @@ class QueueLeader:
         """Postpones the expiration of the queue."""
         self._used_at_s = self._context.loop.time()
 
-    def check_room(self, log_end: int, count: int) -> None:
+    def check_room(self, log_end: int, count: int, is_delayed: bool) -> None:
         """Checks that `count` new records may be appended at the offset `log_end`.
 
         Raises:
-            QueueFull: They would exceed `queue.max.size`.
+            QueueFull: They would exceed `queue.max.size`, or the limit for delayed items.
             NotLeaderOrFollower: The size of the queue is not known yet.
         """
         self.note_use()
+        if is_delayed and self.share.serving_machine().is_at_delay_limit:
+            raise QueueFull(
+                f"The queue {self._partition.topic.name!r} has reached its limit of {MAX_DELAYED_BATCHES} delayed "
+                "items. Wait until some of them are due, or use several queues."
+            )
         max_size = self._partition.config.queue_max_size
         if max_size and (size := self.share.serving_machine().waiting_count(log_end)) + count > max_size:
             raise QueueFull(
@@ -64,26 +72,66 @@ class QueueLeader:
                 f"limit of {max_size}."
             )
 
+    def add_delayed_batch(self, header: BatchHeader) -> None:
+        """Notes a batch with `DELAYED_BATCH` that has just passed `check_room` and has been appended."""
+        records = DelayedRecords(header.base_offset, header.last_offset + 1, header.min_timestamp)
+        self.share.serving_machine().add_delayed_put(records)
+
     async def size(self, room: int, max_wait_s: float) -> QueueSizeResponse:
         """Returns the size of the queue, after waiting at most `max_wait_s` until it has room for `room` items."""
         self.note_use()
-        share, machine = self.share, await self.share.loaded()
+        await self.share.loaded()
         if room:
             try:
                 async with asyncio.timeout(max_wait_s):
                     await self._wait_for_room(room, max_wait_s)
             except TimeoutError:
                 pass  # The caller sees from the size that there is no room.
+        return self._size(self.share.readable_end)
+
+    def _size(self, end_offset: int) -> QueueSizeResponse:
+        machine, max_size = self.share.serving_machine(), self._partition.config.queue_max_size
+        size = machine.waiting_count(end_offset)
+        return QueueSizeResponse(size, max_size, machine.in_flight_count, machine.delayed_count)
+
+    def _log_end(self) -> int:
+        return self._partition.read_bounds(FetchIsolation.LOG_END).log_end
+
+    async def wait_until_empty(self, max_wait_s: float) -> QueueSizeResponse:
+        """Returns the size of the queue, after waiting at most `max_wait_s` until all of its items are finished.
+
+        The size includes the uncommitted items, because a new leader's high watermark can be behind confirmed puts.
+        """
+        self.note_use()
+        share, machine = self.share, await self.share.loaded()
+
+        def is_empty() -> bool:
+            return not share.is_serving or not (machine.in_flight_count or machine.waiting_count(self._log_end()))
+
+        await share.condition.wait_for(is_empty, max_wait_s)
         share.serving_machine()
-        size = machine.waiting_count(share.readable_end)
-        return QueueSizeResponse(size, self._partition.config.queue_max_size, machine.in_flight_count)
+        response = self._size(self._log_end())
+        if is_empty():
+            await share.store()  # A failover must not bring items back, and a replaced leader misses the new ones.
+        return response
+
+    async def purge(self) -> int:
+        """Removes the waiting and the delayed items, and returns their number when that has been stored."""
+        self.note_use()
+        share, _ = self.share, await self.share.loaded()
+        log_end = self._log_end()  # A new leader's high watermark can be behind confirmed puts.
+        if not await share.condition.wait_for(
+            lambda: not share.is_serving or share.readable_end >= log_end, COORDINATOR_WAIT_S
+        ):
+            raise RequestTimeout(f"The last items of the queue {self._partition.topic.name!r} are not replicated yet.")
+        count = share.serving_machine().purge(share.readable_end)
+        share.changed()
+        await share.store()
+        return count
 
     async def _wait_for_room(self, room: int, max_wait_s: float) -> None:
         """Lets the waiting producers continue one at a time, so that one free place does not wake all of them."""
-        share = self.share
-
-        def log_end() -> int:
-            return self._partition.read_bounds(FetchIsolation.LOG_END).log_end
+        share, log_end = self.share, self._log_end
 
         def has_room() -> bool:
             if not share.is_serving or not (max_size := self._partition.config.queue_max_size):

@@ -8,15 +8,21 @@ state therefore stays small, even if one record stays locked while millions pass
                  +-- release, or the ----+    +-- reject, or the last --> ARCHIVING -- dead letter is committed
                      lock is abandoned            delivery has failed
 
-A lock is *abandoned* if it expires, or if the member's connection closes. A released or abandoned record becomes
-available after the group's retry delay.
+A lock is *abandoned* if it expires, or if its member disconnects and does not return within a grace period. A delivery
+counts only after the leader has sent the record, and the time of its lock starts then.
 
-One record can make a member fail all records that it holds. Three rules protect those other records:
+An available record is in one of three conditions. Only locks count toward `share.partition.max.record.locks`, so no
+number of waiting records keeps a member from the others.
 
-* For its last delivery, a record that has failed before is the only record of its fetch.
-* A record whose previous lock was abandoned may have killed its member. It is therefore isolated from its third
-  delivery on, and is then also the only record that its member holds in this partition.
-* An abandoned record is given up only if the member held no other record.
+* It is *delayed* until its retry delay, or the delay that a client has chosen, has ended.
+* It is *suspected* if its last lock was abandoned and its next delivery is the third or the last one. It may have
+  killed its member, so it goes to a member that holds nothing else. Busy members pass it in the meantime. Both this
+  wait and the isolation that follows last for one lock duration at most.
+* Otherwise it is *deliverable*. For its last delivery, a record that has failed before is the only one of its fetch.
+
+A queue adds two rules for a worker that is alive but could not renew its lock, as during a call that holds the GIL.
+Each delivery after an abandoned one has a longer lock. A *late* acknowledgement still takes effect until the record
+is given up: the last holder gets its lock back if the record is available, and any former holder can accept it.
 
 The caller passes the result of `take_change` to the share coordinator. It must not confirm an acknowledgement, or
 deliver a record that is not provisional, before that change has been stored.
@@ -24,10 +30,14 @@ deliver a record that is not provisional, before that change has been stored.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left, bisect_right, insort
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from heapq import heappop, heappush
 from itertools import pairwise
+from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec.structs import astuple
@@ -37,6 +47,7 @@ from rayqueue.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupCon
 from rayqueue.errors import InvalidRecordState, ProtocolError, RayQueueError
 from rayqueue.protocol.share import (
     NO_SEQUENCE,
+    RETRY_DELAY,
     Acknowledgement,
     AcknowledgeType,
     Receipt,
@@ -48,9 +59,15 @@ from rayqueue.protocol.share import (
 AVAILABLE, ACQUIRED, ARCHIVING = RecordState.AVAILABLE, RecordState.ACQUIRED, RecordState.ARCHIVING
 
 FIRST_ISOLATED_DELIVERY = 3  # For abandoned records.
-# These limits keep the whole state within one record of the coordinator's log. Only provisional fetches can reach
-# the first one, because the limit for locks does not apply to them.
-MAX_BATCHES = 2 * MAX_RECORD_LOCKS
+LOCK_DOUBLINGS = 6  # The longest lock in a queue is 64 times the first one.
+# A lock whose records have not been sent lasts this much longer, because the fetch may wait for the share coordinator.
+SENDING_TIME_MS = 10_000
+# One call of `expire` ends at most this many delays, so that it never blocks the event loop for long.
+DELAYS_PER_STEP = 2_000
+# These limits keep the whole state within one record of the coordinator's log, which can have 8 MiB.
+MAX_BATCHES = 150_000
+# Delayed puts leave room for the other records.
+MAX_DELAYED_BATCHES = MAX_BATCHES - MAX_RECORD_LOCKS
 MAX_STORED_ERRORS = 250
 MAX_RECEIPTS = 4_096
 MAX_STORED_FAILED_CALLS = 50_000
@@ -59,6 +76,7 @@ REJECTED = "The consumer rejected the record."
 RELEASED = "The consumer released the record, and it has reached the delivery limit."
 EXPIRED = "The lock expired, and the record has reached the delivery limit."
 DISCONNECTED = "The consumer died or disconnected, and the record has reached the delivery limit."
+OVERDUE = "The task exceeded its time limit, and the record has reached the delivery limit."
 _ERROR_NOT_STORED = "The error was not stored, because too many records were waiting for the dead-letter topic."
 
 
@@ -84,14 +102,34 @@ class Acquisition(NamedTuple):
     is_isolated: bool = False
 
 
+class DelayedRecords(NamedTuple):
+    """A range of records that was put with a delay. `due_ms` is the wall-clock time at which the delay ends."""
+
+    first_offset: int
+    end_offset: int
+    due_ms: int
+
+
+class AbandonedLock(NamedTuple):
+    """A delivery that may still succeed. `limit_ms` is the monotonic time of its time limit, or None."""
+
+    member_id: str
+    delivery_count: int
+    limit_ms: int | None = None
+
+
 @dataclass(slots=True)
 class InFlightBatch:
     """A `StateBatch` with the fields that are not stored.
 
     Attributes:
-        deadline_ms: The monotonic time at which the lock or the retry delay ends, or None if there is neither.
+        deadline_ms: The monotonic time at which the lock, the delay or the wait for an idle member ends, or None.
+        limit_ms: The monotonic time at which the delivery reaches its time limit, or None.
         provisional: Whether the lock exists only in memory. The stored records are then available.
+        is_sent: Whether the member may have received the locked records.
         inherited: Whether the lock is older than this leader or the member's connection. The member may not know of it.
+        is_suspected: Whether the available records wait for a member that holds no others.
+        abandoned_locks: The former holders in a queue, with the latest one last.
     """
 
     first_offset: int
@@ -103,8 +141,21 @@ class InFlightBatch:
     abandoned: bool = False
     error: str = ""
     deadline_ms: int | None = None
+    limit_ms: int | None = None
     provisional: bool = False
+    is_sent: bool = True
     inherited: bool = False
+    is_suspected: bool = False
+    abandoned_locks: tuple[AbandonedLock, ...] = ()
+
+    @property
+    def size(self) -> int:
+        """The number of records."""
+        return self.end_offset - self.first_offset
+
+    def set_delay(self, delay_ms: int, now: Now) -> None:
+        """Delays an available batch that is not in the state yet."""
+        self.deadline_ms, self.retry_at_ms = now.monotonic_ms + delay_ms, now.wall_ms + delay_ms
 
     def stored(self) -> StateBatch:
         """Returns the form in which the coordinator stores the batch."""
@@ -124,56 +175,79 @@ class SharePartition:
         state: The stored state. Its locks start again, so that a member can finish its records after a failover.
         leader_epoch: The epoch of this leader.
         now: The current time.
+        is_queue: Whether the partition belongs to a queue.
 
     Attributes:
         config: The group's settings. The caller replaces them when they change.
-        next_offset: The first offset that has never been acquired.
+        next_offset: The first offset that has never been acquired or delayed.
         dead_count: The number of records that the group has given up.
         in_flight_count: The number of records that are archiving, or that have a lock which is not provisional.
-        next_deadline_ms: A monotonic time that is not later than any deadline, or None if there is none.
     """
 
-    def __init__(self, config: GroupConfig, state: ShareState, leader_epoch: int, now: Now) -> None:
+    def __init__(
+        self, config: GroupConfig, state: ShareState, leader_epoch: int, now: Now, is_queue: bool = False
+    ) -> None:
         self.config = config
         self.next_offset = state.next_offset
         self.dead_count = state.dead_count
         self.in_flight_count = 0
-        self.next_deadline_ms: int | None = None
         self._leader_epoch = leader_epoch
+        self._is_queue = is_queue
         self._batches: dict[int, InFlightBatch] = {}  # By first offset.
         self._receipts = {receipt.member_id: receipt for receipt in state.receipts}
-        self._crowded_members: set[str] = set()  # They have held several records since they last held none.
-        self._isolated_members: set[str] = set()  # They hold a record that must be their only one.
+        # The delayed puts from `next_offset` on, in order. Only the log stores them until they become batches.
+        self._delayed_puts: deque[DelayedRecords] = deque()
+        # The member, the offset and the delivery count of each lock whose record a late result has finished.
+        self._superseded_locks: dict[tuple[str, int, int], None] = {}
+
+        # The members that hold locks, with the monotonic time at which their isolation or their grace period ends.
+        self._isolated_members: dict[str, int] = {}
+        self._disconnected_members: dict[str, int] = {}
 
         # Indexes of the batches by their first offsets, and sums of their sizes.
         self._offsets: list[int] = []
         self._deliverable: list[int] = []
+        self._suspected: list[int] = []
+        self._never_passed: dict[int, None] = {}  # The suspected batches without a deadline.
         self._locked: dict[str, dict[int, None]] = {}
         self._archiving: dict[int, None] = {}
-        self._unfinished_count = self._deliverable_count = self._provisional_count = 0
+        self._unfinished_count = self._deliverable_count = self._locked_count = 0
+        self._delayed_count = self._delayed_batch_count = 0
+
+        # A heap with the deadline and the first offset of available batches. An entry can outlive its deadline's use.
+        self._waits: list[tuple[int, int]] = []
+        self._next_lock_deadline_ms: int | None = None  # It is not later than any deadline of a lock or of a member.
 
         # What has changed since the last call of `take_change`.
         self._changed_offsets: dict[int, None] = {}
         self._new_receipts: dict[str, Receipt] = {}
         self._stored_next_offset = state.next_offset
 
-        for stored in state.batches:
-            self._add(self._restore(stored, now))
-        for member_id in self._locked:
-            self._note_crowding(member_id)
+        for stored in sorted(state.batches, key=attrgetter("first_offset")):
+            self._restore(InFlightBatch(*astuple(stored)), now)
+        for member_id, offsets in self._locked.items():
+            batch = self._batches[next(iter(offsets))]
+            if len(offsets) == 1 and batch.abandoned and self._is_isolated_delivery(batch.delivery_count, True):
+                self._isolate(member_id, now)
         self._changed_offsets.clear()
 
-    def _restore(self, stored: StateBatch, now: Now) -> InFlightBatch:
-        batch = InFlightBatch(*astuple(stored))
+    def _restore(self, batch: InFlightBatch, now: Now) -> None:
+        """Adds a stored batch. The previous leader's clock may have been far ahead, so the settings bound its times."""
+        remaining_ms = batch.retry_at_ms - now.wall_ms
         if batch.state is ACQUIRED:
-            batch.deadline_ms, batch.inherited = self._lock_deadline(now), True
-            if batch.abandoned and self._is_isolated_delivery(batch.delivery_count, abandoned=True):
-                self._isolated_members.add(batch.member_id)
-        elif batch.state is AVAILABLE and batch.retry_at_ms > now.wall_ms:
-            # The previous leader's clock may have been far ahead.
-            delay_ms = min(batch.retry_at_ms - now.wall_ms, self._retry_delay_ms(batch.delivery_count))
-            batch.deadline_ms = now.monotonic_ms + delay_ms
-        return batch
+            batch.deadline_ms, batch.inherited = self._lock_deadline(batch, now), True
+            if (limit_ms := self.config.share_record_time_limit_ms) > 0:
+                batch.limit_ms = now.monotonic_ms + (min(remaining_ms, limit_ms) if batch.retry_at_ms else limit_ms)
+        elif batch.state is AVAILABLE:
+            if batch.member_id:
+                batch.abandoned_locks = (AbandonedLock(batch.member_id, batch.delivery_count),)
+            if not self._is_queue or batch.abandoned:  # In a queue, a client may have chosen a longer delay.
+                remaining_ms = min(remaining_ms, self._retry_delay_ms(batch.delivery_count))
+            if remaining_ms > 0:
+                batch.deadline_ms = now.monotonic_ms + remaining_ms
+            else:
+                batch.is_suspected = self._is_suspect(batch)
+        self._add(batch)
 
     # Queries
 
@@ -182,14 +256,54 @@ class SharePartition:
         """The offset of the oldest unfinished record, or `next_offset`. Kafka calls it the SPSO."""
         return self._offsets[0] if self._offsets else self.next_offset
 
+    @property
+    def next_deadline_ms(self) -> int | None:
+        """A monotonic time that is not later than any deadline, or None if there is none."""
+        lock_ms = self._next_lock_deadline_ms
+        if not self._waits:
+            return lock_ms
+        return self._waits[0][0] if lock_ms is None else min(lock_ms, self._waits[0][0])
+
     def waiting_count(self, end_offset: int) -> int:
         """Returns the number of records below `end_offset` that are new, available, delayed or provisionally locked."""
         return self._unfinished_count - self.in_flight_count + max(0, end_offset - self.next_offset)
 
+    @property
+    def delayed_count(self) -> int:
+        """The number of records below `next_offset` that wait for the end of a delay."""
+        return self._delayed_count
+
     def deliverable_count(self, high_watermark: int) -> int:
-        """Returns the number of records that `acquire` could return now, if the limit for locks is not reached."""
-        new_count = max(0, high_watermark - self.next_offset) if self._room() > 0 else 0
-        return self._deliverable_count + new_count
+        """Returns the number of records that `acquire` could return to an idle member, if it had no other limit."""
+        if self.is_at_lock_limit:
+            return 0
+        return self._deliverable_count + self._new_count(high_watermark)
+
+    def _new_count(self, high_watermark: int) -> int:
+        if self.is_at_batch_limit:
+            return 0
+        end = min(high_watermark, self._delayed_puts[0].first_offset) if self._delayed_puts else high_watermark
+        return max(0, end - self.next_offset)
+
+    @property
+    def is_at_lock_limit(self) -> bool:
+        """Whether `share.partition.max.record.locks` prevents further deliveries."""
+        return self._locked_count >= self.config.share_partition_max_record_locks
+
+    @property
+    def is_at_batch_limit(self) -> bool:
+        """Whether the state is so large that it prevents the first delivery of further records."""
+        return len(self._batches) >= MAX_BATCHES
+
+    @property
+    def is_at_delay_limit(self) -> bool:
+        """Whether so many batches are delayed that the queue must reject further delayed puts."""
+        return self._delayed_batch_count + len(self._delayed_puts) >= MAX_DELAYED_BATCHES
+
+    @property
+    def has_locks(self) -> bool:
+        """Whether any member has locked a record."""
+        return bool(self._locked)
 
     def holds_locks(self, member_id: str) -> bool:
         """Returns whether a member has locked any record."""
@@ -204,16 +318,20 @@ class SharePartition:
         """Whether any record waits for its dead letter."""
         return bool(self._archiving)
 
-    def _room(self) -> int:
-        if len(self._batches) >= MAX_BATCHES:
-            return 0
-        return self.config.share_partition_max_record_locks - (self._unfinished_count - self._provisional_count)
-
     def _can_divide(self) -> bool:
         """Returns whether a fetch may take a part of a batch. At the limit, it waits if another batch can still end."""
-        return len(self._batches) < MAX_BATCHES or len(self._deliverable) == len(self._batches)
+        return not self.is_at_batch_limit or len(self._deliverable) + len(self._suspected) == len(self._batches)
 
     # Acquiring
+
+    def has_records_for(self, member_id: str, high_watermark: int, now: Now) -> bool:
+        """Returns whether `acquire` would find records. A busy member passes the suspected ones, as it does there."""
+        if member_id in self._isolated_members or not self.deliverable_count(high_watermark):
+            return False
+        if member_id not in self._locked:
+            return True
+        self._pass_suspected(now)
+        return bool(self._deliverable or self._new_count(high_watermark))
 
     def acquire(
         self,
@@ -226,7 +344,7 @@ class SharePartition:
         provisional: bool = False,
         has_other_records: bool = False,
     ) -> Acquisition:
-        """Locks the oldest records that can be delivered.
+        """Locks the oldest records that can be delivered. Call `confirm_delivery` or `give_back` for them afterwards.
 
         Args:
             member_id: The member.
@@ -240,92 +358,160 @@ class SharePartition:
         """
         if self.deliverable_count(high_watermark) < min_records:
             return Acquisition([])
-        if member_id in self._isolated_members and not provisional:
-            return Acquisition([])
+        if not provisional:
+            if member_id in self._isolated_members:
+                return Acquisition([])
+            if self._suspected and member_id not in self._locked and not has_other_records:
+                return self._acquire_isolated(self._batches[self._suspected[0]], member_id, now)
+            self._pass_suspected(now)
+            max_records = min(max_records, self.config.share_partition_max_record_locks - self._locked_count)
         ranges: list[AcquiredRecords] = []
-        while max_records and self._deliverable:
-            batch = self._batches[self._deliverable[0]]
-            is_isolated = not provisional and self._is_isolated_delivery(batch.delivery_count + 1, batch.abandoned)
-            if batch.end_offset - batch.first_offset > (1 if is_isolated else max_records) and not self._can_divide():
-                break
-            if is_isolated:
+        while max_records and (batch := self._oldest_deliverable(includes_suspected=provisional)):
+            if not provisional and self._is_isolated_delivery(batch.delivery_count + 1, batch.abandoned):
                 if ranges or has_other_records:
                     return Acquisition(ranges)
                 return self._acquire_isolated(batch, member_id, now)
-            count = min(max_records, batch.end_offset - batch.first_offset)
-            (taken,) = self._take(batch.first_offset, batch.first_offset + count)
+            if batch.size > max_records and not self._can_divide():
+                break
+            (taken,) = self._take(batch.first_offset, batch.first_offset + min(max_records, batch.size))
             ranges.append(self._lock(taken, member_id, provisional, now))
-            max_records -= count
-        room = self._room()
-        count = min(max_records, high_watermark - self.next_offset, max_records if provisional and room > 0 else room)
-        if count > 0:
+            max_records -= taken.size
+        if count := min(max_records, self._new_count(high_watermark)):
             new = InFlightBatch(self.next_offset, self.next_offset + count, AVAILABLE, 0)
             self.next_offset = new.end_offset
             ranges.append(self._lock(new, member_id, provisional, now))
         return Acquisition(ranges)
 
-    def note_other_records(self, member_id: str) -> None:
-        """Records that a member also holds records of another partition."""
-        if member_id in self._locked:
-            self._crowded_members.add(member_id)
+    def _oldest_deliverable(self, includes_suspected: bool) -> InFlightBatch | None:
+        offsets = self._deliverable[:1]
+        if includes_suspected:
+            offsets += self._suspected[:1]
+        return self._batches[min(offsets)] if offsets else None
 
     def _is_isolated_delivery(self, delivery_count: int, abandoned: bool) -> bool:
         limit = self.config.share_delivery_count_limit
         first_isolated = min(FIRST_ISOLATED_DELIVERY, limit) if abandoned else limit
         return delivery_count > 1 and delivery_count >= first_isolated
 
+    def _is_suspect(self, batch: InFlightBatch) -> bool:
+        return batch.abandoned and self._is_isolated_delivery(batch.delivery_count + 1, abandoned=True)
+
+    def _pass_suspected(self, now: Now) -> None:
+        """Starts the time after which the suspected records also go to busy members."""
+        deadline_ms = now.monotonic_ms + self.config.share_record_lock_duration_ms
+        for offset in self._never_passed:
+            self._batches[offset].deadline_ms = deadline_ms
+            heappush(self._waits, (deadline_ms, offset))
+        self._never_passed.clear()
+
     def _acquire_isolated(self, batch: InFlightBatch, member_id: str, now: Now) -> Acquisition:
-        if batch.abandoned:
-            if member_id in self._locked:
-                return Acquisition([])  # With further records, the member might never be free for this one.
-            self._isolated_members.add(member_id)
+        if batch.size > 1 and not self._can_divide():
+            return Acquisition([])
+        if batch.abandoned and member_id not in self._locked:
+            self._isolate(member_id, now)
         (taken,) = self._take(batch.first_offset, batch.first_offset + 1)
         return Acquisition([self._lock(taken, member_id, False, now)], is_isolated=True)
 
+    def _isolate(self, member_id: str, now: Now) -> None:
+        self._isolated_members[member_id] = now.monotonic_ms + self.config.share_record_lock_duration_ms
+        self._note_lock_deadline(self._isolated_members[member_id])
+
     def _lock(self, batch: InFlightBatch, member_id: str, provisional: bool, now: Now) -> AcquiredRecords:
         batch.state, batch.member_id, batch.provisional, batch.retry_at_ms = ACQUIRED, member_id, provisional, 0
+        batch.is_sent = batch.is_suspected = False
         batch.delivery_count = min(batch.delivery_count + 1, MAX_DELIVERY_COUNT)
-        batch.deadline_ms = self._lock_deadline(now)
+        batch.deadline_ms = self._lock_deadline(batch, now) + SENDING_TIME_MS
         self._add(batch)
-        self._note_crowding(member_id)
         return AcquiredRecords(batch.first_offset, batch.end_offset, batch.delivery_count)
 
-    def _lock_deadline(self, now: Now) -> int:
-        return now.monotonic_ms + self.config.share_record_lock_duration_ms
-
-    def _note_crowding(self, member_id: str) -> None:
-        offsets = self._locked[member_id]
-        first = next(iter(offsets))
-        if len(offsets) > 1 or self._batches[first].end_offset > first + 1:
-            self._crowded_members.add(member_id)
+    def _lock_deadline(self, batch: InFlightBatch, now: Now) -> int:
+        duration_ms = self.config.share_record_lock_duration_ms
+        if self._is_queue and batch.abandoned:
+            duration_ms = doubled(duration_ms, batch.delivery_count - 1, duration_ms << LOCK_DOUBLINGS)
+        return now.monotonic_ms + duration_ms
 
     def confirm_delivery(self, member_id: str, records: AcquiredRecords, now: Now) -> bool:
-        """Starts the locks again just before the records are sent. Returns False if the member has lost any of them."""
-        if not self._is_locked(member_id, *records):
+        """Starts the locks just before the records are sent. Returns False if the member has lost any of them."""
+        first, end, delivery_count = records
+        if not self._is_locked(member_id, first, end, delivery_count):
             return False
-        for batch in self._overlapping(records.first_offset, records.end_offset):
+        self._split(first)
+        self._split(end)
+        for batch in self._overlapping(first, end):
+            batch.is_sent = True
             self._restart_lock(batch, now)
+            if (limit_ms := self.config.share_record_time_limit_ms) > 0 and not batch.provisional:
+                batch.limit_ms, batch.retry_at_ms = now.monotonic_ms + limit_ms, now.wall_ms + limit_ms
+                self._note_lock_deadline(batch.limit_ms)
+                self._changed_offsets[batch.first_offset] = None  # The next write stores the time limit.
         return True
 
     def _restart_lock(self, batch: InFlightBatch, now: Now) -> None:
-        batch.deadline_ms = self._lock_deadline(now)
-        self._note_deadline(batch.deadline_ms)  # It is earlier than before if the group's setting was lowered.
+        batch.deadline_ms = self._lock_deadline(batch, now)
+        self._note_lock_deadline(batch.deadline_ms)
 
     def give_back(self, member_id: str, records: AcquiredRecords) -> None:
         """Undoes the acquisition of records that were not sent, as far as the member still has their locks."""
         first, end, delivery_count = records
         for batch in list(self._overlapping(first, end)):
-            if (batch.member_id, batch.delivery_count) == (member_id, delivery_count):
+            if (batch.state, batch.member_id, batch.delivery_count) == (ACQUIRED, member_id, delivery_count):
                 (taken,) = self._take(max(first, batch.first_offset), min(end, batch.end_offset))
                 self._return(taken)
         self._forget_if_idle(member_id)
 
     def _return(self, batch: InFlightBatch) -> None:
+        """Ends the delivery of a batch that has been removed from the state, without counting it."""
         first, end, delivery_count = batch.first_offset, batch.end_offset, batch.delivery_count - 1
         if not delivery_count and end == self.next_offset:
             self.next_offset = first
-        else:
-            self._add(InFlightBatch(first, end, AVAILABLE, delivery_count, abandoned=batch.abandoned))
+            return
+        returned = InFlightBatch(first, end, AVAILABLE, delivery_count, abandoned=batch.abandoned)
+        returned.abandoned_locks, returned.is_suspected = batch.abandoned_locks, self._is_suspect(returned)
+        self._add(returned)
+
+    # Delayed puts
+
+    @property
+    def has_delayed_puts(self) -> bool:
+        """Whether `start_delays` may have something to do."""
+        return bool(self._delayed_puts)
+
+    def add_delayed_put(self, records: DelayedRecords) -> None:
+        """Notes records that the log stores with a delay. They must follow those of the previous call."""
+        self._delayed_puts.append(records)
+
+    def start_delays(self, high_watermark: int, now: Now) -> bool:
+        """Moves `next_offset` past the committed delayed puts, and returns whether that has changed the state.
+
+        The records before a delayed put become an available batch, so that they keep their order.
+        """
+        previous_offset = self.next_offset
+        while self._delayed_puts and self._delayed_puts[0].end_offset <= high_watermark:
+            first, end, due_ms = self._delayed_puts[0]
+            if due_ms > now.wall_ms and end > self.next_offset:
+                if len(self._batches) >= MAX_DELAYED_BATCHES:
+                    break
+                if first > self.next_offset:
+                    self._add(InFlightBatch(self.next_offset, first, AVAILABLE, 0))
+                delayed = InFlightBatch(max(first, self.next_offset), end, AVAILABLE, 0)
+                delayed.set_delay(due_ms - now.wall_ms, now)
+                self._add(delayed)
+                self.next_offset = end
+            self._delayed_puts.popleft()
+        return self.next_offset != previous_offset
+
+    def purge(self, high_watermark: int) -> int:
+        """Finishes all committed records that are neither locked nor archiving, and returns their number."""
+        count = max(0, high_watermark - self.next_offset)
+        self.next_offset += count
+        while self._delayed_puts and self._delayed_puts[0].end_offset <= self.next_offset:
+            self._delayed_puts.popleft()
+        for offset in self._offsets[::-1]:  # In this order, the indexes shrink at their ends.
+            if (batch := self._batches[offset]).state is AVAILABLE:
+                self._remove(batch)
+                count += batch.size
+        self._waits.clear()
+        return count
 
     # Acknowledging
 
@@ -344,13 +530,15 @@ class SharePartition:
         if receipt is not None and NO_SEQUENCE < sequence <= receipt.sequence:
             failed = set(receipt.failed if sequence == receipt.sequence else range(len(calls)))
             return [_not_locked_error() if index in failed else None for index in range(len(calls))]
-        self.expire(now)
         errors: list[RayQueueError | None] = []
         for call in calls:
-            errors.append(self._check(member_id, call))
-            if errors[-1] is None:
+            error = self._check(member_id, call)
+            if error is None:
                 for acknowledgement in call:
                     self._apply(acknowledgement, now)
+            elif self._is_queue and len(call) == 1 and self._apply_late(member_id, call[0], now):
+                error = None
+            errors.append(error)
         self._forget_if_idle(member_id)
         is_renewal = all(one.type is AcknowledgeType.RENEW for call in calls for one in call)
         if sequence != NO_SEQUENCE and not is_renewal:  # A renewal can simply be repeated.
@@ -400,25 +588,37 @@ class SharePartition:
                 batch.inherited = False
             return
         for batch in reversed(self._take(first, end)):  # In this order, `_return` can lower `next_offset` repeatedly.
-            if kind is AcknowledgeType.RETURN:
+            if kind is AcknowledgeType.ACCEPT:
+                self._supersede(batch, batch.abandoned_locks)
+            elif kind is AcknowledgeType.RETURN:
                 self._return(batch)
             elif kind is AcknowledgeType.REJECT:
                 self._give_up(batch, acknowledgement.error or REJECTED)
-            elif kind is AcknowledgeType.RELEASE:
-                self._fail(batch, acknowledgement.error or RELEASED, now, abandoned=False)
+            else:
+                self._fail(batch, acknowledgement.error or RELEASED, now, delay_ms=acknowledgement.delay_ms)
 
-    def _fail(self, batch: InFlightBatch, error: str, now: Now, abandoned: bool) -> None:
+    def _fail(
+        self, batch: InFlightBatch, error: str, now: Now, *, abandoned: bool = False, delay_ms: int = RETRY_DELAY
+    ) -> None:
         """Ends a failed delivery of a batch that has been removed from the state."""
-        # Another record of the member may have caused the failure.
-        is_cause_unknown = abandoned and batch.member_id in self._crowded_members
-        if batch.delivery_count >= self.config.share_delivery_count_limit and not is_cause_unknown:
+        if batch.delivery_count >= self.config.share_delivery_count_limit:
             self._give_up(batch, error)
             return
         retry = InFlightBatch(
             batch.first_offset, batch.end_offset, AVAILABLE, batch.delivery_count, abandoned=abandoned
         )
-        if delay_ms := self._retry_delay_ms(batch.delivery_count):
-            retry.deadline_ms, retry.retry_at_ms = now.monotonic_ms + delay_ms, now.wall_ms + delay_ms
+        retry.abandoned_locks = batch.abandoned_locks
+        # `Queue.get` returns an item only if it is the one call that has removed it, so it has no late result.
+        if abandoned and self._is_queue and not batch.provisional and batch.size == 1:
+            retry.abandoned_locks += (AbandonedLock(batch.member_id, batch.delivery_count, batch.limit_ms),)
+            if len(self._batches) < MAX_RECORD_LOCKS:  # The stored state has no room for more ids.
+                retry.member_id = batch.member_id
+        if delay_ms == RETRY_DELAY:
+            delay_ms = self._retry_delay_ms(batch.delivery_count)
+        if delay_ms:
+            retry.set_delay(delay_ms, now)
+        else:
+            retry.is_suspected = self._is_suspect(retry)
         self._add(retry)
 
     def _retry_delay_ms(self, delivery_count: int) -> int:
@@ -427,7 +627,7 @@ class SharePartition:
 
     def _give_up(self, batch: InFlightBatch, error: str) -> None:
         if not self.config.errors_deadletterqueue_topic_name:
-            self.dead_count += batch.end_offset - batch.first_offset
+            self.dead_count += batch.size
             return
         error = error if len(self._archiving) < MAX_STORED_ERRORS else ""
         self._add(InFlightBatch(batch.first_offset, batch.end_offset, ARCHIVING, batch.delivery_count, error=error))
@@ -437,53 +637,160 @@ class SharePartition:
         for batch in list(self._overlapping(first, end)):
             if batch.state is ARCHIVING:
                 (taken,) = self._take(max(first, batch.first_offset), min(end, batch.end_offset))
-                self.dead_count += taken.end_offset - taken.first_offset
+                self.dead_count += taken.size
 
-    # Members and time
+    # Late results. Only a batch with a single record has `abandoned_locks`.
+
+    def _apply_late(self, member_id: str, acknowledgement: Acknowledgement, now: Now) -> bool:
+        """Applies the acknowledgement of a member that has lost its lock. Returns False if it comes too late."""
+        offset, delivery_count = acknowledgement.first_offset, acknowledgement.delivery_count
+        is_renewal = acknowledgement.type is AcknowledgeType.RENEW
+        if acknowledgement.end_offset != offset + 1 or (is_renewal and not self.config.share_renew_acknowledge_enable):
+            return False
+        if (member_id, offset, delivery_count) in self._superseded_locks:
+            if not is_renewal:
+                del self._superseded_locks[member_id, offset, delivery_count]
+            return True
+        batch = self._batches.get(offset)
+        lock = None if batch is None else _find_abandoned_lock(batch, member_id, delivery_count, now)
+        if batch is None or lock is None:
+            return False
+        if acknowledgement.type is AcknowledgeType.ACCEPT:
+            self._remove(batch)
+            holders = [other for other in batch.abandoned_locks if other != lock]
+            if batch.state is ACQUIRED and batch.is_sent and not batch.provisional:
+                holders.append(AbandonedLock(batch.member_id, batch.delivery_count))
+            self._supersede(batch, holders)
+            self._forget_if_idle(batch.member_id)
+            return True
+        if not self._restore_lock(batch, lock, now):
+            return False
+        self._apply(acknowledgement, now)
+        return True
+
+    def _restore_lock(self, batch: InFlightBatch, lock: AbandonedLock, now: Now) -> bool:
+        """Gives an abandoned lock back to its member, unless a later delivery has happened. Returns whether it has."""
+        if batch.state is not AVAILABLE or batch.delivery_count != lock.delivery_count or self.is_at_lock_limit:
+            return False
+        self._remove(batch)
+        restored = InFlightBatch(batch.first_offset, batch.end_offset, ACQUIRED, lock.delivery_count, lock.member_id)
+        restored.abandoned = True
+        restored.abandoned_locks = tuple(other for other in batch.abandoned_locks if other != lock)
+        restored.deadline_ms, restored.limit_ms = self._lock_deadline(restored, now), lock.limit_ms
+        if lock.limit_ms is not None:
+            restored.retry_at_ms = now.wall_ms + lock.limit_ms - now.monotonic_ms
+        self._add(restored)
+        return True
+
+    def _supersede(self, batch: InFlightBatch, locks: Sequence[AbandonedLock]) -> None:
+        """Lets the other deliveries of a finished record be acknowledged without effect."""
+        for lock in locks:
+            self._superseded_locks[lock.member_id, batch.first_offset, lock.delivery_count] = None
+            if len(self._superseded_locks) > MAX_RECORD_LOCKS:  # A dead member never acknowledges.
+                del self._superseded_locks[next(iter(self._superseded_locks))]
+
+    # Time
 
     def expire(self, now: Now) -> None:
-        """Ends the locks and the retry delays whose time has come."""
-        if self.next_deadline_ms is None or now.monotonic_ms < self.next_deadline_ms:
-            return
-        self.next_deadline_ms = None
-        members = set()
-        for batch in list(self._batches.values()):
-            if batch.deadline_ms is None:
-                continue
-            if batch.deadline_ms > now.monotonic_ms:
-                self._note_deadline(batch.deadline_ms)
-            elif batch.state is ACQUIRED:
-                members.add(batch.member_id)
-                self._remove(batch)
-                self._fail(batch, EXPIRED, now, abandoned=True)
-            else:  # The stored retry time has passed as well, so the stored state does not change.
-                self._unindex(batch)
-                batch.deadline_ms = None
+        """Ends the locks, the grace periods and the delays whose time has come."""
+        if self._next_lock_deadline_ms is not None and self._next_lock_deadline_ms <= now.monotonic_ms:
+            self._next_lock_deadline_ms = None
+            for member_id in list(self._locked):
+                self._expire_member(member_id, now)
+        for _ in range(DELAYS_PER_STEP):
+            if not self._waits or self._waits[0][0] > now.monotonic_ms:
+                break
+            deadline_ms, offset = heappop(self._waits)
+            batch = self._batches.get(offset)
+            if batch is not None and batch.state is AVAILABLE and batch.deadline_ms == deadline_ms:
+                self._unindex(batch)  # The stored retry time has passed as well, so the stored state does not change.
+                batch.deadline_ms, batch.is_suspected = None, not batch.is_suspected and self._is_suspect(batch)
                 self._index(batch)
-        for member_id in members:
-            self._forget_if_idle(member_id)
+
+    def _expire_member(self, member_id: str, now: Now) -> None:
+        if self._disconnected_members.get(member_id, math.inf) <= now.monotonic_ms:
+            self.abandon(member_id, now)
+            return
+        if self._isolated_members.get(member_id, math.inf) <= now.monotonic_ms:
+            del self._isolated_members[member_id]
+        for batch in self._locks_of(member_id):
+            assert batch.deadline_ms is not None
+            if batch.limit_ms is not None and batch.limit_ms <= now.monotonic_ms:
+                self._remove(batch)
+                self._fail(batch, OVERDUE, now)
+            elif batch.deadline_ms <= now.monotonic_ms:
+                self._abandon_lock(batch, EXPIRED, now)
+            else:
+                self._note_lock_deadline(batch.deadline_ms)
+                self._note_lock_deadline(batch.limit_ms)
+        self._forget_if_idle(member_id)
+        self._note_lock_deadline(self._disconnected_members.get(member_id))
+        self._note_lock_deadline(self._isolated_members.get(member_id))
+
+    def _abandon_lock(self, batch: InFlightBatch, error: str, now: Now) -> None:
+        self._remove(batch)
+        if batch.is_sent:
+            self._fail(batch, error, now, abandoned=True)
+        else:
+            self._return(batch)
+
+    def extend_locks(self, until_ms: int) -> None:
+        """Lets no lock end before a monotonic time, because the members could not reach a working leader."""
+        for member_id, offsets in self._locked.items():
+            if member_id in self._disconnected_members:
+                self._disconnected_members[member_id] = max(self._disconnected_members[member_id], until_ms)
+            for offset in offsets:
+                batch = self._batches[offset]
+                batch.deadline_ms = max(batch.deadline_ms or 0, until_ms)
+                if batch.limit_ms is not None:
+                    batch.limit_ms = max(batch.limit_ms, until_ms)
+
+    # Members
+
+    def _locks_of(self, member_id: str) -> list[InFlightBatch]:
+        """Returns a member's batches with the newest first, so that `_return` can lower `next_offset` repeatedly."""
+        return [self._batches[offset] for offset in sorted(self._locked.get(member_id, ()), reverse=True)]
 
     def abandon(self, member_id: str, now: Now) -> None:
-        """Ends the locks of a member that has disconnected. These deliveries count."""
-        for offset in list(self._locked.get(member_id, ())):
-            batch = self._batches[offset]
-            self._remove(batch)
-            self._fail(batch, DISCONNECTED, now, abandoned=True)
+        """Ends the locks of a member that has left or died. The deliveries that it may have received count."""
+        for batch in self._locks_of(member_id):
+            self._abandon_lock(batch, DISCONNECTED, now)
         self._forget_if_idle(member_id)
 
-    def mark_inherited(self, member_id: str) -> None:
-        """Records that a member has replaced its connection, and may have missed the last response on the old one."""
-        for offset in self._locked.get(member_id, ()):
-            self._batches[offset].inherited = True
+    def disconnect(self, member_id: str, deadline_ms: int | None) -> None:
+        """Notes that a member's connection has ended, so the member may have missed the last response.
 
-    def reclaim(self, member_id: str, held: Sequence[tuple[int, int]]) -> None:
-        """Returns the inherited locks of a member that overlap none of the ranges which it still holds."""
-        if member_id not in self._locked:
-            return
-        known = {batch.first_offset for first, end in _merged(held) for batch in self._overlapping(first, end)}
-        for offset in sorted(self._locked[member_id], reverse=True):
-            batch = self._batches[offset]
-            if batch.inherited and offset not in known:
+        Args:
+            member_id: The member.
+            deadline_ms: The monotonic time at which the member loses its locks unless `reconnect` is called, or None.
+        """
+        for batch in self._locks_of(member_id):
+            batch.inherited = True
+            if not batch.is_sent:
+                self._remove(batch)
+                self._return(batch)
+        if deadline_ms is not None and member_id in self._locked:
+            self._disconnected_members[member_id] = deadline_ms
+            self._note_lock_deadline(deadline_ms)
+        self._forget_if_idle(member_id)
+
+    def reconnect(self, member_id: str) -> None:
+        """Notes that a member uses the partition on a new connection."""
+        self._disconnected_members.pop(member_id, None)
+
+    def reclaim(self, member_id: str, held: Sequence[tuple[int, int]], now: Now) -> None:
+        """Compares a member's locks with the ranges that it still holds.
+
+        The member's inherited locks outside of those ranges are returned, because it has not received the records. In a
+        queue, the member gets its abandoned locks within the ranges back.
+        """
+        ranges = list(_merged(held))
+        for first, _ in ranges if self._is_queue else ():  # A task holds one record, which has its own range.
+            batch = self._batches.get(first)
+            if batch is not None and (lock := _find_abandoned_lock(batch, member_id, batch.delivery_count, now)):
+                self._restore_lock(batch, lock, now)
+        for batch in self._locks_of(member_id):
+            if batch.inherited and not _overlaps(ranges, batch):
                 self._remove(batch)
                 self._return(batch)
             batch.inherited = False
@@ -491,8 +798,8 @@ class SharePartition:
 
     def _forget_if_idle(self, member_id: str) -> None:
         if member_id not in self._locked:
-            self._crowded_members.discard(member_id)
-            self._isolated_members.discard(member_id)
+            self._isolated_members.pop(member_id, None)
+            self._disconnected_members.pop(member_id, None)
 
     # The log
 
@@ -570,41 +877,57 @@ class SharePartition:
         self._unindex(batch)
 
     def _index(self, batch: InFlightBatch) -> None:
-        self._count(batch, batch.end_offset - batch.first_offset)
-        if batch.deadline_ms is not None:
-            self._note_deadline(batch.deadline_ms)
+        offset = batch.first_offset
+        self._count(batch, 1)
         if batch.state is ACQUIRED:
-            self._locked.setdefault(batch.member_id, {})[batch.first_offset] = None
+            self._locked.setdefault(batch.member_id, {})[offset] = None
+            self._note_lock_deadline(batch.deadline_ms)
+            self._note_lock_deadline(batch.limit_ms)
         elif batch.state is ARCHIVING:
-            self._archiving[batch.first_offset] = None
+            self._archiving[offset] = None
+        elif batch.is_suspected:
+            insort(self._suspected, offset)
+            if batch.deadline_ms is None:
+                self._never_passed[offset] = None
         elif batch.deadline_ms is None:
-            insort(self._deliverable, batch.first_offset)
+            insort(self._deliverable, offset)
+        if batch.state is AVAILABLE and batch.deadline_ms is not None:
+            heappush(self._waits, (batch.deadline_ms, offset))
 
     def _unindex(self, batch: InFlightBatch) -> None:
-        self._count(batch, batch.first_offset - batch.end_offset)
+        offset = batch.first_offset
+        self._count(batch, -1)
         if batch.state is ACQUIRED:
-            del self._locked[batch.member_id][batch.first_offset]
+            del self._locked[batch.member_id][offset]
             if not self._locked[batch.member_id]:
                 del self._locked[batch.member_id]
         elif batch.state is ARCHIVING:
-            del self._archiving[batch.first_offset]
+            del self._archiving[offset]
+        elif batch.is_suspected:
+            del self._suspected[bisect_left(self._suspected, offset)]
+            self._never_passed.pop(offset, None)
         elif batch.deadline_ms is None:
-            del self._deliverable[bisect_left(self._deliverable, batch.first_offset)]
-        if not self._batches:
-            self.next_deadline_ms = None
+            del self._deliverable[bisect_left(self._deliverable, offset)]
 
-    def _count(self, batch: InFlightBatch, records: int) -> None:
+    def _count(self, batch: InFlightBatch, sign: int) -> None:
+        records = sign * batch.size
         self._unfinished_count += records
         if batch.provisional:
-            self._provisional_count += records
-        elif batch.state is not AVAILABLE:
+            return
+        if batch.state is not AVAILABLE:
             self.in_flight_count += records
-        elif batch.deadline_ms is None:
+            if batch.state is ACQUIRED:
+                self._locked_count += records
+        elif batch.is_suspected or batch.deadline_ms is None:
             self._deliverable_count += records
+        else:
+            self._delayed_count += records
+            self._delayed_batch_count += sign
 
-    def _note_deadline(self, deadline_ms: int) -> None:
-        if self.next_deadline_ms is None or deadline_ms < self.next_deadline_ms:
-            self.next_deadline_ms = deadline_ms
+    def _note_lock_deadline(self, deadline_ms: int | None) -> None:
+        earliest_ms = self._next_lock_deadline_ms
+        if deadline_ms is not None and (earliest_ms is None or deadline_ms < earliest_ms):
+            self._next_lock_deadline_ms = deadline_ms
 
     # Invariants
 
@@ -612,18 +935,38 @@ class SharePartition:
         """Asserts the invariants."""
         assert self._offsets == sorted(self._batches)
         batches = [self._batches[offset] for offset in self._offsets]
-        assert all(one.first_offset < one.end_offset <= self.next_offset for one in batches)
-        assert all(one.end_offset <= following.first_offset for one, following in pairwise(batches))
-        deliverable = [one for one in batches if one.state is AVAILABLE and one.deadline_ms is None]
-        assert self._deliverable == [one.first_offset for one in deliverable]
-        assert self._deliverable_count == _size(deliverable) and self._unfinished_count == _size(batches)
-        assert self._provisional_count == _size([one for one in batches if one.provisional])
-        assert self.in_flight_count == _size([one for one in batches if one.stored().state is not AVAILABLE])
-        locks = {(one.member_id, one.first_offset) for one in batches if one.state is ACQUIRED}
+        assert all(batch.first_offset < batch.end_offset <= self.next_offset for batch in batches)
+        assert all(batch.end_offset <= following.first_offset for batch, following in pairwise(batches))
+        assert all(batch.size == 1 for batch in batches if batch.abandoned_locks)
+        assert self._unfinished_count == _size(batches)
+        assert self.in_flight_count == _size([batch for batch in batches if batch.stored().state is not AVAILABLE])
+        assert self._archiving.keys() == {batch.first_offset for batch in batches if batch.state is ARCHIVING}
+        self._validate_available([batch for batch in batches if batch.state is AVAILABLE])
+        self._validate_locked([batch for batch in batches if batch.state is ACQUIRED])
+
+    def _validate_available(self, batches: list[InFlightBatch]) -> None:
+        suspected = [batch for batch in batches if batch.is_suspected]
+        deliverable = [batch for batch in batches if not batch.is_suspected and batch.deadline_ms is None]
+        assert self._suspected == [batch.first_offset for batch in suspected]
+        assert self._never_passed.keys() == {batch.first_offset for batch in suspected if batch.deadline_ms is None}
+        assert self._deliverable == [batch.first_offset for batch in deliverable]
+        assert self._deliverable_count == _size(deliverable) + _size(suspected)
+        assert self._delayed_count == _size(batches) - self._deliverable_count
+        assert self._delayed_batch_count == len(batches) - len(deliverable) - len(suspected)
+        waits = {(batch.deadline_ms, batch.first_offset) for batch in batches if batch.deadline_ms is not None}
+        assert waits <= set(self._waits)
+
+    def _validate_locked(self, batches: list[InFlightBatch]) -> None:
+        locks = {(batch.member_id, batch.first_offset) for batch in batches}
         assert locks == {(member_id, offset) for member_id, offsets in self._locked.items() for offset in offsets}
-        assert self._archiving.keys() == {one.first_offset for one in batches if one.state is ARCHIVING}
-        assert self._locked.keys() >= self._crowded_members | self._isolated_members
-        assert self.next_deadline_ms is not None or all(one.deadline_ms is None for one in batches)
+        assert self._locked_count == _size([batch for batch in batches if not batch.provisional])
+        assert self._locked.keys() >= self._isolated_members.keys() | self._disconnected_members.keys()
+        deadlines = [*self._isolated_members.values(), *self._disconnected_members.values()]
+        for batch in batches:
+            assert batch.deadline_ms is not None
+            deadlines += [batch.deadline_ms] if batch.limit_ms is None else [batch.deadline_ms, batch.limit_ms]
+        earliest_ms = self._next_lock_deadline_ms
+        assert not deadlines or (earliest_ms is not None and earliest_ms <= min(deadlines))
 
 
 def last_error(batch: StateBatch) -> str:
@@ -655,12 +998,26 @@ def _merged(ranges: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int]]:
             covered = end
 
 
+def _overlaps(ranges: list[tuple[int, int]], batch: InFlightBatch) -> bool:
+    """Returns whether a batch has an offset in one of some ascending, disjoint ranges."""
+    position = bisect_left(ranges, (batch.end_offset, 0))
+    return position > 0 and ranges[position - 1][1] > batch.first_offset
+
+
+def _find_abandoned_lock(batch: InFlightBatch, member_id: str, delivery_count: int, now: Now) -> AbandonedLock | None:
+    """Returns the abandoned lock of a delivery, unless that delivery has exceeded its time limit."""
+    for lock in batch.abandoned_locks:
+        if (lock.member_id, lock.delivery_count) == (member_id, delivery_count):
+            return lock if lock.limit_ms is None or now.monotonic_ms < lock.limit_ms else None
+    return None
+
+
 def _size(batches: list[InFlightBatch]) -> int:
-    return sum(batch.end_offset - batch.first_offset for batch in batches)
+    return sum(batch.size for batch in batches)
 
 
 def _not_locked_error() -> InvalidRecordState:
     return InvalidRecordState(
         "The member does not hold the lock of a record that it has acknowledged. The record was acknowledged before, "
-        "or its lock has ended and the group delivers it again."
+        "or its lock or its time limit has ended, which has failed the delivery."
     )

@@ -41,12 +41,12 @@ def forget_stored_locks(machine: SharePartition) -> ShareState:
     return _store_as_finished(machine, RecordState.ACQUIRED)
 
 
-def expire_early(machine: SharePartition, now: Now) -> int:
+def expire_early(machine: SharePartition, batch: Any, now: Now) -> int:
     return now.monotonic_ms + machine.config.share_record_lock_duration_ms // 2
 
 
-def reclaim_held_locks(machine: SharePartition, member_id: str, held: Any) -> None:
-    _reclaim(machine, member_id, ())
+def reclaim_held_locks(machine: SharePartition, member_id: str, held: Any, now: Now) -> None:
+    _reclaim(machine, member_id, (), now)
 
 
 def accept_any_owner(shard: ShareCoordinatorShard, request: WriteShareStateRequest) -> None:

@@ -121,7 +121,7 @@ class Simulation:
         """Returns the offset of the oldest unfinished record in each partition that has a stored state."""
         cluster = self._cluster
         try:
-            groups = group_shard(cluster.coordinators.owner(SHARE_STATE_TOPIC)).machine.describe_groups()
+            groups = group_shard(cluster.coordinators.owner(SHARE_STATE_TOPIC)).machine.describe_groups(wall_ms=0)
         except NotGroupCoordinator:  # The process has not received its metadata yet.
             return {}
         summaries = [summary for group in groups if group.group_id == GROUP for summary in group.partitions]

@@ -203,7 +203,7 @@ ONLY_NATIVE = {
     *("ListStoredTopics", "RebuildManifests"),
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
     *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction"),
-    *("OpenQueue", "QueueSize", "CancelShareFetch", "ListHangingTransactions", "ListRemoteFiles"),
+    *("OpenQueue", "QueueSize", "PurgeQueue", "CancelShareFetch", "ListHangingTransactions", "ListRemoteFiles"),
 }
 ONLY_KAFKA = {"AddPartitionsToTxn", "ListConfigResources"}
 

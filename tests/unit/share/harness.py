@@ -75,10 +75,12 @@ class Leader:
     """A share partition that stores its changes in a coordinator.
 
     Args:
+        is_queue: Whether the partition belongs to a queue.
         settings: Fields of `GroupConfig`.
     """
 
-    def __init__(self, high_watermark: int = 100, **settings: Any) -> None:
+    def __init__(self, high_watermark: int = 100, is_queue: bool = False, **settings: Any) -> None:
+        self._is_queue = is_queue
         defaults = {"share_record_lock_duration_ms": LOCK_MS, "errors_deadletterqueue_topic_name": "dead"}
         self.config = GroupConfig.parse(defaults | settings)
         self.high_watermark = high_watermark
@@ -90,7 +92,8 @@ class Leader:
     def _load(self) -> None:
         epoch = next(self._epochs)
         self._owner, self._sequences = f"owner {epoch}", count(1)
-        self.machine = SharePartition(self.config, self.coordinator.load(self._owner, epoch), epoch, self.now)
+        state = self.coordinator.load(self._owner, epoch)
+        self.machine = SharePartition(self.config, state, epoch, self.now, self._is_queue)
 
     def store(self) -> None:
         self.machine.validate()
@@ -107,10 +110,13 @@ class Leader:
     def advance(self, duration_ms: int) -> None:
         self.now = Now(self.now.monotonic_ms + duration_ms, self.now.wall_ms + duration_ms)
         self.machine.expire(self.now)
+        self.machine.validate()
 
-    def acquire(self, member_id: str, max_records: int, **options: Any) -> dict[int, int]:
-        """Returns the delivery count of each acquired offset."""
+    def acquire(self, member_id: str, max_records: int, sends: bool = True, **options: Any) -> dict[int, int]:
+        """Returns the delivery count of each acquired offset. With `sends`, the records also leave the leader."""
         ranges = self.machine.acquire(member_id, max_records, self.high_watermark, self.now, **options).ranges
+        if sends:
+            assert all(self.machine.confirm_delivery(member_id, records, self.now) for records in ranges)
         self.machine.validate()
         return {offset: delivery_count for first, end, delivery_count in ranges for offset in range(first, end)}
 

@@ -18,7 +18,7 @@ from rayqueue.protocol.share import (
 )
 from rayqueue.server.coordinator_runtime.records import RUNTIME_KEYS, EncodedRecord
 from rayqueue.server.share import coordinator as share_coordinator
-from rayqueue.server.share.coordinator import MAX_UPDATES, SMALL_STATE_ITEMS, TopicsDeleted
+from rayqueue.server.share.coordinator import MIN_UPDATES, SMALL_STATE_ITEMS, TopicsDeleted
 from tests.unit.share.harness import KEY, Coordinator, canonical
 
 OTHER_TOPIC = GroupPartition(b"other".ljust(16, b"."), 0)
@@ -132,12 +132,12 @@ def test_reset_discards_the_records_and_fences_the_owner():
 
 def test_deletion_leaves_no_record_of_the_group(monkeypatch):
     monkeypatch.setattr(share_coordinator, "MAX_TOMBSTONES_PER_STEP", 10)
-    coordinator = Coordinator(with_locks(3 * MAX_UPDATES).log)
-    assert len(live_keys(coordinator.log)) == MAX_UPDATES + 2
+    coordinator = Coordinator(with_locks(3 * MIN_UPDATES).log)
+    assert len(live_keys(coordinator.log)) == MIN_UPDATES + 2
     coordinator.call(AlterShareOffsetsRequest("g", deleted_topics=None))
     assert not live_keys(coordinator.log) and not Coordinator(coordinator.log).machine.groups
     with pytest.raises(FencedStateEpoch):
-        coordinator.write("a", 3 * MAX_UPDATES, None)
+        coordinator.write("a", 3 * MIN_UPDATES, None)
 
 
 @pytest.mark.parametrize("is_loaded", [True, False])
@@ -158,7 +158,7 @@ def test_state_of_a_deleted_topic_is_removed_and_not_created_again(is_loaded):
 
 
 def test_replay_restores_the_state_after_any_compaction(monkeypatch, soak):
-    monkeypatch.setattr(share_coordinator, "MAX_UPDATES", 4)
+    monkeypatch.setattr(share_coordinator, "MIN_UPDATES", 4)
     monkeypatch.setattr(share_coordinator, "SMALL_STATE_ITEMS", 1)
     for seed in range(10 * soak):
         random, coordinator, writers = Random(seed), Coordinator(), {}

@@ -4,12 +4,24 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 
+from rayqueue.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS
 from rayqueue.errors import InvalidRecordState, ProtocolError
-from rayqueue.protocol.share import Acknowledgement, AcknowledgeType
+from rayqueue.protocol.share import (
+    MAX_ERROR_CHARACTERS,
+    MAX_MEMBER_ID_BYTES,
+    Acknowledgement,
+    AcknowledgeType,
+    Receipt,
+    RecordState,
+    ShareState,
+    StateBatch,
+)
+from rayqueue.server.controller.topics import INTERNAL_RECORD_BYTES_MAX
 from rayqueue.server.share import share_partition
-from rayqueue.server.share.share_partition import AcquiredRecords, last_error
+from rayqueue.server.share.share_partition import AcquiredRecords, DelayedRecords, last_error
 from tests.unit.share.harness import LOCK_MS, Leader
 
 ACCEPT, RELEASE, REJECT, RENEW, RETURN = AcknowledgeType
@@ -71,7 +83,7 @@ def test_only_inherited_locks_that_the_member_does_not_hold_are_reclaimed():
         leader.acquire("a", 1)
     leader.fail_over()
     leader.acquire("a", 1)
-    leader.machine.reclaim("a", [(1, 2)])
+    leader.machine.reclaim("a", [(1, 2)], leader.now)
     assert leader.acquire("b", 3) == {0: 1}
 
 
@@ -92,6 +104,142 @@ def test_truncated_offsets_are_delivered_as_new_records():
     leader.machine.truncate(2)
     leader.fail_over()
     assert leader.acquire("b", 10) == dict.fromkeys(range(2, 6), 1)
+
+
+@pytest.mark.parametrize("ending", ["expiry", "disconnection", "close"])
+def test_delivery_that_was_never_sent_does_not_count(ending):
+    leader = Leader(1, share_delivery_count_limit=1)
+    leader.acquire("a", 1, sends=False)
+    if ending == "expiry":
+        leader.advance(LOCK_MS + share_partition.SENDING_TIME_MS)
+    elif ending == "disconnection":
+        leader.machine.disconnect("a", LOCK_MS)
+    else:
+        leader.machine.abandon("a", leader.now)
+    assert leader.acquire("b", 1) == {0: 1}
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_disconnected_member_keeps_its_locks_only_if_it_returns_in_time(reconnects):
+    leader = Leader(1)
+    leader.acquire("a", 1)
+    leader.machine.disconnect("a", 100)
+    leader.advance(99)
+    assert not leader.acquire("b", 1)
+    if reconnects:
+        leader.machine.reconnect("a")
+    leader.advance(1)
+    assert leader.acquire("b", 1) == ({} if reconnects else {0: 2})
+
+
+def test_extension_postpones_locks_time_limits_and_grace_periods():
+    leader = Leader(2, share_record_time_limit_ms=LOCK_MS)
+    leader.acquire("a", 1)
+    leader.acquire("b", 1)
+    leader.machine.disconnect("b", 100)
+    leader.machine.extend_locks(5 * LOCK_MS)
+    leader.advance(5 * LOCK_MS - 1)
+    assert leader.machine.in_flight_count == 2
+    leader.advance(1)
+    assert leader.machine.in_flight_count == 0
+
+
+def test_time_limit_ends_a_renewed_lock_and_survives_a_failover():
+    leader = Leader(1, is_queue=True, share_record_time_limit_ms=1_500)
+    leader.acquire("a", 1)
+    leader.advance(900)
+    leader.fail_over()
+    leader.advance(599)
+    assert leader.acknowledge("a", 0, 1, RENEW, delivery_count=1) is None
+    leader.advance(1)
+    assert isinstance(leader.acknowledge("a", 0, 1, ACCEPT, delivery_count=1), InvalidRecordState)
+    assert leader.acquire("b", 1) == {0: 2}
+
+
+# Late results
+
+
+def leader_with_an_expired_lock(is_queue: bool = True, provisional: bool = False, **settings) -> Leader:
+    leader = Leader(1, is_queue, **settings)
+    leader.acquire("slow", 1, provisional=provisional)
+    leader.advance(LOCK_MS)
+    return leader
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_late_success_finishes_an_available_item(fails_over):
+    leader = leader_with_an_expired_lock(share_retry_backoff_ms=100)
+    if fails_over:
+        leader.fail_over()
+    assert leader.acknowledge("slow", 0, 1, ACCEPT, delivery_count=1) is None
+    assert (leader.machine.start_offset, leader.machine.waiting_count(1)) == (1, 0)
+
+
+@pytest.mark.parametrize("kind", [ACCEPT, RELEASE, REJECT])
+def test_outcome_of_the_current_holder_has_no_effect_after_a_late_success(kind):
+    leader = leader_with_an_expired_lock()
+    leader.acquire("next", 1)
+    assert leader.acknowledge("slow", 0, 1, ACCEPT, delivery_count=1) is None
+    assert leader.acknowledge("next", 0, 1, RENEW, delivery_count=2) is None
+    assert leader.acknowledge("next", 0, 1, kind, delivery_count=2) is None
+    assert (leader.machine.start_offset, leader.archiving()) == (1, [])
+    assert isinstance(leader.acknowledge("next", 0, 1, kind, delivery_count=2), InvalidRecordState)
+
+
+def test_get_does_not_return_an_item_that_a_late_success_has_finished():
+    leader = leader_with_an_expired_lock()
+    leader.acquire("getter", 1, provisional=True)
+    leader.acknowledge("slow", 0, 1, ACCEPT, delivery_count=1)
+    assert isinstance(leader.acknowledge("getter", 0, 1, ACCEPT, delivery_count=2), InvalidRecordState)
+
+
+@pytest.mark.parametrize(
+    ("options", "member_id", "delivery_count"),
+    [
+        pytest.param({"is_queue": False}, "slow", 1, id="share group"),
+        pytest.param({"provisional": True}, "slow", 1, id="get"),
+        pytest.param({"share_delivery_count_limit": 1}, "slow", 1, id="dead letter"),
+        pytest.param({"share_record_time_limit_ms": LOCK_MS + 1}, "slow", 1, id="time limit"),
+        pytest.param({}, "slow", 0, id="Kafka client"),
+        pytest.param({}, "slow", 2, id="other delivery"),
+        pytest.param({}, "stranger", 1, id="other member"),
+    ],
+)
+def test_late_success_is_rejected(options, member_id, delivery_count):
+    leader = leader_with_an_expired_lock(**options)
+    leader.advance(1)
+    assert isinstance(leader.acknowledge(member_id, 0, 1, ACCEPT, delivery_count=delivery_count), InvalidRecordState)
+    assert leader.machine.start_offset == 0
+
+
+def test_late_failure_does_not_disturb_the_next_delivery():
+    leader = leader_with_an_expired_lock()
+    leader.acquire("next", 1)
+    assert isinstance(leader.acknowledge("slow", 0, 1, REJECT, delivery_count=1), InvalidRecordState)
+    assert leader.machine.holds_locks("next")
+
+
+@pytest.mark.parametrize("request_kind", ["renewal", "fetch"])
+def test_member_gets_its_expired_lock_back_without_another_delivery(request_kind):
+    leader = leader_with_an_expired_lock()
+    if request_kind == "renewal":
+        assert leader.acknowledge("slow", 0, 1, RENEW, delivery_count=1) is None
+    else:
+        leader.machine.reclaim("slow", [(0, 1)], leader.now)
+    assert not leader.acquire("slow", 1) and not leader.acquire("next", 1)
+    assert leader.acknowledge("slow", 0, 1, RELEASE, delivery_count=1) is None
+    assert isinstance(leader.acknowledge("slow", 0, 1, ACCEPT, delivery_count=1), InvalidRecordState)
+
+
+@pytest.mark.parametrize(("is_queue", "factors"), [(True, (1, 2, 4)), (False, (1, 1, 1))])
+def test_each_expiry_doubles_the_lock_in_a_queue(is_queue, factors):
+    leader = Leader(1, is_queue)
+    for factor in factors:
+        leader.acquire("a", 1)
+        leader.advance(factor * LOCK_MS - 1)
+        assert leader.machine.holds_locks("a")
+        leader.advance(1)
+        assert not leader.machine.holds_locks("a")
 
 
 # Bounded state
@@ -134,6 +282,22 @@ def test_fetches_cannot_divide_the_state_without_limit(monkeypatch, has_returned
     assert finished == list(range(50))
 
 
+def test_largest_state_fits_into_one_record():
+    big, member_id = 2**62, "m" * MAX_MEMBER_ID_BYTES
+
+    def size(value) -> int:
+        return len(msgspec.msgpack.encode(value))
+
+    total = size(ShareState(big, big, big))
+    total += share_partition.MAX_BATCHES * size(
+        StateBatch(big, big, RecordState.AVAILABLE, MAX_DELIVERY_COUNT, "", big)
+    )
+    total += 2 * MAX_RECORD_LOCKS * size(member_id)  # Those of the locks, and those of the abandoned locks.
+    total += share_partition.MAX_STORED_ERRORS * size("\N{BOMB}" * MAX_ERROR_CHARACTERS)
+    total += share_partition.MAX_RECEIPTS * size(Receipt(member_id, big)) + 3 * share_partition.MAX_STORED_FAILED_CALLS
+    assert total < INTERNAL_RECORD_BYTES_MAX - 4096
+
+
 def test_errors_of_archiving_records_are_stored_up_to_a_limit(monkeypatch):
     monkeypatch.setattr(share_partition, "MAX_STORED_ERRORS", 2)
     leader = Leader()
@@ -148,7 +312,7 @@ def test_errors_of_archiving_records_are_stored_up_to_a_limit(monkeypatch):
 # Poison records
 
 
-@pytest.mark.parametrize("limit", [1, 2, 3, 5])
+@pytest.mark.parametrize("limit", [2, 3, 5])
 @pytest.mark.parametrize("poison", [0, 7])
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_record_that_kills_its_workers_is_the_only_dead_letter(limit, poison, fails_over):
@@ -161,7 +325,7 @@ def test_record_that_kills_its_workers_is_the_only_dead_letter(limit, poison, fa
             leader.fail_over()
         held |= leader.acquire(member_id, 6)
         if poison in held:
-            assert held[poison] <= max(limit, 3) + 1
+            assert held[poison] <= limit
             leader.machine.abandon(member_id, leader.now)
         else:
             accepted += [offset for offset in held if not leader.acknowledge(member_id, offset, offset + 1, ACCEPT)]
@@ -177,12 +341,52 @@ def test_isolated_record_waits_for_a_fetch_without_other_records():
     assert leader.machine.acquire("a", 5, 10, leader.now) == ([(0, 1, 2)], True)
 
 
-def test_abandoned_record_is_kept_if_its_member_held_records_of_another_partition():
-    leader = Leader(1, share_delivery_count_limit=1)
-    leader.acquire("a", 1)
-    leader.machine.note_other_records("a")
+def test_delivery_limit_holds_for_a_member_that_died_with_several_records():
+    leader = Leader(2, share_delivery_count_limit=1)
+    leader.acquire("a", 2)
     leader.machine.abandon("a", leader.now)
-    assert leader.acquire("b", 1) == {0: 2}
+    assert leader.archiving() == [0, 1]
+
+
+def leader_with_a_suspected_record() -> Leader:
+    """Returns a leader at which the member `busy` holds offset 0, and two members have died with offset 1."""
+    leader = Leader()
+    leader.acquire("busy", 1)
+    for member_id in ("first victim", "second victim"):
+        leader.acquire(member_id, 1)
+        leader.machine.abandon(member_id, leader.now)
+    return leader
+
+
+def test_busy_member_passes_a_suspected_record_and_receives_it_after_one_lock_duration():
+    leader = leader_with_a_suspected_record()
+    assert leader.acquire("busy", 2) == {2: 1, 3: 1}
+    leader.advance(LOCK_MS - 1)
+    leader.acknowledge("busy", 0, 1, RENEW)
+    leader.acknowledge("busy", 2, 4, ACCEPT)
+    assert not leader.machine.has_records_for("busy", 4, leader.now)
+    leader.advance(1)
+    assert leader.acquire("busy", 2) == {1: 3}
+    assert leader.acquire("busy", 1) == {4: 1}
+
+
+def test_suspected_record_keeps_its_isolation_while_no_member_fetches():
+    leader = leader_with_a_suspected_record()
+    leader.acknowledge("busy", 0, 1, ACCEPT)
+    leader.advance(10 * LOCK_MS)
+    assert leader.acquire("idle", 5) == {1: 3}
+    assert not leader.acquire("idle", 5)
+
+
+def test_isolation_of_a_long_task_ends_after_one_lock_duration():
+    leader = leader_with_a_suspected_record()
+    leader.acquire("idle", 1)
+    leader.advance(LOCK_MS - 1)
+    leader.acknowledge("idle", 1, 2, RENEW)
+    leader.acknowledge("busy", 0, 1, ACCEPT)
+    assert not leader.acquire("idle", 1)
+    leader.advance(1)
+    assert leader.acquire("idle", 1) == {2: 1}
 
 
 def test_group_without_a_dead_letter_topic_only_counts_the_record():
@@ -270,3 +474,92 @@ def test_new_leader_continues_a_retry_delay_whatever_its_clock(clock_step_ms, re
     assert leader.machine.next_deadline_ms == (40 + remaining_ms if remaining_ms else None)
     leader.advance(remaining_ms)
     assert leader.acquire("a", 1) == {0: 2}
+
+
+def test_waiting_records_do_not_count_toward_the_limit_for_locks():
+    leader = Leader(share_retry_backoff_ms=100, share_partition_max_record_locks=2)
+    for first, kind in ((0, RELEASE), (2, RELEASE), (4, REJECT)):
+        assert list(leader.acquire("a", 5)) == [first, first + 1]
+        leader.acknowledge("a", first, first + 2, kind)
+    leader.advance(100)
+    assert leader.acquire("a", 5) == {0: 2, 1: 2}
+    assert leader.machine.is_at_lock_limit and not leader.acquire("b", 5)
+
+
+def test_chosen_delay_replaces_the_retry_delay_and_survives_a_failover():
+    leader = Leader(2, is_queue=True, share_retry_backoff_ms=100)
+    leader.acquire("a", 2)
+    leader.acknowledge("a", 0, 1, RELEASE, delay_ms=5_000)
+    leader.acknowledge("a", 1, 2, RELEASE, delay_ms=0)
+    leader.fail_over()
+    assert leader.acquire("a", 2) == {1: 2}
+    leader.acknowledge("a", 1, 2, ACCEPT)
+    leader.advance(4_999)
+    assert not leader.acquire("a", 1) and leader.machine.delayed_count == 1
+    leader.advance(1)
+    assert leader.acquire("a", 1) == {0: 2}
+
+
+# Delayed puts
+
+
+def put_delayed(leader: Leader, offset: int, delay_ms: int) -> None:
+    leader.machine.add_delayed_put(DelayedRecords(offset, offset + 1, leader.now.wall_ms + delay_ms))
+    leader.machine.start_delays(leader.high_watermark, leader.now)
+
+
+def test_items_pass_a_delayed_put_in_their_order():
+    leader = Leader(5, is_queue=True)
+    put_delayed(leader, 1, 200)
+    put_delayed(leader, 3, 100)
+    leader.fail_over()
+    assert list(leader.acquire("a", 5)) == [0, 2, 4]
+    for offset in (3, 1):
+        leader.advance(100)
+        assert leader.acquire("a", 5) == {offset: 1}
+
+
+def test_uncommitted_delayed_put_is_not_stored():
+    leader = Leader(1, is_queue=True)
+    put_delayed(leader, 1, 100)
+    assert not leader.machine.has_changes
+    assert leader.machine.start_delays(2, leader.now) and leader.machine.delayed_count == 1
+
+
+def test_backlog_between_delayed_puts_is_delivered_in_full_at_the_limit_of_the_state(monkeypatch):
+    monkeypatch.setattr(share_partition, "MAX_DELAYED_BATCHES", 6)
+    leader, delivered = Leader(11, is_queue=True), []
+    for offset in range(1, 11, 2):
+        assert not leader.machine.is_at_delay_limit
+        put_delayed(leader, offset, 100)
+    while held := leader.acquire("a", 1):
+        delivered += [offset for offset in held if not leader.acknowledge("a", offset, offset + 1, ACCEPT)]
+        leader.machine.start_delays(11, leader.now)
+    assert delivered == [0, 2, 4, 6, 8, 10]
+    put_delayed(leader, 11, 100)
+    assert leader.machine.is_at_delay_limit
+
+
+def test_large_state_does_not_make_the_writes_larger():
+    leader = Leader(10_000, is_queue=True)
+    for offset in range(5_000):
+        put_delayed(leader, offset, 100)
+    leader.store()
+    coordinator, machine, start = leader.coordinator, leader.machine, len(leader.coordinator.log)
+    for sequence in range(2, 1_002):
+        (records,) = machine.acquire("a", 1, 10_000, leader.now, provisional=True).ranges
+        machine.acknowledge("a", [[Acknowledgement(records.first_offset, records.end_offset, ACCEPT)]], leader.now)
+        coordinator.write("owner 1", sequence, machine.take_change())
+    assert sum(len(value) for _, value in coordinator.log[start:]) < 1_000 * 500
+
+
+def test_purge_leaves_only_the_locked_and_the_archiving_items():
+    leader = Leader(6, is_queue=True, share_retry_backoff_ms=100)
+    leader.acquire("a", 3)
+    leader.acknowledge("a", 1, 2, RELEASE)
+    leader.acknowledge("a", 2, 3, REJECT)
+    put_delayed(leader, 4, 100)
+    put_delayed(leader, 6, 100)
+    assert leader.machine.purge(6) == 4
+    leader.fail_over()
+    assert (leader.machine.waiting_count(6), leader.machine.in_flight_count, leader.archiving()) == (0, 2, [2])

@@ -19,7 +19,11 @@ STEPS = 200
 
 @dataclass
 class Entry:
-    """An unfinished record. `until_ms` is the end of its lock or of its retry delay."""
+    """An unfinished record. `until_ms` is the end of its lock or of its retry delay.
+
+    Attributes:
+        passed_ms: The time at which a busy member first passed the suspected record, or None.
+    """
 
     state: RecordState = AVAILABLE
     count: int = 0
@@ -27,6 +31,7 @@ class Entry:
     until_ms: int = 0
     abandoned: bool = False
     provisional: bool = False
+    passed_ms: int | None = None
 
 
 class Model:
@@ -44,7 +49,7 @@ class Model:
         )
         self.entries: dict[int, Entry] = {}
         self.next_offset = self.dead_count = 0
-        self.crowded: set[str] = set()
+        self.isolated_until_ms: dict[str, int] = {}
 
     @property
     def now_ms(self) -> int:
@@ -60,27 +65,44 @@ class Model:
     def is_isolated(self, entry: Entry) -> bool:
         return entry.count > 0 and entry.count + 1 >= min(3 if entry.abandoned else self.limit, self.limit)
 
+    def is_suspected(self, entry: Entry) -> bool:
+        has_waited = entry.passed_ms is not None and entry.passed_ms + LOCK_MS <= self.now_ms
+        return entry.abandoned and self.is_isolated(entry) and not has_waited
+
     # Operations
 
     def produce(self) -> None:
         self.leader.high_watermark += self.random.randint(1, 8)
 
+    def choose(self, member_id: str, max_records: int, provisional: bool) -> list[int]:
+        """Returns the offsets that a fetch must acquire."""
+        entries, now_ms = self.entries, self.now_ms
+        available = sorted(o for o, entry in entries.items() if entry.state is AVAILABLE and entry.until_ms <= now_ms)
+        new = list(range(self.next_offset, self.leader.high_watermark))
+        room = self.max_locks - sum(entry.state is ACQUIRED and not entry.provisional for entry in entries.values())
+        if room <= 0 or self.isolated_until_ms.get(member_id, 0) > now_ms:
+            return []
+        if provisional:
+            return [*available, *new][:max_records]
+        suspected = [offset for offset in available if self.is_suspected(entries[offset])]
+        if suspected and not self.held(member_id):
+            chosen = suspected[:1]
+        else:
+            for offset in suspected:
+                if entries[offset].passed_ms is None:
+                    entries[offset].passed_ms = now_ms
+            chosen = [offset for offset in (*available, *new) if offset not in suspected][: min(room, max_records)]
+        isolated = [offset for offset in chosen if offset in entries and self.is_isolated(entries[offset])]
+        if isolated:
+            chosen = chosen[: max(1, chosen.index(isolated[0]))]
+        if isolated and chosen == isolated[:1] and entries[chosen[0]].abandoned and not self.held(member_id):
+            self.isolated_until_ms[member_id] = now_ms + LOCK_MS
+        return chosen
+
     def acquire(self) -> None:
         member_id, max_records = self.random.choice(MEMBERS), self.random.randint(1, 6)
         provisional, entries = member_id == "c", self.entries
-        chosen = sorted(o for o, entry in entries.items() if entry.state is AVAILABLE and entry.until_ms <= self.now_ms)
-        room = self.max_locks - sum(not entry.provisional for entry in entries.values())
-        room += len(chosen) if provisional else 0  # Records that it locks provisionally no longer count.
-        new = range(self.next_offset, self.leader.high_watermark)
-        chosen = [*chosen, *new[: max_records if provisional and room > 0 else max(0, room)]][:max_records]
-        isolated = [o for o in chosen if o in entries and self.is_isolated(entries[o]) and not provisional]
-        if isolated:
-            chosen = chosen[: max(1, chosen.index(isolated[0]))]
-        held = [entries[offset] for offset in self.held(member_id)]
-        needs_idle_member = isolated[:1] == chosen != [] and entries[chosen[0]].abandoned
-        holds_suspect = any(one.abandoned and one.count >= max(2, min(3, self.limit)) for one in held)
-        if held and not provisional and (needs_idle_member or holds_suspect):
-            chosen = []
+        chosen = self.choose(member_id, max_records, provisional)
         for offset in chosen:
             entry = entries.setdefault(offset, Entry())
             entries[offset] = Entry(
@@ -111,7 +133,7 @@ class Model:
 
     def fail(self, offset: int, abandoned: bool) -> None:
         entry = self.entries[offset]
-        if entry.count >= self.limit and not (abandoned and entry.member_id in self.crowded):
+        if entry.count >= self.limit:
             self.entries[offset] = Entry(ARCHIVING, entry.count)
         else:
             until_ms = self.now_ms + self.backoff_ms * 2 ** (entry.count - 1)
@@ -146,10 +168,14 @@ class Model:
 
     def fail_over(self) -> None:
         self.leader.fail_over()
-        self.entries, self.crowded = self.stored_entries(), set()
+        self.entries, self.isolated_until_ms = self.stored_entries(), {}
         for entry in self.entries.values():
+            entry.passed_ms = None
             if entry.state is ACQUIRED:
                 entry.until_ms = self.now_ms + LOCK_MS
+                was_isolated = entry.abandoned and entry.count >= max(2, min(3, self.limit))
+                if was_isolated and len(self.held(entry.member_id)) == 1:
+                    self.isolated_until_ms[entry.member_id] = entry.until_ms
 
     def compare_stored_state(self) -> None:
         self.leader.store()
@@ -184,10 +210,8 @@ class Model:
         }
         self.random.choices(list(weights), list(weights.values()))[0]()
         for member_id in MEMBERS:
-            if len(self.held(member_id)) > 1:
-                self.crowded.add(member_id)
-            elif not self.held(member_id):
-                self.crowded.discard(member_id)
+            if not self.held(member_id):
+                self.isolated_until_ms.pop(member_id, None)
         machine, end = self.leader.machine, self.leader.high_watermark
         machine.validate()
         in_flight = sum(entry.state is not AVAILABLE for entry in self.stored_entries().values())
