@@ -52,6 +52,7 @@ from rayqueue.server.share.active_partition import ShareServices
 from rayqueue.server.share.apis import ShareApis
 from rayqueue.server.share.dead_letters import DeadLetterWriter
 from rayqueue.server.share.manager import SharePartitionManager
+from rayqueue.server.share.monitor import ShareMonitor
 from rayqueue.server.share.reader import ShareReader
 from rayqueue.server.transactions.hanging import HangingTransactionDetector
 from rayqueue.server.transactions.participants import LeaderTransactions
@@ -123,6 +124,7 @@ class PartitionReplica(BrokerActor):
         self.slot = -1
         self.manager: ReplicaManager | None = None
         self.share_manager: SharePartitionManager | None = None
+        self._share_monitor: ShareMonitor | None = None
         self._hanging: HangingTransactionDetector | None = None
         self._number = number
         self._files = files or OsFiles()
@@ -164,6 +166,8 @@ class PartitionReplica(BrokerActor):
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
         UploadApis(manager).register(self.server)
         shares = self.share_manager = self._serve_share_groups(manager, cluster, peers)
+        self._share_monitor = ShareMonitor(shares)
+        self.spawn(self._share_monitor.run())
         hanging = HangingTransactionDetector(LeaderTransactions(manager), self.metadata, transaction_coordinators)
         self._hanging = hanging
         self.server.register(LIST_HANGING, hanging.list_hanging)
@@ -243,6 +247,8 @@ class PartitionReplica(BrokerActor):
         report.slot = self.slot
         if self._hanging is not None:
             report.hanging_transactions = self._hanging.reported
+        if self._share_monitor is not None:
+            report.share_problems, report.queues = self._share_monitor.problems, self._share_monitor.queues
         if report.state == "running" and self.manager is not None and (problems := self.manager.problems()):
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem = problems[0] + others

@@ -143,10 +143,18 @@ groups:
         annotations:
           summary: "Group {{ $labels.consumergroup }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."
 
+      - alert: RayqueueDeliveryProblem
+        expr: rayqueue_delivery_problem == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The queue or share group {{ $labels.group }} has the problem {{ $labels.kind }}."
+
       - alert: RayqueueQueueBehind
         expr: |
           rayqueue_queue_oldest_item_age_seconds > 900
-          and on (job, queue) rayqueue_queue_waiting_items > 0
+          and on (job, queue) rayqueue_queue_waiting_items > rayqueue_queue_delayed_items
         for: 10m
         labels:
           severity: warning

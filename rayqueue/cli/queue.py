@@ -31,10 +31,11 @@ queue_commands.add_command(resend)
 @json_option
 @connection_options
 def list_queues(as_json: bool, connection: ConnectionOptions) -> None:
-    """List queues with their waiting, in-flight and dead items.
+    """List queues with their ready, delayed, in-flight and dead items.
 
-    DEAD-LETTERS is the number of dead letters that the queue has now, and DEAD-TOTAL counts all items that it has ever
-    given up. OLDEST is the age of the oldest item that is waiting or in flight.
+    READY items wait for a worker, and DELAYED ones for the end of a delay. DEAD-LETTERS is the number of dead letters
+    that the queue has now, and DEAD-TOTAL counts all items that it has ever given up. OLDEST is the age of the oldest
+    item that is ready or in flight.
 
     Examples:
 
@@ -53,11 +54,12 @@ def list_queues(as_json: bool, connection: ConnectionOptions) -> None:
 
 
 def _print_queues(queues: Sequence[QueueDescription]) -> None:
-    numeric = ("WAITING", "IN-FLIGHT", "DEAD-LETTERS", "DEAD-TOTAL", "OLDEST", "MAX-SIZE")
+    numeric = ("READY", "DELAYED", "IN-FLIGHT", "DEAD-LETTERS", "DEAD-TOTAL", "OLDEST", "MAX-SIZE")
     rows = [
         (
             q.name,
-            q.waiting,
+            q.ready,
+            q.delayed,
             q.in_flight,
             q.dead_letters,
             q.dead,

@@ -16,7 +16,7 @@ MAX_SERIES = 1_000
 
 _TRAFFIC = (*Rates._fields, "lag")
 _PROGRESS = ("lag", "lag_s", "consume_rate", "produce_rate")
-_QUEUE = ("waiting", "in_flight", "dead_letters", "oldest_age_s")
+_QUEUE = ("waiting", "ready", "delayed", "in_flight", "dead_letters", "oldest_age_s")
 _NO_RATES = (None,) * len(Rates._fields)
 
 Columns = dict[str, list[float | None]]

@@ -476,8 +476,16 @@ RAYQUEUE_FAMILIES = (
     ),
     _queue(
         "rayqueue_queue_waiting_items",
-        "Number of items that wait for a consumer or for the end of a retry delay.",
+        "Number of items that wait for a consumer or for the end of a delay.",
         "waiting",
+    ),
+    _queue("rayqueue_queue_delayed_items", "Number of waiting items that wait for the end of a delay.", "delayed"),
+    Family(
+        "rayqueue_delivery_problem",
+        "gauge",
+        ("group", "topic", "kind"),
+        "1 for each problem that `rayqueue status` reports for a queue or a share group.",
+        lambda sample: (((problem.group, problem.topic, problem.kind), 1) for problem in sample.share_problems),
     ),
     _queue(
         "rayqueue_queue_in_flight_items", "Number of items that consumers have received and not finished.", "in_flight"
@@ -486,7 +494,7 @@ RAYQUEUE_FAMILIES = (
     _queue("rayqueue_queue_dead_letters", "Number of items that are in the dead-letter queue now.", "dead_letters"),
     _queue(
         "rayqueue_queue_oldest_item_age_seconds",
-        "Age of the oldest item that is waiting or in flight, or 0 if there is none.",
+        "Age of the oldest item that is neither finished nor delayed, or 0 if there is none.",
         "oldest_age_s",
     ),
     _queue(

@@ -143,6 +143,16 @@ class GroupSample:
 
 
 @dataclass(frozen=True)
+class ShareProblemSample:
+    """A problem of a queue or a share group in one topic. `text` is its finding in `rayqueue status`."""
+
+    group: str
+    topic: str
+    kind: str
+    text: str
+
+
+@dataclass(frozen=True)
 class Sample:
     """The figures of the whole cluster.
 
@@ -153,6 +163,7 @@ class Sample:
         topics: All topics by name, in sorted order.
         groups: The consumer groups and share groups by id, in sorted order.
         queues: The queues by name, in sorted order, without their dead-letter queues.
+        share_problems: The problems of the queues and the share groups.
         stages: The stages of `map_topic`, in the order of their groups.
         transactions: The open transactions, oldest first.
         transactions_complete: False if transactions may be missing, because their coordinator did not respond.
@@ -171,6 +182,7 @@ class Sample:
     topics: dict[str, TopicSample]
     groups: dict[str, GroupSample]
     queues: dict[str, QueueDescription]
+    share_problems: list[ShareProblemSample]
     stages: list[StageDescription]
     transactions: list[TransactionDescription]
     transactions_complete: bool

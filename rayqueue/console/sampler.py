@@ -36,6 +36,7 @@ from rayqueue.console.sample import (
     GroupSample,
     Rates,
     Sample,
+    ShareProblemSample,
     TieringSample,
     TopicSample,
     add_known,
@@ -43,6 +44,7 @@ from rayqueue.console.sample import (
 )
 from rayqueue.console.timeline import Timeline
 from rayqueue.health.model import HealthModel
+from rayqueue.health.queues import current_problems, problem_finding
 from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.metadata.records import ProducerIdsRecord, Record
 from rayqueue.metadata.responses import describe_cluster
@@ -210,6 +212,7 @@ class Sampler:
                 q.name: queues.describe_queue(q, view.topics, progress, logs, self._timestamps, time_ms)
                 for q in view.queues
             },
+            share_problems=view.share_problems(responses),
             stages=list(filter(None, map(stages.describe_stage, described))),
             transactions=open_transactions,
             transactions_complete=transactions_complete,
@@ -352,6 +355,16 @@ class MetadataView:
         hanging = [transaction for report in reports for transaction in report.hanging_transactions]
         found += transactions.describe_hanging(hanging, self.topics_by_id, now_ms)
         return sorted(found, key=transactions.oldest_first), None not in shards
+
+    def share_problems(self, responses: Responses) -> list[ShareProblemSample]:
+        """Returns the problems of the queues and the share groups."""
+        reports = [metrics.health.report for metrics in responses.values() if metrics]
+        found = []
+        for problem in current_problems(reports, self.topics_by_id):
+            topic = self.topics_by_id[problem.partition.topic_id]
+            text = str(problem_finding(problem, topic))
+            found.append(ShareProblemSample(problem.group_id, topic.name, problem.kind, text))
+        return found
 
     def _share_progress(self, group_ids: list[str], responses: Responses) -> dict[str, list[SharePartitionSummary]]:
         shards = self._shards(SHARE_STATE_TOPIC, responses, lambda metrics: metrics.share_shards)

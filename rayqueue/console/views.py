@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import aclosing
 from dataclasses import asdict, fields, replace
+from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import Annotated, Any, Literal
@@ -382,6 +383,7 @@ async def describe_group(request: web.Request) -> web.Response:
             "waiting": description.waiting,
             "in_flight": description.in_flight,
             "dead": description.dead,
+            "problems": _share_problems(sample, group_id),
             "has_dead_letters": description.type == SHARE_GROUP and _shows_dead_letters(request, group_id),
             "epoch": description.epoch,
             "assignor": description.assignor,
@@ -441,8 +443,17 @@ async def reset_offsets(request: web.Request) -> web.Response:
 # Queues and dead letters
 
 _QUEUE_COLUMNS = {
-    name: attrgetter(name) for name in ("name", "waiting", "in_flight", "dead_letters", "oldest_age_s", "max_size")
+    name: attrgetter(name)
+    for name in ("name", "ready", "delayed", "waiting", "in_flight", "dead_letters", "oldest_age_s", "max_size")
 }
+
+
+def _share_problems(sample: Sample, group_id: str) -> list[str]:
+    return [problem.text for problem in sample.share_problems if problem.group == group_id]
+
+
+def _summarize_queue(sample: Sample, queue: QueueDescription) -> dict[str, Any]:
+    return {**queue.to_dict(), "problems": _share_problems(sample, queue.name)}
 
 
 async def _queue_needs(request: web.Request) -> list[Action]:
@@ -489,7 +500,9 @@ async def list_queues(request: web.Request) -> web.Response:
     """Returns one page of queues."""
     listing, sample = read_query(request, Listing), await visible_sample(request)
     queues = [queue for name, queue in sample.queues.items() if listing.search.lower() in name.lower()]
-    return json_response(page_of(sort_rows(queues, listing, _QUEUE_COLUMNS), listing, QueueDescription.to_dict))
+    return json_response(
+        page_of(sort_rows(queues, listing, _QUEUE_COLUMNS), listing, partial(_summarize_queue, sample))
+    )
 
 
 @routes.get("/api/queues/{queue}")
@@ -497,14 +510,15 @@ async def list_queues(request: web.Request) -> web.Response:
 async def describe_queue(request: web.Request) -> web.Response:
     """Returns a queue with its history and the settings of its group."""
     name, sampler = request.match_info["queue"], request.app[SAMPLER]
-    if (queue := (await visible_sample(request)).queues.get(name)) is None:
+    sample = await visible_sample(request)
+    if (queue := sample.queues.get(name)) is None:
         raise UnknownTopicOrPartition(f"Queue {name!r} does not exist.")
     settings = describe_group_config(request.app[CONTEXT].state.group_overrides.get(name, {}))
     visitor, history = VISITOR.get(), sampler.history.queue(name)
     sees_dead_letters = visitor.may(Operation.DESCRIBE, TOPIC, dead_letter_queue_name(name))
     return json_response(
         {
-            **queue.to_dict(),
+            **_summarize_queue(sample, queue),
             "operations": visitor.operations(TOPIC, name),
             "dead_letter_operations": visitor.operations(TOPIC, dead_letter_queue_name(name)),
             "has_dead_letters": _shows_dead_letters(request, name),

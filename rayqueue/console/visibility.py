@@ -86,6 +86,12 @@ class Visibility:
             queues={
                 name: self._queue(one) for name, one in sample.queues.items() if name in topics and sees_group(name)
             },
+            share_problems=[
+                # The text is that of an error, which can name another topic.
+                problem if sees_all else replace(problem, text=str(_HIDDEN_FINDINGS))
+                for problem in sample.share_problems
+                if problem.topic in topics and sees_group(problem.group)
+            ],
             stages=[
                 one
                 for one in sample.stages
@@ -100,6 +106,7 @@ class Visibility:
         return replace(
             status,
             topics=[topic for topic in status.topics if self.sees_topic(topic.name)],
+            queues=[queue for queue in status.queues if self.sees_topic(queue.name) and self.sees_group(queue.name)],
             findings=status.findings if sees_all or status.healthy else [_HIDDEN_FINDINGS],
             rejections=[one for one in status.rejections if (self.sees_topic(one.topic) if one.topic else sees_all)],
         )

@@ -13,6 +13,7 @@ from collections.abc import Container
 from operator import attrgetter
 
 from rayqueue.config.settings import Scope
+from rayqueue.health.queues import queue_findings, queue_statuses
 from rayqueue.health.status import (
     MAX_LISTED,
     ClusterStatus,
@@ -89,14 +90,17 @@ class HealthModel:
             status = dataclasses.replace(status, topics=[_topic_status(topic, serving) for topic in metadata.topics])
             self._topics = serving, status.topics, _drain_findings(status) + partition_findings(status)
         _, topics, topic_findings = self._topics
+        reports = [process_report for _, process_report in report.processes if process_report is not None]
         findings = [
             *([Finding("coordinator", text) for text in controller.problems] if controller else [_NO_COORDINATOR]),
             *_disk_findings(status.processes),
             *process_findings(status.processes, lost_nodes),
             *topic_findings,
             *transaction_findings(report, self._topics_by_id),
+            *queue_findings(reports, self._topics_by_id),
         ]
-        return dataclasses.replace(status, topics=topics, findings=findings)
+        queues = queue_statuses(reports, self._topics_by_id)
+        return dataclasses.replace(status, topics=topics, findings=findings, queues=queues)
 
     def _recent_rejections(self, report: ClusterReport, now_ms: int) -> list[RejectionStatus]:
         """Combines the counts of all processes. A topic that was missing and has been created needs no attention."""

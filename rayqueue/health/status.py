@@ -26,7 +26,7 @@ class Finding:
 
     Attributes:
         subject: The affected part of the cluster: `"coordinator"`, `"brokers"`, `"disks"`, `"partitions"`,
-            `"groups"` or `"transactions"`.
+            `"groups"`, `"transactions"`, or `"queues"`, which includes share groups.
         description: What is wrong.
         advice: How to fix it, or `""` if the description includes that.
     """
@@ -220,6 +220,27 @@ class TopicStatus:
 
 
 @dataclass(frozen=True)
+class QueueStatus:
+    """The items of a queue, as its leader has counted them within the last second.
+
+    Attributes:
+        name: The name of the queue.
+        ready: The number of items that wait for a worker.
+        delayed: The number of items that wait for the end of a delay.
+        in_flight: The number of items that workers have received and have not finished.
+        dead_letters: The number of items in its dead-letter queue.
+        longest_task_s: The time for which its oldest task has been running since the last failover, in seconds.
+    """
+
+    name: str
+    ready: int
+    delayed: int
+    in_flight: int
+    dead_letters: int
+    longest_task_s: float
+
+
+@dataclass(frozen=True)
 class GroupStatus:
     """A summary of a consumer group.
 
@@ -318,6 +339,8 @@ class ClusterStatus:
             take that long, so they affect `healthy` only if they hang or exceed `transaction.max.timeout.ms`.
         transactions_error: The reason why the transactions could not be listed, or `""`.
         schema_registry_url: The URLs of the schema registry at the addresses of `bootstrap_servers`.
+        queues: The queues that have items or dead letters, sorted by name. A very long list is truncated. A backlog and
+            dead letters do not affect `healthy`.
     """
 
     name: str
@@ -341,6 +364,7 @@ class ClusterStatus:
     long_transactions: list[TransactionStatus] = field(default_factory=list)
     transactions_error: str = ""
     schema_registry_url: str = ""
+    queues: list[QueueStatus] = field(default_factory=list)
 
     @property
     def problems(self) -> list[str]:
@@ -514,6 +538,7 @@ class ClusterStatus:
             lines.append(f"{self.more_groups} more groups are not shown. Run 'rayqueue group list' to see them.")
         if self.groups_error:
             lines += ["", *_wrap(f"Failed to list the consumer groups: {self.groups_error}", "", "  ")]
+        lines += self._queue_summary()
         if self.long_transactions:
             lines += ["", "Long transactions (see 'rayqueue transaction list'):"]
         for transaction in self.long_transactions if verbose else self.long_transactions[:MAX_LISTED]:
@@ -597,6 +622,18 @@ class ClusterStatus:
             for topic in self.topics
         ]
         return _table(("TOPIC", "PARTITIONS", "REPLICAS", "UNDER-REPLICATED", "OFFLINE"), rows)
+
+    def _queue_summary(self) -> list[str]:
+        rows = []
+        for queue in self.queues:
+            longest_task = f"{queue.longest_task_s:,.0f} s" if queue.in_flight else "-"
+            rows.append((queue.name, queue.ready, queue.delayed, queue.in_flight, longest_task, queue.dead_letters))
+        lines = _table(("QUEUE", "READY", "DELAYED", "IN-FLIGHT", "LONGEST-TASK", "DEAD-LETTERS"), rows)
+        if any(queue.dead_letters for queue in self.queues):
+            lines.append(
+                "Run 'rayqueue queue dead-letters NAME' to see the errors, and 'rayqueue queue resend NAME' to retry."
+            )
+        return lines
 
     def _partition_details(self) -> list[str]:
         rows = [

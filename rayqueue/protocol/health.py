@@ -6,6 +6,7 @@ from typing import Annotated
 
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import FIRST_LEVEL, Release
+from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.transactions import OpenTransaction, OverdueTransaction
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
@@ -53,6 +54,45 @@ class Rejection(FrozenApiMessage, frozen=True):
     is_missing_topic: bool = False
 
 
+# The kinds of `ShareProblem`. They are strings, so that a later release can add one.
+STATE_UNAVAILABLE = "state_unavailable"
+DEAD_LETTERS_FAIL = "dead_letters_fail"
+LOCK_LIMIT = "lock_limit"
+STATE_LIMIT = "state_limit"
+DELAY_LIMIT = "delay_limit"
+QUEUE_FULL = "queue_full"
+
+
+class ShareProblem(FrozenApiMessage, frozen=True):
+    """A reason why the records of a queue or a share group cannot move in one partition.
+
+    Attributes:
+        leader_epoch: The epoch of the leader that reports it.
+        detail: The last error, or "".
+    """
+
+    group_id: str
+    partition: GroupPartition
+    leader_epoch: int
+    kind: str
+    detail: str
+
+
+class QueueReport(FrozenApiMessage, frozen=True):
+    """The items of a queue according to its leader. `QueueSizeResponse` describes the counts.
+
+    Attributes:
+        longest_task_ms: The time for which the oldest running task has been running under this leader, or 0.
+    """
+
+    partition: GroupPartition
+    leader_epoch: int
+    waiting: int
+    delayed: int
+    in_flight: int
+    longest_task_ms: int
+
+
 class ProcessReport(ApiMessage):
     """The state of one actor. The fields correspond to those of `rayqueue.cluster.ProcessStatus`.
 
@@ -76,6 +116,8 @@ class ProcessReport(ApiMessage):
         external: The advertised host and port of that listener, or None.
         hanging_transactions: The first of the open transactions in the process that no coordinator knows as open.
         overdue_transactions: The transactions that the process coordinates and that are older than the longest timeout.
+        share_problems: The first problems of the queues and the share groups in the partitions that the process leads.
+        queues: The largest queues that the process leads, without the empty ones.
     """
 
     role: str
@@ -101,6 +143,8 @@ class ProcessReport(ApiMessage):
     external: tuple[str, int] | None = None
     hanging_transactions: Annotated[list[OpenTransaction], Since(2, ignorable=True)] = []
     overdue_transactions: Annotated[list[OverdueTransaction], Since(2, ignorable=True)] = []
+    share_problems: Annotated[list[ShareProblem], Since(2, ignorable=True)] = []
+    queues: Annotated[list[QueueReport], Since(2, ignorable=True)] = []
 
 
 class ControllerReport(ApiMessage):

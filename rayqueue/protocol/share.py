@@ -350,6 +350,7 @@ class SharePartitionSummary(ApiMessage):
         dead_count: The number of records that the group has given up.
         leader_epoch: The epoch of the last leader that has loaded the state, or -1.
         delayed: The part of `available` that waits for the end of a delay.
+        oldest_due_offset: Like `start_offset`, but without the delayed records. It is -1 in release 0.2.
     """
 
     partition: GroupPartition
@@ -360,6 +361,7 @@ class SharePartitionSummary(ApiMessage):
     dead_count: int
     leader_epoch: int
     delayed: Annotated[int, Since(2, ignorable=True)] = 0
+    oldest_due_offset: Annotated[int, Since(2, ignorable=True)] = -1
 
     def waiting(self, log_start: int, end: int) -> int:
         """Returns the number of offsets below `end` that wait for a delivery, including those that will be skipped."""

@@ -176,7 +176,7 @@ def test_command_line_manages_a_queue_without_unpickling(env, tmp_path):
     queue.put(item := malicious_pickle(marker))
     reject(queue, 1, "\x1b[2Jbroken")
 
-    assert [name, "0", "0", "1"] in [line.split()[:4] for line in cli.lines("queue", "list")]
+    assert [name, "0", "0", "0", "1"] in [line.split()[:5] for line in cli.lines("queue", "list")]
     assert "share.retry.backoff.ms" in cli("queue", "describe", name).stdout
     shown = cli("queue", "dead-letters", name).stdout
     assert f"{len(item)} B" in shown and "\\x1b[2Jbroken" in shown

@@ -590,7 +590,7 @@ def test_dead_letters_of_a_queue_are_shown_and_resent(env, page):
     click(page, "Resend dead letters")
     expect(page.get_by_text("Resent 2 dead letters.")).to_be_visible()
     expect(page.get_by_text("No dead letters")).to_be_visible()
-    expect(stat(page, "Waiting")).to_have_text("3")
+    expect(stat(page, "Ready")).to_have_text("3")
 
     click(page, "Delete")
     page.get_by_label("Type the name").fill(queue.name)

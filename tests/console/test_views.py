@@ -8,7 +8,7 @@ from contextlib import closing
 import pyarrow as pa
 import pytest
 
-from rayqueue import Queue, ShareConsumer, admin
+from rayqueue import Full, Queue, ShareConsumer, admin
 from rayqueue.console import listing, query_worker, views
 from rayqueue.console.reader import RecordSelection
 from rayqueue.protocol.transactions import AddToTransactionResponse
@@ -136,7 +136,7 @@ def test_queue_is_shown_and_resent_without_unpickling(env, api, tmp_path):
     take_sample(api, name)
 
     (shown,), printed = api.get("/api/queues", search=name).json()["rows"], env.admin.describe_queue(name).to_dict()
-    assert 0 < shown.pop("oldest_age_s") <= printed.pop("oldest_age_s") and shown == printed
+    assert 0 < shown.pop("oldest_age_s") <= printed.pop("oldest_age_s") and shown == printed | {"problems": []}
     scrape = Scrape(api)
     figures = ("waiting_items", "in_flight_items", "dead_items_total", "dead_letters", "max_items")
     assert [scrape.value(f"rayqueue_queue_{figure}", queue=name) for figure in figures] == [3, 0, 2, 2, 3]
@@ -154,6 +154,24 @@ def test_queue_is_shown_and_resent_without_unpickling(env, api, tmp_path):
     assert api.request("DELETE", f"/api/queues/{name}").status == 200
     assert api.get(f"/api/queues/{name}").status == 404
     assert not (tmp_path / "unpickled").exists()
+
+
+@pytest.mark.slow
+def test_problem_of_a_queue_is_shown_and_exported(env, api):
+    queue = Queue(1, name=unique_name("jobs"), bootstrap_servers=env.servers)
+    queue.put("later", delay=3600)
+
+    def find_problems():
+        with pytest.raises(Full):
+            queue.put_nowait("more")
+        return api.get(f"/api/queues/{queue.name}").json().get("problems")
+
+    assert "is full" in wait_until(find_problems)[0]
+    scrape = Scrape(api)
+    assert scrape.value("rayqueue_delivery_problem", group=queue.name, topic=queue.name, kind="queue_full") == 1
+    assert scrape.value("rayqueue_queue_delayed_items", queue=queue.name) == 1
+    queue.delete()
+    wait_until(lambda: env.admin.describe_health().healthy)
 
 
 def test_share_group_has_its_own_figures(env, api):

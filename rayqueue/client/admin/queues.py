@@ -7,6 +7,8 @@ from dataclasses import asdict, dataclass, field
 from numbers import Real
 from typing import Any
 
+import msgspec
+
 from rayqueue.client.admin.descriptions import (
     GroupOffset,
     Logs,
@@ -41,7 +43,8 @@ class QueueDescription:
         in_flight: The number of items that consumers have received and have not finished.
         dead: The number of items that the queue has ever given up.
         dead_letters: The number of items that are in its dead-letter queue now. It is `None` without such a queue.
-        oldest_age_s: The time since the oldest unfinished item was put, in seconds, or 0 if there is no such item.
+        oldest_age_s: The time since the oldest item that is neither finished nor delayed was put, in seconds, or 0 if
+            there is no such item.
         error: The reason why the queue's own figures are missing, or `""`.
         delayed: The part of `waiting` that waits for the end of a delay.
     """
@@ -56,9 +59,14 @@ class QueueDescription:
     error: str = ""
     delayed: int | None = None
 
+    @property
+    def ready(self) -> int | None:
+        """The part of `waiting` that a worker can receive now."""
+        return None if self.waiting is None else self.waiting - (self.delayed or 0)
+
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
-        return asdict(self)
+        return {**asdict(self), "ready": self.ready}
 
 
 @dataclass(frozen=True)
@@ -180,9 +188,15 @@ def dead_letter_queue(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> Topi
 
 
 def oldest_items(queues: Sequence[TopicInfo], progress: ShareProgress, logs: Logs) -> dict[tuple[str, int], RecordKey]:
-    """Returns the position of the oldest unfinished item of each queue that has one."""
+    """Returns the position of the oldest item that is neither finished nor delayed, for each queue that has one."""
     known = [queue for queue in queues if queue.name in progress]
-    return first_unconsumed(start_offsets([one for queue in known for one in progress[queue.name]]), known, logs)
+    shares = [_without_delayed(share) for queue in known for share in progress[queue.name]]
+    return first_unconsumed(start_offsets(shares), known, logs)
+
+
+def _without_delayed(share: SharePartitionSummary) -> SharePartitionSummary:
+    """Starts a summary at its oldest item that is not delayed, so that a long delay does not look like a backlog."""
+    return msgspec.structs.replace(share, start_offset=max(share.start_offset, share.oldest_due_offset))
 
 
 def describe_queue(
@@ -202,7 +216,7 @@ def describe_queue(
         if topic is None or (shares := progress.get(topic.name)) is None:
             return None
         # A queue rejects transactional writes, so it has no skipped offsets.
-        return describe_share_offsets(shares, [topic], logs, timestamps, {}, now_ms)[0]
+        return describe_share_offsets(list(map(_without_delayed, shares)), [topic], logs, timestamps, {}, now_ms)[0]
 
     max_size = int(queue.configs["queue.max.size"])
     own, letters = describe(queue), describe(dead_letter_queue(queue, topics))

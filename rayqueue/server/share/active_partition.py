@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.condition import Condition
@@ -69,6 +69,13 @@ class ShareServices:
     recovery_grace_ms: int = RECOVERY_GRACE_MS
 
 
+class Failure(NamedTuple):
+    """The last error of an operation that is being retried, and the monotonic time of the first one."""
+
+    error: str
+    since_ms: int
+
+
 class Waiter(Protocol):
     """A fetch that waits for records."""
 
@@ -98,6 +105,10 @@ class ActiveSharePartition:
         stored_start_offset: The offset below which the stored state has no unfinished record.
         condition: Is notified after every change.
         read_lock: Orders the reads, so that each one finds the batches that the previous one has cached.
+        state_wait_started_ms: The monotonic time at which the running load or write of the state began, or None.
+        last_failure: A sentence about the last failure of that load or write, or "".
+        dead_letter_failure: The reason why the dead letters have not been written, or None.
+        delivered_ms: The monotonic time of the last delivery, or of the activation. The manager sets it.
     """
 
     mapped = True  # The partition need not keep large batches in memory for this subscriber.
@@ -124,6 +135,10 @@ class ActiveSharePartition:
         self._services = services
         self._context = services.context
         self._config = config
+        self.state_wait_started_ms: int | None = self.now().monotonic_ms
+        self.last_failure = "The state is being loaded."
+        self.dead_letter_failure: Failure | None = None
+        self.delivered_ms = self.now().monotonic_ms
         self._on_close = on_close
         self._leader = partition.leader
         self._owner = ""
@@ -135,8 +150,6 @@ class ActiveSharePartition:
         self._archiving: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline_ms: int | None = None
-        self._write_started_ms: int | None = None
-        self._last_failure = "The state is being loaded."
         partition.add_consumer(self)
         self._loading = self._context.spawn(self._load(partition_count))
 
@@ -188,7 +201,7 @@ class ActiveSharePartition:
         if self.partition.leader is not self._leader:
             raise self.partition.not_leader_error()
         if self.machine is None:
-            raise NotLeaderOrFollower(f"The leader cannot serve {self} yet. {self._last_failure}")
+            raise NotLeaderOrFollower(f"The leader cannot serve {self} yet. {self.last_failure}")
         return self.machine
 
     async def _load(self, partition_count: int) -> None:
@@ -218,6 +231,7 @@ class ActiveSharePartition:
         except RayQueueError as error:
             self._fenced(error)
         else:
+            self.state_wait_started_ms, self.last_failure = None, ""
             self.changed(store=self.machine.has_changes)
 
     async def _initial_offset(self) -> int:
@@ -242,7 +256,7 @@ class ActiveSharePartition:
             except RayQueueError as error:
                 if not error.retriable:
                     raise
-                self._last_failure = f"The last error was: {error}"
+                self.last_failure = f"The last error was: {error}"
                 if failures == FAILURES_TO_LOG:
                     log.warning("Failed to %s the state of %s. Retrying: %s", action, self, error)
             await asyncio.sleep(doubled(MIN_BACKOFF_S, failures, MAX_BACKOFF_S))
@@ -319,8 +333,8 @@ class ActiveSharePartition:
         self._timer = self._timer_deadline_ms = None
         if self.machine is not None and self.is_serving:
             self._excuse_stall(self.machine, due_ms)
-            if self._write_started_ms is not None:
-                self._excuse_stall(self.machine, self._write_started_ms)
+            if self.state_wait_started_ms is not None:
+                self._excuse_stall(self.machine, self.state_wait_started_ms)
             self.machine.expire(self.now())
             self.changed(store=self.machine.has_changes)
 
@@ -374,13 +388,13 @@ class ActiveSharePartition:
             change, start_offset = machine.take_change() if machine.has_changes else None, machine.start_offset
             self._sequence += change is not None
             request = WriteShareStateRequest(self.group_id, self.key, self._owner, self._sequence, change)
-            started_ms = self._write_started_ms = self.now().monotonic_ms
+            started_ms = self.state_wait_started_ms = self.now().monotonic_ms
             try:
                 await self._retry("store", partial(self._services.store.call, WRITE_SHARE_STATE, request))
             except RayQueueError as error:
                 self._fenced(error)
                 return
-            self._write_started_ms = None
+            self.state_wait_started_ms, self.last_failure = None, ""
             self._excuse_stall(machine, started_ms)
             self.stored_start_offset = start_offset
             _finish(self._current_write, None)
@@ -399,15 +413,18 @@ class ActiveSharePartition:
                 for batch in batches:
                     end = await self._services.write_dead_letters(self.group_id, self.partition, batch)
                     machine.archived(batch.first_offset, end)
+                    self.dead_letter_failure = None
                     self.changed(store=True)
             except RayQueueError as error:
+                since_ms = self.dead_letter_failure.since_ms if self.dead_letter_failure else self.now().monotonic_ms
+                self.dead_letter_failure = Failure(f"The last error was: {error}", since_ms)
                 if failures == (FAILURES_TO_LOG if error.retriable else 0):
                     log.warning("Failed to write the dead letters of %s. Retrying: %s", self, error)
                 await asyncio.sleep(doubled(MIN_BACKOFF_S, failures, MAX_DEAD_LETTER_BACKOFF_S))
                 failures += 1
             else:
                 failures = 0
-        self._archiving = None
+        self._archiving = self.dead_letter_failure = None
         self.close_if_unused()
 
     # Closing

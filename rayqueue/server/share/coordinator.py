@@ -164,17 +164,27 @@ class StoredSharePartition:
 
     def summary(self, partition: GroupPartition, wall_ms: int) -> SharePartitionSummary:
         available = delayed = in_flight = 0
-        for batch in self.batches.values():
-            count = batch.end_offset - batch.first_offset
+        oldest_due = self.next_offset
+        for first, batch in self.batches.items():
+            count = batch.end_offset - first
             if batch.state is not RecordState.AVAILABLE:
                 in_flight += count
-                continue
-            available += count
-            if batch.retry_at_ms > wall_ms:
-                delayed += count
-        start = min(self.batches, default=self.next_offset)
+            else:
+                available += count
+                if batch.retry_at_ms > wall_ms:
+                    delayed += count
+                    continue
+            oldest_due = min(oldest_due, first)
         return SharePartitionSummary(
-            partition, start, self.next_offset, available, in_flight, self.dead_count, self.owner_epoch, delayed
+            partition=partition,
+            start_offset=min(self.batches, default=self.next_offset),
+            next_offset=self.next_offset,
+            available=available,
+            in_flight=in_flight,
+            dead_count=self.dead_count,
+            leader_epoch=self.owner_epoch,
+            delayed=delayed,
+            oldest_due_offset=oldest_due,
         )
 
 

@@ -350,6 +350,10 @@ class SharePartitionManager:
 
     # Share partitions
 
+    def active_partitions(self) -> list[tuple[ActiveSharePartition, QueueLeader | None]]:
+        """Returns each share partition of this process, together with its queue if it has one."""
+        return [(share, self._queues.get(share.key.topic_id)) for share in self._shares.values()]
+
     def _attach(self, session: ShareSession, key: GroupPartition) -> ActiveSharePartition:
         """Returns the share partition that a session uses, and starts loading it if necessary."""
         if session.closed:
@@ -590,6 +594,8 @@ class SharePartitionManager:
                 machine.give_back(member_id, records)
             if unsent:
                 share.changed(store=not params.provisional)
+            if sent:
+                share.delivered_ms = now.monotonic_ms
             result.deliveries += sent
             share.partition.topic.traffic.records_out += _count(one.records for one in sent)
 

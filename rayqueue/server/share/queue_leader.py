@@ -43,6 +43,7 @@ class QueueLeader:
         self._delete_queue = delete_queue
         self._used_at_s = context.loop.time()  # A new leader does not know the last use, so it starts to count again.
         self._room_lock = asyncio.Lock()
+        self._blocked_ms: int | None = None  # The last time at which the queue had no room for a producer.
         self._task = context.spawn(self._clean_up())
 
     def close(self) -> None:
@@ -67,10 +68,17 @@ class QueueLeader:
             )
         max_size = self._partition.config.queue_max_size
         if max_size and (size := self.share.serving_machine().waiting_count(log_end)) + count > max_size:
+            self._blocked_ms = self.share.now().monotonic_ms
             raise QueueFull(
                 f"Cannot add {count} items to the queue {self._partition.topic.name!r}, which has {size} items and a "
                 f"limit of {max_size}."
             )
+
+    def has_blocked_producers(self, since_ms: int) -> bool:
+        """Returns whether the queue is full, and has had no room for a producer at or after a monotonic time."""
+        if self._blocked_ms is None or self._blocked_ms < since_ms:
+            return False
+        return 0 < self._partition.config.queue_max_size <= self.share.serving_machine().waiting_count(self._log_end())
 
     def add_delayed_batch(self, header: BatchHeader) -> None:
         """Notes a batch with `DELAYED_BATCH` that has just passed `check_room` and has been appended."""
@@ -82,6 +90,7 @@ class QueueLeader:
         self.note_use()
         await self.share.loaded()
         if room:
+            self._blocked_ms = self.share.now().monotonic_ms
             try:
                 async with asyncio.timeout(max_wait_s):
                     await self._wait_for_room(room, max_wait_s)

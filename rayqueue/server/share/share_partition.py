@@ -126,7 +126,7 @@ class InFlightBatch:
         deadline_ms: The monotonic time at which the lock, the delay or the wait for an idle member ends, or None.
         limit_ms: The monotonic time at which the delivery reaches its time limit, or None.
         provisional: Whether the lock exists only in memory. The stored records are then available.
-        is_sent: Whether the member may have received the locked records.
+        sent_ms: The monotonic time since which the member may have the locked records, or None until they are sent.
         inherited: Whether the lock is older than this leader or the member's connection. The member may not know of it.
         is_suspected: Whether the available records wait for a member that holds no others.
         abandoned_locks: The former holders in a queue, with the latest one last.
@@ -143,7 +143,7 @@ class InFlightBatch:
     deadline_ms: int | None = None
     limit_ms: int | None = None
     provisional: bool = False
-    is_sent: bool = True
+    sent_ms: int | None = None
     inherited: bool = False
     is_suspected: bool = False
     abandoned_locks: tuple[AbandonedLock, ...] = ()
@@ -152,6 +152,11 @@ class InFlightBatch:
     def size(self) -> int:
         """The number of records."""
         return self.end_offset - self.first_offset
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether the member may have received the locked records."""
+        return self.sent_ms is not None
 
     def set_delay(self, delay_ms: int, now: Now) -> None:
         """Delays an available batch that is not in the state yet."""
@@ -236,6 +241,7 @@ class SharePartition:
         remaining_ms = batch.retry_at_ms - now.wall_ms
         if batch.state is ACQUIRED:
             batch.deadline_ms, batch.inherited = self._lock_deadline(batch, now), True
+            batch.sent_ms = now.monotonic_ms
             if (limit_ms := self.config.share_record_time_limit_ms) > 0:
                 batch.limit_ms = now.monotonic_ms + (min(remaining_ms, limit_ms) if batch.retry_at_ms else limit_ms)
         elif batch.state is AVAILABLE:
@@ -304,6 +310,15 @@ class SharePartition:
     def has_locks(self) -> bool:
         """Whether any member has locked a record."""
         return bool(self._locked)
+
+    def longest_delivery_ms(self, now: Now) -> int:
+        """Returns the age of the oldest lock whose records have been sent, or 0 if there is none."""
+        oldest_ms = now.monotonic_ms
+        for offsets in self._locked.values():
+            for offset in offsets:
+                if (sent_ms := self._batches[offset].sent_ms) is not None:
+                    oldest_ms = min(oldest_ms, sent_ms)
+        return now.monotonic_ms - oldest_ms
 
     def holds_locks(self, member_id: str) -> bool:
         """Returns whether a member has locked any record."""
@@ -418,7 +433,7 @@ class SharePartition:
 
     def _lock(self, batch: InFlightBatch, member_id: str, provisional: bool, now: Now) -> AcquiredRecords:
         batch.state, batch.member_id, batch.provisional, batch.retry_at_ms = ACQUIRED, member_id, provisional, 0
-        batch.is_sent = batch.is_suspected = False
+        batch.is_suspected = False
         batch.delivery_count = min(batch.delivery_count + 1, MAX_DELIVERY_COUNT)
         batch.deadline_ms = self._lock_deadline(batch, now) + SENDING_TIME_MS
         self._add(batch)
@@ -438,7 +453,7 @@ class SharePartition:
         self._split(first)
         self._split(end)
         for batch in self._overlapping(first, end):
-            batch.is_sent = True
+            batch.sent_ms = now.monotonic_ms
             self._restart_lock(batch, now)
             if (limit_ms := self.config.share_record_time_limit_ms) > 0 and not batch.provisional:
                 batch.limit_ms, batch.retry_at_ms = now.monotonic_ms + limit_ms, now.wall_ms + limit_ms
@@ -674,7 +689,7 @@ class SharePartition:
             return False
         self._remove(batch)
         restored = InFlightBatch(batch.first_offset, batch.end_offset, ACQUIRED, lock.delivery_count, lock.member_id)
-        restored.abandoned = True
+        restored.abandoned, restored.sent_ms = True, now.monotonic_ms
         restored.abandoned_locks = tuple(other for other in batch.abandoned_locks if other != lock)
         restored.deadline_ms, restored.limit_ms = self._lock_deadline(restored, now), lock.limit_ms
         if lock.limit_ms is not None:

@@ -1,13 +1,15 @@
-"""The cases of a queue that need a lowered limit or a fault inside the leader, which the public API cannot cause."""
+"""The cases of a queue that need a lowered limit or period, or a fault inside the leader."""
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
-from rayqueue import Empty, Full, Queue
+from rayqueue import AdminClient, Empty, Full, Queue
 from rayqueue.protocol.share import SHARE_FETCH
 from rayqueue.server.network.native import NativeSession
-from rayqueue.server.share import share_partition
+from rayqueue.server.share import monitor, share_partition
 from rayqueue.testing import InProcessCluster, wait_until
 
 HOUR_S = 3600
@@ -51,3 +53,98 @@ def test_item_of_a_lost_response_returns_without_using_an_attempt(cluster, monke
         pass
     wait_until(lambda: queue.qsize() == 1)
     assert queue.receive().delivery_count == 1
+
+
+# Health
+
+
+@pytest.fixture
+def admin(cluster, monkeypatch):
+    monkeypatch.setattr(monitor, "PATIENCE_MS", 500)
+    monkeypatch.setattr(monitor, "CHECK_INTERVAL_S", 0.05)
+    with AdminClient(cluster.bootstrap_servers) as admin:
+        yield admin
+
+
+def wait_for_finding(admin, queue, text):
+    """Waits until the only finding about a queue contains a text. With None, it waits until there is no finding."""
+
+    def is_reached():
+        findings = [finding for finding in admin.describe_health().findings if queue.name in finding.description]
+        return not findings if text is None else len(findings) == 1 and text in findings[0].description
+
+    wait_until(is_reached, description=f"the finding {text!r}")
+
+
+def test_status_lists_the_items_of_a_healthy_queue(cluster, admin):
+    queue = Queue(bootstrap_servers=cluster.bootstrap_servers)
+    queue.put("delayed", delay=HOUR_S)
+    assert admin.describe_queue(queue.name).oldest_age_s == 0
+    queue.put_nowait_batch(["dead", "running", "ready", "ready"])
+    queue.receive().reject()
+
+    def figures():
+        found = [row for row in admin.describe_health().queues if row.name == queue.name]
+        return [(row.ready, row.delayed, row.in_flight, row.dead_letters, row.longest_task_s > 0) for row in found]
+
+    with queue.receive():
+        wait_until(lambda: figures() == [(2, 1, 1, 1, True)])
+    assert "rayqueue queue resend" in admin.describe_health().format()
+    wait_for_finding(admin, queue, None)
+
+
+def test_status_reports_a_full_queue_without_workers(cluster, admin):
+    queue = Queue(1, bootstrap_servers=cluster.bootstrap_servers)
+    queue.put("first")
+    with ThreadPoolExecutor(1) as pool:
+        blocked = pool.submit(queue.put, "second", timeout=30)
+        wait_for_finding(admin, queue, "is full")
+        with queue.receive():
+            blocked.result()
+            wait_for_finding(admin, queue, None)
+
+
+def test_status_reports_dead_letters_that_cannot_be_written(cluster, admin):
+    queue = Queue(bootstrap_servers=cluster.bootstrap_servers)
+    admin.alter_topic_config(queue.dead_letters.name, {"max.message.bytes": 2048})
+    queue.put_nowait_batch([bytes(10_000), "next"])
+    queue.receive().reject()
+    wait_for_finding(admin, queue, "max.message.bytes")
+    assert queue.get_nowait() == "next"
+    admin.alter_topic_config(queue.dead_letters.name, {"max.message.bytes": 1 << 20})
+    wait_for_finding(admin, queue, None)
+
+
+def test_status_reports_the_limits(cluster, admin, monkeypatch):
+    monkeypatch.setattr(share_partition, "MAX_BATCHES", 3)
+    monkeypatch.setattr(share_partition, "MAX_DELAYED_BATCHES", 4)
+    queue = Queue(retry_delay=HOUR_S, bootstrap_servers=cluster.bootstrap_servers)
+    admin.alter_group_config(queue.name, {"share.partition.max.record.locks": 1})
+    queue.put_nowait_batch(range(4))
+    with queue.receive() as task:
+        wait_for_finding(admin, queue, "share.partition.max.record.locks")
+        task.release()
+    for _ in range(2):
+        queue.receive().release()
+    wait_for_finding(admin, queue, "delivers no new items")
+    queue.purge()
+    for _ in range(4):
+        queue.put("later", delay=HOUR_S)
+    wait_for_finding(admin, queue, "limit for delayed items")
+    queue.purge()
+    wait_for_finding(admin, queue, None)
+
+
+@pytest.mark.slow
+def test_status_reports_a_queue_that_cannot_store_its_state(cluster, admin):
+    queue = Queue(bootstrap_servers=cluster.bootstrap_servers)
+    queue.put("item")
+    assert queue.qsize() == 1
+    cluster.stop_group_coordinator(0)
+    try:
+        with pytest.raises(Empty):
+            queue.receive(timeout=0.1)
+        wait_for_finding(admin, queue, "cannot load or store")
+    finally:
+        cluster.start_group_coordinator(0)
+    wait_for_finding(admin, queue, None)

@@ -75,6 +75,7 @@ export function groupPage(id, signal) {
     { name: "produce_rate", label: "In", color: "series-1" },
     { name: "consume_rate", label: "Out", color: "series-2" },
   ];
+  const problems = h("div.status");
   const charts = chartRow([
     historyChart("Records per second", rates, format.shortNumber, signal),
     historyChart("Lag in records", [{ name: "lag", label: "Lag", color: "series-3" }], format.shortNumber, signal),
@@ -107,6 +108,7 @@ export function groupPage(id, signal) {
       stat("Lag in time", format.duration(group.lag_s), "age of the oldest record"),
       stat("Time to catch up", catchUp(group), `consuming ${format.rate(group.consume_rate)}`),
     );
+    patch(problems, ...group.problems.map((text) => h("div.notice.warning", text)));
     patch(memberList, members(group));
     patch(offsetList, offsets(group));
     letters.element.hidden = !group.has_dead_letters;
@@ -114,7 +116,8 @@ export function groupPage(id, signal) {
     charts.draw(group.history);
   }
 
-  const content = [summary, charts.element, card("Members", memberList), card("Offsets", offsetList), letters.element];
+  const cards = [card("Members", memberList), card("Offsets", offsetList), letters.element];
+  const content = [problems, summary, charts.element, ...cards];
   return [pageHeader(id, { parent: link("/groups", "Groups"), actions }), live("/api/group", render, content, signal)];
 }
 

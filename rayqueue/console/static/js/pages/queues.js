@@ -22,14 +22,16 @@ import { h, patch } from "../dom.js";
 import * as format from "../format.js";
 import { navigate, parameters, queueUrl } from "../router.js";
 
-const badges = ({ max_size, waiting, error }) => [
+const badges = ({ max_size, waiting, problems, error }) => [
+  problems.length > 0 && h("span", { title: problems.join("\n") }, badge("problem", "bad")),
   max_size > 0 && waiting >= max_size && badge("full", "warning"),
   error && h("span", { title: error }, badge("unavailable", "bad")),
 ];
 
 const QUEUE_COLUMNS = [
   { title: "Queue", sort: "name", cell: (queue) => [link(queueUrl(queue.name), queue.name), badges(queue)] },
-  figure("Waiting", "waiting", format.number),
+  figure("Ready", "ready", format.number),
+  figure("Delayed", "delayed", format.number),
   figure("In flight", "in_flight", format.number),
   figure("Dead letters", "dead_letters", (count) =>
     count ? badge(format.number(count), "bad") : format.number(count),
@@ -65,7 +67,11 @@ export function queuePage(name, signal) {
   const [warning, summary, settings, actions] = [h("div.status"), h("dl.stats"), h("div"), h("div.actions")];
   const letters = deadLettersCard(name, true, signal);
   const series = (key, label, color) => ({ name: key, label, color });
-  const items = [series("waiting", "Waiting", "series-1"), series("in_flight", "In flight", "series-2")];
+  const items = [
+    series("ready", "Ready", "series-1"),
+    series("in_flight", "In flight", "series-2"),
+    series("delayed", "Delayed", "series-3"),
+  ];
   const charts = chartRow([
     historyChart("Items", items, format.shortNumber, signal),
     historyChart("Age of the oldest item", [series("oldest_age_s", "Age", "series-3")], format.duration, signal),
@@ -80,17 +86,18 @@ export function queuePage(name, signal) {
       may("read", queue) && h("a.button.secondary", { href: messages }, "Messages"),
       mayDelete && writeButton("Delete", () => deleteQueue(name), "danger"),
     );
-    patch(warning, queue.error && h("div.notice.warning", queue.error));
+    patch(warning, ...[queue.error, ...queue.problems].map((text) => text && h("div.notice.warning", text)));
     patch(
       summary,
       stat(
-        "Waiting",
-        format.number(queue.waiting),
-        queue.max_size > 0 && `of at most ${format.number(queue.max_size)}`,
+        "Ready",
+        format.number(queue.ready),
+        queue.max_size > 0 && `of at most ${format.number(queue.max_size)} with the delayed ones`,
       ),
+      stat("Delayed", format.number(queue.delayed)),
       stat("In flight", format.number(queue.in_flight)),
       stat("Dead letters", format.number(queue.dead_letters), `${format.number(queue.dead)} given up in total`),
-      stat("Oldest item", format.duration(queue.oldest_age_s), "waiting or in flight"),
+      stat("Oldest item", format.duration(queue.oldest_age_s), "ready or in flight"),
     );
     const hint = "You need the permission DESCRIBE_CONFIGS on the group of this queue.";
     patch(settings, queue.settings ? table(SETTING_COLUMNS, queue.settings) : empty("The settings are hidden", hint));

@@ -1,0 +1,105 @@
+"""The figures of the queues, and the findings about queues and share groups whose records cannot move."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+from rayqueue.config.names import dead_letter_queue_name
+from rayqueue.health.status import MAX_LISTED, Finding, QueueStatus
+from rayqueue.protocol import health
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.health import ProcessReport, QueueReport, ShareProblem
+
+SUBJECT = "queues"
+
+Reported = TypeVar("Reported", ShareProblem, QueueReport)
+Topics = Mapping[bytes, TopicInfo]  # By topic id.
+
+# The description and the advice for each kind of problem. `group` is quoted for a shell.
+_TEXTS = {
+    health.STATE_UNAVAILABLE: (
+        "cannot deliver or finish its {records}, because the leader cannot load or store their state.",
+        "Bring back the group coordinators, and enough replicas of __share_group_state. No attempt is used meanwhile.",
+    ),
+    health.DEAD_LETTERS_FAIL: (
+        "cannot write its dead letters, so its failed {records} stay in flight.",
+        "Remove that cause, or name another errors.deadletterqueue.topic.name with 'rayqueue group alter-config "
+        "{group}'. The leader keeps retrying.",
+    ),
+    health.LOCK_LIMIT: (
+        "delivers nothing, because its workers hold as many {records} as share.partition.max.record.locks allows.",
+        "Look for workers that hang, or set a share.record.time.limit.ms with 'rayqueue group alter-config {group}'.",
+    ),
+    health.STATE_LIMIT: (
+        "delivers no new {records}, because too many others wait for a retry or for their dead letters.",
+        "Fix the cause of their failures. The deliveries continue when some of them are finished.",
+    ),
+    health.DELAY_LIMIT: (
+        "has reached its limit for delayed items, and rejects further puts with a delay.",
+        "Wait until some of them are due, or spread them over several queues.",
+    ),
+    health.QUEUE_FULL: (
+        "is full and blocks its producers, and no worker takes its items.",
+        "Start the workers, raise the limit with 'rayqueue queue create {group} --exist-ok --max-size N', or run "
+        "'rayqueue queue purge {group}'.",
+    ),
+}
+
+
+def current_problems(reports: Iterable[ProcessReport], topics: Topics) -> list[ShareProblem]:
+    """Returns the problems that the current leaders have reported, once for each group, topic and kind."""
+    problems = _from_current_leaders([problem for report in reports for problem in report.share_problems], topics)
+    distinct = {(problem.group_id, problem.partition.topic_id, problem.kind): problem for problem in problems}
+    return [distinct[key] for key in sorted(distinct)]
+
+
+def _from_current_leaders(reported: list[Reported], topics: Topics) -> list[Reported]:
+    current = []
+    for item in reported:
+        topic, number = topics.get(item.partition.topic_id), item.partition.partition
+        if topic is None or number >= len(topic.partitions):
+            continue
+        if item.leader_epoch >= topic.partitions[number].leader_epoch:
+            current.append(item)
+    return current
+
+
+def problem_finding(problem: ShareProblem, topic: TopicInfo) -> Finding:
+    """Describes a problem of a queue or a share group in a topic."""
+    is_queue = topic.configs.get("queue.enable") == "true"
+    owner = f"Queue {topic.name!r}" if is_queue else f"Share group {problem.group_id!r} of topic {topic.name!r}"
+    # A later release can report further kinds.
+    description, advice = _TEXTS.get(problem.kind, ("has a problem.", ""))
+    description = description.format(records="items" if is_queue else "records")
+    return Finding(
+        SUBJECT, f"{owner} {description} {problem.detail}".rstrip(), advice.format(group=shlex.quote(problem.group_id))
+    )
+
+
+def queue_findings(reports: Iterable[ProcessReport], topics: Topics) -> list[Finding]:
+    """Describes the problems of the queues and the share groups."""
+    problems = current_problems(reports, topics)
+    findings = [problem_finding(problem, topics[problem.partition.topic_id]) for problem in problems]
+    if len(findings) > MAX_LISTED:
+        names = sorted({problem.group_id for problem in problems[MAX_LISTED:]})
+        findings[MAX_LISTED:] = [Finding(SUBJECT, f"Further queues or share groups have problems: {', '.join(names)}.")]
+    return findings
+
+
+def queue_statuses(reports: Iterable[ProcessReport], topics: Topics) -> list[QueueStatus]:
+    """Returns the queues that have items or dead letters, sorted by name."""
+    reported = _from_current_leaders([queue for report in reports for queue in report.queues], topics)
+    by_name = {topics[queue.partition.topic_id].name: queue for queue in reported}
+    names = {topic.name for topic in topics.values() if topic.configs.get("queue.enable") == "true"}
+    statuses = []
+    for name in sorted(names - set(map(dead_letter_queue_name, names))):
+        queue, letters = by_name.get(name), by_name.get(dead_letter_queue_name(name))
+        letter_count = 0 if letters is None else letters.waiting + letters.in_flight
+        if queue is not None:
+            ready, longest_task_s = queue.waiting - queue.delayed, queue.longest_task_ms / 1000
+            statuses.append(QueueStatus(name, ready, queue.delayed, queue.in_flight, letter_count, longest_task_s))
+        elif letter_count:
+            statuses.append(QueueStatus(name, 0, 0, 0, letter_count, 0.0))
+    return statuses

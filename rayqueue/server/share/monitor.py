@@ -1,0 +1,98 @@
+"""Finds the queues and the share groups of one process whose records cannot move, for the health model.
+
+A backlog alone is no problem, and neither are workers that were stopped on purpose. A limit that only slows a busy
+group down is not reported either, because it works as designed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from heapq import nlargest
+
+from rayqueue.protocol import health
+from rayqueue.protocol.health import QueueReport, ShareProblem
+from rayqueue.server.network.scheduler import in_steps
+from rayqueue.server.share.active_partition import ActiveSharePartition
+from rayqueue.server.share.manager import SharePartitionManager
+from rayqueue.server.share.queue_leader import QueueLeader
+from rayqueue.server.share.share_partition import SharePartition
+
+CHECK_INTERVAL_S = 1.0
+# A failure or a standstill is reported after this time, so that an ordinary failover is not.
+PATIENCE_MS = 5_000
+MAX_REPORTED = 200  # For the problems and for the queues.
+
+
+class ShareMonitor:
+    """Inspects all share partitions once per second.
+
+    Attributes:
+        problems: The result of the last check. Any thread may read it.
+        queues: The largest queues that were not empty at that time. Any thread may read it.
+    """
+
+    def __init__(self, manager: SharePartitionManager) -> None:
+        self.problems: list[ShareProblem] = []
+        self.queues: list[QueueReport] = []
+        self._manager = manager
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            problems, queues = [], []
+            async for share, queue in in_steps(self._manager.active_partitions()):
+                if share.error is not None:
+                    continue
+                epoch = share.partition.leader_epoch
+                for kind, detail in _find_problems(share, queue):
+                    problems.append(ShareProblem(share.group_id, share.key, epoch, kind, detail))
+                if queue is not None and share.is_serving:
+                    queues.append(_describe_queue(share))
+            self.problems = problems[:MAX_REPORTED]
+            self.queues = nlargest(MAX_REPORTED, filter(_item_count, queues), key=_item_count)
+
+
+def _find_problems(share: ActiveSharePartition, queue: QueueLeader | None) -> Iterator[tuple[str, str]]:
+    """Yields the kind and the detail of each problem."""
+    now_ms = share.now().monotonic_ms
+    if share.state_wait_started_ms is not None and now_ms - share.state_wait_started_ms >= PATIENCE_MS:
+        yield health.STATE_UNAVAILABLE, share.last_failure
+    if not share.is_serving:
+        return
+    if (failure := share.dead_letter_failure) is not None and now_ms - failure.since_ms >= PATIENCE_MS:
+        yield health.DEAD_LETTERS_FAIL, failure.error
+    machine = share.serving_machine()
+    if now_ms - share.delivered_ms >= PATIENCE_MS:
+        yield from _find_standstill(machine, share.readable_end)
+        is_blocking = queue is not None and queue.has_blocked_producers(now_ms - PATIENCE_MS)
+        if is_blocking and not machine.in_flight_count:
+            yield health.QUEUE_FULL, ""
+    if queue is not None and machine.is_at_delay_limit:
+        yield health.DELAY_LIMIT, ""
+
+
+def _find_standstill(machine: SharePartition, end_offset: int) -> Iterator[tuple[str, str]]:
+    """Yields the limit that keeps waiting records from being delivered."""
+    if machine.waiting_count(end_offset) <= machine.delayed_count or machine.deliverable_count(end_offset):
+        return
+    if machine.is_at_lock_limit:
+        yield health.LOCK_LIMIT, ""
+    elif machine.is_at_batch_limit or machine.has_delayed_puts:
+        yield health.STATE_LIMIT, ""
+
+
+def _describe_queue(share: ActiveSharePartition) -> QueueReport:
+    machine = share.serving_machine()
+    return QueueReport(
+        partition=share.key,
+        leader_epoch=share.partition.leader_epoch,
+        waiting=machine.waiting_count(share.readable_end),
+        delayed=machine.delayed_count,
+        in_flight=machine.in_flight_count,
+        longest_task_ms=machine.longest_delivery_ms(share.now()),
+    )
+
+
+def _item_count(queue: QueueReport) -> int:
+    return queue.waiting + queue.in_flight
