@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from random import Random
 from typing import Any
 
-import msgspec
 import pytest
 
+from rayqueue.format.batch_header import parse_entries
 from rayqueue.net.connection import ClientConnection
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import SHARE_FETCH, ShareFetchRequest
@@ -17,7 +17,7 @@ from rayqueue.server.share.share_partition import SENDING_TIME_MS
 from tests.simulation.framework import Scheduler, Trace
 from tests.simulation.partitions.transport import SimulatedConnector, TcpNetwork
 from tests.simulation.shares.checker import Checker
-from tests.simulation.shares.cluster import GROUP, TOPIC_ID, Cluster, LeaderProcess, Records
+from tests.simulation.shares.cluster import GROUP, TOPIC_ID, Cluster, LeaderProcess
 
 LOCK_MS = 3_000
 STEP_US = 300_000
@@ -72,7 +72,7 @@ class Script:
 def delivered(fetch: asyncio.Task[Any]) -> list[tuple[int, int, int]]:
     """Returns the partition, the first offset and the delivery count of each part of a response."""
     return [
-        (part.partition.partition, msgspec.msgpack.decode(part.entries, type=Records)[0], part.delivery_count)
+        (part.partition.partition, parse_entries(part.entries)[0].base_offset, part.delivery_count)
         for part in fetch.result().parts
     ]
 

@@ -25,6 +25,7 @@ class TcpNetwork(Network):
     Attributes:
         listeners: The loop and the server at each address.
         window_bytes: The number of unread bytes at which a sender is told to pause.
+        last_close_us: The last time at which a connection from or to each address was closed.
     """
 
     def __init__(self, scheduler: Scheduler, random: Random) -> None:
@@ -33,6 +34,7 @@ class TcpNetwork(Network):
         self.random = random
         self.listeners: dict[Address, tuple[EventLoop, Server]] = {}
         self.window_bytes = random.choice((1_000, 256_000))
+        self.last_close_us: dict[Address, int] = {}
         self._transports: list[Transport] = []
 
     def connect(self, source: Address, target: Address, loop: EventLoop, connection: ClientConnection) -> None:
@@ -176,6 +178,7 @@ class Transport(asyncio.Transport):
     def _close(self, error: OSError | None) -> None:
         if not self.closing:
             self.closing = True
+            self._network.last_close_us |= dict.fromkeys(self.link, self._network.scheduler.now_us)
             self._loop.call_soon(self.protocol.connection_lost, error)
 
 

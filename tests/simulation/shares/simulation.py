@@ -1,4 +1,4 @@
-"""Runs a share group under random faults. The faults then heal, and the group must finish all records."""
+"""Runs a share group or a queue under random faults. The faults then heal, and the group must finish all records."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Simulation:
     """One run.
 
     Args:
-        seed: Decides everything.
+        seed: Decides everything. An odd seed simulates a queue.
         trace: Whether to keep a trace.
         kinds: The kinds of faults. The default is a random selection.
     """
@@ -40,24 +40,28 @@ class Simulation:
         self._scheduler = Scheduler(random)
         self._trace = Trace(self._scheduler, trace)
         self._network = TcpNetwork(self._scheduler, random)
-        self._checker = Checker(self._scheduler)
-        self._lock_ms = random.choice((300, 1_000, 3_000))
+        is_queue, delivery_limit = seed % 2 == 1, random.choice((1, 3, 5))
+        self._checker = Checker(self._scheduler, delivery_limit, has_late_results=is_queue)
         settings = {
             "share.auto.offset.reset": "earliest",
-            "share.record.lock.duration.ms": self._lock_ms,
-            "share.delivery.count.limit": random.choice((1, 3, 5)),
+            "share.record.lock.duration.ms": random.choice((300, 1_000, 3_000)),
+            "share.record.time.limit.ms": random.choice((-1, -1, -1, 800)),
+            "share.delivery.count.limit": delivery_limit,
             "share.retry.backoff.ms": random.choice((0, 0, 50)),
             "share.retry.backoff.max.ms": 400,
             "share.partition.max.record.locks": random.choice((8, 2_000)),
             "errors.deadletterqueue.topic.name": "dead",
         }
-        self._cluster = Cluster(self._network, self._trace, self._checker, random.randint(1, 3), settings)
-        self._worker_count, self._started_workers = random.randint(3, 5), 0
+        partition_count = 1 if is_queue else random.randint(1, 3)
+        self._cluster = Cluster(self._network, self._trace, self._checker, partition_count, settings, is_queue)
+        self._worker_count = random.randint(3, 5)
+        self._all_workers: list[Worker] = []
         self._workers: list[Worker] = []
         self._is_producing = True
         faults = {
             "kill worker": self._kill_worker,
-            "pause worker": lambda: self._pause(*self._some_worker()),
+            "pause worker": self._pause_worker,
+            "reset connection": self._reset_connection,
             "kill leader": self._kill_leader,
             "pause leader": self._pause_leader,
             "deposed leader": self._depose_leader,
@@ -77,6 +81,8 @@ class Simulation:
         with patch.object(logger, "handlers", [_FailOnException()]), patch.object(logger, "propagate", False):
             problem = problem_of(self._trace, self._inject_faults, self._recover)
             self._cluster.close()
+            for worker in self._all_workers:
+                worker.close()
         return Result(
             simulation="shares",
             seed=self._seed,
@@ -98,11 +104,13 @@ class Simulation:
         cluster, random = self._cluster, self._random
         if self._is_producing:
             cluster.produce(random.randrange(len(cluster.logs)), random.randint(1, 6))
+            if cluster.is_queue and random.random() < 0.3:
+                cluster.put_delayed(random.randint(1, 2_000))
         self._workers = [worker for worker in self._workers if worker.loop.alive]
         while len(self._workers) < self._worker_count:
-            self._started_workers += 1
-            provisional = self._started_workers % 4 == 0
-            self._workers.append(Worker(f"w{self._started_workers}", cluster, self._lock_ms, provisional))
+            number = len(self._all_workers) + 1
+            self._all_workers.append(Worker(f"w{number}", cluster, provisional=number % 4 == 0))
+            self._workers.append(self._all_workers[-1])
         self._scheduler.after(random.randint(1, PRODUCE_GAP_US), self._keep_working)
 
     def _recover(self) -> None:
@@ -131,13 +139,33 @@ class Simulation:
         """Returns whether the stored state has no unfinished record, and no worker waits for a result."""
         progress = self._stored_progress()
         is_stored = all(progress.get(index, 0) == log.end_offset for index, log in enumerate(self._cluster.logs))
-        return is_stored and not any(worker.is_acknowledging for worker in self._workers if worker.loop.alive)
+        return is_stored and not any(worker.pending_acknowledgements for worker in self._workers if worker.loop.alive)
 
     # Faults of workers
 
-    def _some_worker(self) -> tuple[str, Any]:
+    def _impair(self, names: Sequence[str], injected: Injected | None) -> Injected | None:
+        """Informs the checker of the workers that a fault affects."""
+        if injected is None:
+            return None
+        endings = [injected.heal, *map(self._checker.impair, names)]
+
+        def heal() -> None:
+            for end in endings:
+                end()
+
+        return Injected(injected.text, heal, injected.proof)
+
+    def _pause_worker(self) -> Injected | None:
         worker = self._random.choice(self._workers)
-        return worker.name, worker.loop
+        return self._impair([worker.name], self._pause(worker.name, worker.loop))
+
+    def _reset_connection(self) -> Injected | None:
+        """Loses the bytes in flight, as a restarted proxy does. The worker stays healthy, so it keeps its locks."""
+        worker = self._random.choice(self._workers)
+        if not (transports := self._network.transports(worker.name)):
+            return None
+        self._random.choice(transports).break_silently()
+        return Injected(f"reset a connection of {worker.name}")
 
     def _kill_worker(self) -> Injected | None:
         worker = self._random.choice(self._workers)
@@ -208,6 +236,8 @@ class Simulation:
 
     def _step_clock(self) -> Injected:
         broker_id, step_ms = self._some_leader(), self._random.randint(-3_600_000, 3_600_000)
+        if self._cluster.is_queue:  # A chosen delay lasts as much longer as the clocks of two leaders differ.
+            step_ms //= 1_000
         self._cluster.clocks[broker_id].step_wall(step_ms)
         return Injected(f"moved the clock of broker {broker_id} by {step_ms} ms")
 
@@ -219,17 +249,19 @@ class Simulation:
 
     # Faults of messages
 
-    def _slow_network(self) -> Injected:
+    def _slow_network(self) -> Injected | None:
         name, delay_us = self._random.choice(self._workers).name, self._random.randint(20_000, 400_000)
         links = between([name], BROKER_IDS)
         heal = self._network.slow(self._random.sample(links, len(links) // 2), delay_us)
-        return Injected(f"delayed links of {name} by {delay_us} us", heal)
+        return self._impair([name], Injected(f"delayed links of {name} by {delay_us} us", heal))
 
-    def _black_hole(self) -> Injected:
+    def _black_hole(self) -> Injected | None:
         broker_id = self._some_leader()
-        links = between([worker.name for worker in self._workers], [broker_id])
+        names = [worker.name for worker in self._random.sample(self._workers, len(self._workers) // 2 + 1)]
+        links = between(names, [broker_id])
         heal = self._network.cut(self._random.sample(links, len(links) // 2))
-        return Injected(f"cut links of leader {broker_id}", heal, increase(lambda: self._network.cut_off, "times"))
+        proof = increase(lambda: self._network.cut_off, "times")
+        return self._impair(names, Injected(f"cut links of leader {broker_id}", heal, proof))
 
 
 class _FailOnException(logging.Handler):
