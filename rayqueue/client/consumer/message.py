@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -170,6 +173,14 @@ def _equal(left: Any, right: Any) -> bool:
 def topic_id_of(message: Message) -> bytes:
     """Returns the id of a message's topic, which distinguishes it from a later topic with the same name."""
     return message._batches.layout.topic_id
+
+
+def offsets_by_batch(messages: Iterable[Message]) -> Iterator[tuple[Message, list[int]]]:
+    """Yields the first message and all offsets of each run of messages that were decoded together."""
+    for batches, group in groupby(messages, attrgetter("_batches")):
+        run = list(group)
+        offsets = map(batches.offsets.__getitem__, map(attrgetter("_row"), run))
+        yield run[0], list(map(int, offsets))
 
 
 def _restore(topic_id: bytes, delivery_count: int | None, *content: Any) -> Message:

@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby, pairwise
+from operator import itemgetter
 from typing import TypeVar
 
 from rayqueue.client.network.scheduler import Future, ScheduledTask, Timer
@@ -191,14 +193,16 @@ def _calls_of_one_request(calls: Iterable[list[Acknowledgement]]) -> Iterator[li
 
 
 def runs(items: Iterable[tuple[int, T]]) -> Iterator[tuple[int, int, T]]:
-    """Yields the first offset, the end offset and the value of each run of consecutive offsets with equal values."""
-    run: tuple[int, int, T] | None = None
-    for offset, value in items:
-        if run is not None and run[1] == offset and run[2] == value:
-            run = run[0], offset + 1, value
-            continue
-        if run is not None:
-            yield run
-        run = offset, offset + 1, value
-    if run is not None:
-        yield run
+    """Yields the first offset, the end offset and the value of each run of consecutive offsets with equal values.
+
+    The offsets must be distinct and ascend.
+    """
+    for value, group in groupby(items, itemgetter(1)):
+        offsets = list(map(itemgetter(0), group))
+        first = offsets[0]
+        if offsets[-1] - first >= len(offsets):
+            for offset, following in pairwise(offsets):
+                if following > offset + 1:
+                    yield first, offset + 1, value
+                    first = following
+        yield first, offsets[-1] + 1, value

@@ -9,6 +9,8 @@ import logging
 import socket
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
+from itertools import groupby
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -16,7 +18,7 @@ import pyarrow as pa
 from rayqueue.client.arguments import positive_int, topic_list
 from rayqueue.client.consumer.completed_fetch import DecodedBatches, Deserializers, resolve_deserializer
 from rayqueue.client.consumer.membership import LEAVE_TIMEOUT_S
-from rayqueue.client.consumer.message import Message, topic_id_of
+from rayqueue.client.consumer.message import Message, offsets_by_batch, topic_id_of
 from rayqueue.client.conversion.tables import LEADING_COLUMNS, TableBuilder, TopicLayout, untyped_table_schema
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.client import copy_error
@@ -286,11 +288,10 @@ class ShareConsumerCore:
 
     def messages(self, demand: Demand) -> list[Message]:
         """Decodes the acquired records."""
-        return [
-            message
-            for decoded in self._decode(demand, self._deserializers)
-            for message in decoded.messages(0, len(decoded.offsets))
-        ]
+        messages: list[Message] = []
+        for decoded in self._decode(demand, self._deserializers):
+            messages += decoded.messages(0, len(decoded.offsets))
+        return messages
 
     def table(self, demand: Demand) -> pa.Table:
         """Decodes the acquired records as one table, which has no rows if there are none."""
@@ -323,8 +324,8 @@ class ShareConsumerCore:
         if not isinstance(kind, str) or kind not in ACKNOWLEDGE_TYPES:
             raise ConfigError(f"The type must be one of {', '.join(map(repr, ACKNOWLEDGE_TYPES))}, not {kind!r}.")
         counts: dict[GroupPartition, dict[int, int]] = {}
-        for topic_id, partition, offset, delivery_count in self._positions(records):
-            counts.setdefault(GroupPartition(topic_id, partition), {})[offset] = delivery_count
+        for partition, delivery_count, offsets in self._deliveries(records):
+            counts.setdefault(partition, {}).update(dict.fromkeys(offsets, delivery_count))
         text = error_text(error)
         return {
             partition: [
@@ -336,20 +337,23 @@ class ShareConsumerCore:
             for partition, offsets in counts.items()
         }
 
-    def _positions(self, records: Any) -> Iterable[tuple[bytes, int, int, int]]:
-        """Returns the topic id, the partition, the offset and the delivery count of each record."""
+    def _deliveries(self, records: Any) -> Iterator[tuple[GroupPartition, int, Iterable[int]]]:
+        """Yields the partition, the delivery count and the offsets of each group of records that arrived together."""
         if isinstance(records, (pa.Table, pa.RecordBatch)):
             ids = {layout.topic: topic_id for topic_id, layout in self._layouts.items()}
-            topics, *numbers = (
-                _metadata_values(records, name) for name in ("topic", "partition", "offset", DELIVERY_COUNT)
-            )
-            if not ids.keys() >= set(topics):
-                raise InvalidRecordState("The table has records of a topic that this consumer has not read.")
-            return zip(map(ids.__getitem__, topics), *numbers, strict=True)
+            columns = [_metadata_values(records, name) for name in ("topic", "partition", DELIVERY_COUNT, "offset")]
+            for (topic, partition, count), rows in groupby(zip(*columns, strict=True), itemgetter(0, 1, 2)):
+                if topic not in ids:
+                    raise InvalidRecordState("The table has records of a topic that this consumer has not read.")
+                yield GroupPartition(ids[topic], partition), count, map(itemgetter(3), rows)
+            return
         messages = list(records) if isinstance(records, Iterable) else [records]
-        if not all(isinstance(message, Message) and message.delivery_count for message in messages):
-            raise ConfigError("Expected a message, a list of messages or a table that a ShareConsumer has returned.")
-        return [(topic_id_of(one), one.partition, one.offset, one.delivery_count or 0) for one in messages]
+        if not all(issubclass(kind, Message) for kind in set(map(type, messages))):
+            raise _not_acquired_error()
+        for first, offsets in offsets_by_batch(messages):
+            if not first.delivery_count:
+                raise _not_acquired_error()
+            yield GroupPartition(topic_id_of(first), first.partition), first.delivery_count, offsets
 
     async def acknowledge(self, calls: Calls, timeout: float | None) -> None:
         """Waits until the acknowledgements have been stored. After a timeout, they are retried in the background."""
@@ -414,6 +418,10 @@ def error_text(error: str | BaseException | None) -> str:
     except Exception:  # The class has a faulty `__str__`, which must not keep the record from being released.
         text = type(error).__name__
     return text.encode(errors="backslashreplace").decode()[:MAX_ERROR_CHARACTERS]
+
+
+def _not_acquired_error() -> ConfigError:
+    return ConfigError("Expected a message, a list of messages or a table that a ShareConsumer has returned.")
 
 
 def _metadata_values(table: pa.Table | pa.RecordBatch, name: str) -> list[Any]:

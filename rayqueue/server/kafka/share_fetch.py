@@ -30,10 +30,17 @@ from rayqueue.security.caller import Action
 from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka.record_reader import convert_batches
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
-from rayqueue.server.network.scheduler import in_steps, map_in_steps
+from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH
-from rayqueue.server.share.manager import Encoded, FetchParams, FetchResult, SharePartitionManager, ShareSession
+from rayqueue.server.share.manager import (
+    Encoded,
+    FetchParams,
+    FetchResult,
+    PendingAcknowledgements,
+    SharePartitionManager,
+    ShareSession,
+)
 
 OPEN_EPOCH = 0
 CLOSE_EPOCH = -1
@@ -85,11 +92,8 @@ class ShareFetchApis:
         wanted = list(session.partitions)
         denied = await self._find_denied(request, wanted)
         entries |= denied
-        for key, fields in (await self._acknowledge(request, session, listed)).items():
-            entries[key] = entries[key] | {f"acknowledge_{name}": value for name, value in fields.items()}
-        if epoch == CLOSE_EPOCH:
-            self._manager.close_session(session)
-        elif not body.get("is_renew_ack"):
+        pending = await self._start_acknowledging(request, session, listed)
+        if epoch != CLOSE_EPOCH and not body.get("is_renew_ack"):
             max_records = max(0, body["max_records"])
             max_wait_s = body["max_wait"] / 1000 if max_records else 0
             params = FetchParams(
@@ -98,10 +102,15 @@ class ShareFetchApis:
                 max_wait_s=min(max_wait_s, MAX_WAIT_WITH_LOCKS_S) if _holds_locks(session) else max_wait_s,
                 # A Kafka client gives up its records when it loses its session or when their leader changes.
                 held={} if has_new_partitions else None,
+                earlier_writes=list(pending.writes.values()),
             )
             allowed = [key for key in wanted if key not in denied]
             result = await self._manager.fetch(session, allowed, params, _encode)
             await self._add_result(request, entries, result)
+        for key, fields in (await self._failures(request, pending)).items():
+            entries[key] = entries[key] | {f"acknowledge_{name}": value for name, value in fields.items()}
+        if epoch == CLOSE_EPOCH:
+            self._manager.close_session(session)
         return await self._response(session, entries, {"records": b""})
 
     async def _share_acknowledge(self, request: KafkaRequest) -> Message:
@@ -110,7 +119,7 @@ class ShareFetchApis:
         except RayQueueError as error:
             return _reject(request, error)
         listed = _listed_partitions(request.body)
-        failures = await self._acknowledge(request, session, listed)
+        failures = await self._failures(request, await self._start_acknowledging(request, session, listed))
         if request.body["share_session_epoch"] == CLOSE_EPOCH:
             self._manager.close_session(session)
         return await self._response(session, {key: failures.get(key, {}) for key in listed}, {})
@@ -175,24 +184,28 @@ class ShareFetchApis:
                     denied[key] = self._partition_error(request, key, error)
         return denied
 
-    async def _acknowledge(
+    async def _start_acknowledging(
         self, request: KafkaRequest, session: ShareSession, listed: Listed
-    ) -> dict[GroupPartition, Message]:
-        """Applies the acknowledgements of each partition as a whole, and returns the error fields of the failures."""
+    ) -> PendingAcknowledgements:
+        """Applies the acknowledgements of each partition as a whole."""
         types = _TYPES_WITH_RENEW if request.version >= FIRST_RENEW_VERSION else _TYPES
-        failures: dict[GroupPartition, Message] = {}
-
-        async def acknowledge(key: GroupPartition) -> None:
+        calls, invalid = {}, {}
+        async for key in in_steps([key for key, batches in listed.items() if batches]):
             try:
                 if (caller := request.connection.peer.caller) is not None:
                     caller.require(Operation.READ, ResourceType.TOPIC, key.topic_id)
-                (error,) = await self._manager.acknowledge(session, key, [_acknowledgements(listed[key], types)])
-            except RayQueueError as raised:
-                error = raised
-            if error is not None:
-                failures[key] = self._partition_error(request, key, error)
+                calls[key] = _acknowledgements(listed[key], types)
+            except RayQueueError as error:
+                invalid[key] = error.with_traceback(None)
+        pending = await self._manager.start_acknowledging(session, calls)
+        pending.errors |= invalid
+        return pending
 
-        await map_in_steps(acknowledge, [key for key, batches in listed.items() if batches])
+    async def _failures(self, request: KafkaRequest, pending: PendingAcknowledgements) -> dict[GroupPartition, Message]:
+        """Waits until acknowledgements have been stored, and returns the error fields of the failures."""
+        failures = {}
+        async for key, error in in_steps(list((await pending.failures()).items())):
+            failures[key] = self._partition_error(request, key, error)
         return failures
 
     async def _add_result(

@@ -36,6 +36,8 @@ from rayqueue.server.share.share_partition import Now, SharePartition
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+# The result is the error of a write, or None. It is not raised, so a caller that fails need not retrieve it.
+StoreOutcome = asyncio.Future[RayQueueError | None]
 
 MIN_BACKOFF_S = 0.01
 MAX_BACKOFF_S = 0.5
@@ -121,8 +123,8 @@ class ActiveSharePartition:
         self._owner = ""
         self._sequence = 0
         self._needs_write = False
-        self._next_write: list[asyncio.Future[None]] = []  # The callers that wait for a write which has not started.
-        self._current_write: list[asyncio.Future[None]] = []
+        self._next_write: list[StoreOutcome] = []  # The callers that wait for a write which has not started.
+        self._current_write: list[StoreOutcome] = []
         self._writing: asyncio.Task[None] | None = None
         self._archiving: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -306,18 +308,21 @@ class ActiveSharePartition:
             NotLeaderOrFollower: This process no longer owns the state. The change may or may not have been stored.
             RequestTimeout: The coordinator has not responded in time. The change may be stored later.
         """
+        if (error := await self.start_store()) is not None:
+            raise error
+
+    def start_store(self) -> StoreOutcome:
+        """Works like `store`, but does not wait. The write includes all changes until the caller is next suspended."""
         self.serving_machine()
         loop = self._context.loop
-        done: asyncio.Future[None] = loop.create_future()
+        done: StoreOutcome = loop.create_future()
         self._next_write.append(done)
         self._request_write()
         timer = loop.call_later(COORDINATOR_WAIT_S, self._store_timed_out, done)
-        try:
-            await done
-        finally:
-            timer.cancel()
+        done.add_done_callback(lambda _: timer.cancel())
+        return done
 
-    def _store_timed_out(self, done: asyncio.Future[None]) -> None:
+    def _store_timed_out(self, done: StoreOutcome) -> None:
         if done in self._next_write:
             self._next_write.remove(done)
         _finish([done], RequestTimeout(f"The share coordinator has not stored the state of {self} in time."))
@@ -393,11 +398,7 @@ class ActiveSharePartition:
         self._on_close(self)
 
 
-def _finish(futures: list[asyncio.Future[None]], error: RayQueueError | None) -> None:
+def _finish(futures: list[StoreOutcome], error: RayQueueError | None) -> None:
     for future in futures:
-        if future.done():
-            continue
-        if error is None:
-            future.set_result(None)
-        else:
-            future.set_exception(type(error)(str(error)))
+        if not future.done():
+            future.set_result(None if error is None else type(error)(str(error)))

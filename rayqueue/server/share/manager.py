@@ -1,6 +1,6 @@
 """The share partitions and the share sessions of one replica actor, for native and for Kafka clients.
 
-A fetch acquires records, reads them, stores the locks and only then responds. Storing the locks has three effects. A
+A fetch acquires records, stores the locks while it reads, and only then responds. Storing them has three effects. A
 leader that has been replaced cannot deliver a record that its successor has finished. Delivery counts survive a
 failover. A member keeps its locks across a failover, so a long task does not run twice.
 """
@@ -40,10 +40,11 @@ from rayqueue.protocol.share import (
 from rayqueue.security.quotas import QuotaType
 from rayqueue.server.groups.group import check_id
 from rayqueue.server.network.connection import ServerConnection
-from rayqueue.server.network.scheduler import ITEMS_PER_STEP
+from rayqueue.server.network.scheduler import ITEMS_PER_STEP, in_steps
+from rayqueue.server.replication.context import TICK_INTERVAL_S
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_manager import ReplicaManager
-from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSharePartition, ShareServices
+from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSharePartition, ShareServices, StoreOutcome
 from rayqueue.server.share.queue_leader import QueueLeader
 from rayqueue.server.share.reader import ShareReader
 from rayqueue.server.share.share_partition import AcquiredRecords
@@ -88,6 +89,7 @@ class FetchParams:
     Attributes:
         single_topic: Whether all records must be of one topic.
         held: The member's known locks by partition, if the leader must return its other inherited locks.
+        earlier_writes: The writes that the response also waits for. They end before the locks start.
     """
 
     max_records: int
@@ -98,6 +100,7 @@ class FetchParams:
     single_topic: bool = False
     number: int = 0
     held: Mapping[GroupPartition, Sequence[tuple[int, int]]] | None = None
+    earlier_writes: Sequence[StoreOutcome] = ()
 
 
 class Encoded(NamedTuple, Generic[T]):
@@ -144,6 +147,26 @@ class FetchResult(Generic[T]):
     def add_error(self, key: GroupPartition, error: RayQueueError) -> None:
         """Records the error of a partition without its traceback, which would keep the records in a reference cycle."""
         self.errors[key] = error.with_traceback(None)
+
+
+@dataclass(slots=True)
+class PendingAcknowledgements:
+    """The acknowledgements of several partitions, which have been applied and are being stored.
+
+    Attributes:
+        writes: The write of each partition that is available.
+        errors: The partitions that are not available, or that have rejected their acknowledgements.
+    """
+
+    writes: dict[GroupPartition, StoreOutcome] = field(default_factory=dict)
+    errors: dict[GroupPartition, RayQueueError] = field(default_factory=dict)
+
+    async def failures(self) -> dict[GroupPartition, RayQueueError]:
+        """Waits for the writes, and returns the error of each partition that has failed."""
+        for key, write in self.writes.items():
+            if (error := await write) is not None:
+                self.errors[key] = error
+        return self.errors
 
 
 class DelayedShareFetch:
@@ -438,6 +461,30 @@ class SharePartitionManager:
         await share.store()
         return errors
 
+    async def start_acknowledging(
+        self, session: ShareSession, calls: Mapping[GroupPartition, Sequence[Acknowledgement]]
+    ) -> PendingAcknowledgements:
+        """Applies one set of acknowledgements for each partition, without waiting until the result is stored.
+
+        A `fetch` that follows immediately stores its locks with the same write.
+        """
+        pending = PendingAcknowledgements()
+        shares = await self._load(session, list(calls), pending.errors)
+        async for share in in_steps(shares):
+            if share.is_serving:
+                (error,) = share.serving_machine().acknowledge(session.member_id, [calls[share.key]], share.now())
+                share.changed()
+                if error is not None:
+                    pending.errors[share.key] = error
+        for number, share in enumerate(shares, 1):
+            try:
+                pending.writes[share.key] = share.start_store()
+            except RayQueueError as failure:
+                pending.errors[share.key] = failure.with_traceback(None)
+            if not number % ITEMS_PER_STEP:
+                await asyncio.sleep(0)
+        return pending
+
     # Fetching
 
     async def fetch(
@@ -468,30 +515,42 @@ class SharePartitionManager:
             quotas.record(QuotaType.FETCH, result.size)
         return result
 
-    async def _prepare(
-        self, session: ShareSession, keys: Sequence[GroupPartition], params: FetchParams, result: FetchResult[Any]
+    async def _load(
+        self, session: ShareSession, keys: Sequence[GroupPartition], errors: dict[GroupPartition, RayQueueError]
     ) -> list[ActiveSharePartition]:
-        """Returns the share partitions that can be fetched, in the order in which this fetch tries them."""
+        """Returns the share partitions whose state is loaded in time, and adds the other ones to `errors`."""
         attached = []
         for number, key in enumerate(dict.fromkeys(keys), 1):
             try:
                 attached.append(self._attach(session, key))
             except RayQueueError as error:
-                result.add_error(key, error)
+                errors[key] = error.with_traceback(None)
             if not number % ITEMS_PER_STEP:
                 await asyncio.sleep(0)
         shares, deadline_s = [], self._context.loop.time() + COORDINATOR_WAIT_S
         for share in attached:
             try:
-                can_wait = self._context.loop.time() < deadline_s
-                machine = await share.loaded() if can_wait else share.serving_machine()
+                if self._context.loop.time() < deadline_s:
+                    await share.loaded()
+                share.serving_machine()
             except RayQueueError as error:
-                result.add_error(share.key, error)
+                errors[share.key] = error.with_traceback(None)
+            else:
+                shares.append(share)
+        return shares
+
+    async def _prepare(
+        self, session: ShareSession, keys: Sequence[GroupPartition], params: FetchParams, result: FetchResult[Any]
+    ) -> list[ActiveSharePartition]:
+        """Returns the share partitions that can be fetched, in the order in which this fetch tries them."""
+        shares = await self._load(session, keys, result.errors)
+        for share in shares:
+            if not share.is_serving:
                 continue
+            machine = share.serving_machine()
             if params.held is not None and not session.closed and machine.holds_locks(session.member_id):
                 machine.reclaim(session.member_id, params.held.get(share.key, ()))
                 share.changed(store=True)
-            shares.append(share)
         session.turn += 1
         first = session.turn % max(1, len(shares))
         return shares[first:] + shares[:first]
@@ -533,6 +592,8 @@ class SharePartitionManager:
         charged = limit
         charges.add_response(charged)
         try:
+            started_s = self._context.loop.time()
+            writes = {} if params.provisional else self._store_locks(acquired)
             deliveries: dict[ActiveSharePartition, list[Delivery[T]]] = {}
             for share, ranges in acquired.items():
                 share.changed()
@@ -545,8 +606,13 @@ class SharePartitionManager:
                     result.add_error(share.key, error)
             charges.add_response(result.size - charged)  # A single record can exceed the limit.
             charged = result.size
-            if not params.provisional:
-                await self._store_locks([share for share, found in deliveries.items() if found], result)
+            if self._context.loop.time() - started_s > TICK_INTERVAL_S:
+                writes = self._store_locks(writes)  # The leader may have been replaced during a slow read.
+            for share, write in writes.items():
+                if (failure := await write) is not None:
+                    result.add_error(share.key, failure)
+            for write in params.earlier_writes:
+                await write
         finally:
             charges.add_response(-charged)
         if session.closed:
@@ -565,14 +631,8 @@ class SharePartitionManager:
             result.deliveries += sent
             share.partition.topic.traffic.records_out += _count(one.records for one in sent)
 
-    async def _store_locks(self, shares: list[ActiveSharePartition], result: FetchResult[Any]) -> None:
-        async def store(share: ActiveSharePartition) -> None:
-            try:
-                await share.store()
-            except RayQueueError as error:
-                result.add_error(share.key, error)
-
-        await (store(shares[0]) if len(shares) == 1 else asyncio.gather(*map(store, shares)))
+    def _store_locks(self, shares: Iterable[ActiveSharePartition]) -> dict[ActiveSharePartition, StoreOutcome]:
+        return {share: share.start_store() for share in shares if share.is_serving}
 
     async def _read(
         self,

@@ -61,8 +61,8 @@ async def confirm_without_storing(share: ActiveSharePartition) -> None:
     share.changed(store=True)
 
 
-async def deliver_without_storing(*_: Any) -> None:
-    pass
+def deliver_without_storing(*_: Any) -> dict[Any, Any]:
+    return {}
 
 
 MUTANTS: Mutants = {
