@@ -33,7 +33,7 @@ from rayqueue.protocol.kafka.conversion import StoredRecords, ends_with_gap, to_
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.expiring_cache import ExpiringCache
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition, ReadBounds
-from rayqueue.server.replication.read_cache import RecentWrites, content_of
+from rayqueue.server.replication.read_cache import MAX_INLINE_COPY_BYTES, RecentWrites, content_of
 
 MAX_SHARED_BYTES = 32 << 20
 SHARED_LIFETIME_S = 2.0
@@ -128,7 +128,7 @@ class RecordReader:
                 return None
             writes.append(batches)
             next_offset = batches.next_offset
-        return _convert_inline(partition, writes, bounds.limit, limit)
+        return _convert_inline(partition, writes, bounds.limit, min(limit, MAX_INLINE_OUTPUT_BYTES))
 
     async def _read_once(self, key: Hashable, read: Callable[[], Awaitable[Converted]], limit: int) -> Converted:
         """Calls `read`, unless another consumer is reading the same records and its result fits the limit."""
@@ -160,8 +160,13 @@ async def convert_batches(partition: Partition, batches: LogSlice, limit: int) -
         RayQueueError: See `Partition.read_log` and `StoredRecords.to_kafka`.
     """
     first, end = batches.base_offset, batches.next_offset
-    if len(batches.data) <= MAX_INLINE_INPUT_BYTES and (converted := _convert_inline(partition, [batches], end, limit)):
-        return converted
+    max_input, max_output = MAX_INLINE_INPUT_BYTES, MAX_INLINE_OUTPUT_BYTES
+    if codec.NAME == "compiled" and not partition.topic.schemas.current.typed:  # The conversion only copies.
+        max_input = max_output = MAX_INLINE_COPY_BYTES
+    if len(batches.data) <= max_input:
+        converted = _convert_inline(partition, [batches], end, min(limit, max_output))
+        if converted is not None:
+            return converted
 
     def convert(log: BatchSource) -> Converted:
         bounds = ReadBounds(first, end, end)
@@ -172,7 +177,7 @@ async def convert_batches(partition: Partition, batches: LogSlice, limit: int) -
 
 def _convert_inline(partition: Partition, slices: list[LogSlice], end: int, limit: int) -> Converted | None:
     """Converts small consecutive slices on the event loop. Returns None unless all records fit one small batch."""
-    max_bytes = min(limit, MAX_INLINE_OUTPUT_BYTES) - records.HEADER_SIZE
+    max_bytes = limit - records.HEADER_SIZE
     run = to_kafka_inline(slices, partition.topic.schemas.current, max_bytes)
     if run is None or run.next_offset < end:
         return None

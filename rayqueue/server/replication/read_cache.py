@@ -14,6 +14,8 @@ WRITE_LIFETIME_S = 2.0
 # A partition keeps its small writes for this time after a reader has last been at its end.
 SUBSCRIPTION_LIFETIME_S = 30.0
 MAX_SUBSCRIPTIONS_BYTES = 16 << 20
+# The event loop copies and checksums this much of a cached read itself, which is faster than a thread switch.
+MAX_INLINE_COPY_BYTES = 1 << 20
 
 
 def content_of(partition: Partition) -> Hashable:

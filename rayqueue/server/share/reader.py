@@ -32,7 +32,7 @@ from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.expiring_cache import ExpiringCache
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition, ReadBounds
-from rayqueue.server.replication.read_cache import RecentWrites, content_of
+from rayqueue.server.replication.read_cache import MAX_INLINE_COPY_BYTES, RecentWrites, content_of
 
 READ_AHEAD_BYTES = 1 << 20
 MAX_CACHED_BYTES = 256 << 20
@@ -76,9 +76,12 @@ class StoredBatches:
         """Returns whether `cut` takes little time for this range."""
         start, stop = self._row_of(first), self._row_of(min(end, self.next_offset) - 1)
         entry, last = self._fields[start], self._fields[stop]
-        return (
-            not entry.attributes & COMPRESSION_MASK and last.position + last.length - entry.position <= MAX_INLINE_BYTES
-        )
+        if entry.attributes & COMPRESSION_MASK:
+            return False
+        if first > entry.base_offset and self._decoded is not None and self._decoded[0] == start:
+            wanted = min(end, entry.last_offset + 1) - first  # `cut` only copies these rows.
+            return entry.length * wanted <= MAX_INLINE_COPY_BYTES * entry.record_count
+        return last.position + last.length - entry.position <= MAX_INLINE_BYTES
 
     def cut(self, first: int, end: int, max_bytes: int) -> Piece:
         """Returns a piece that starts at `first`. It has at least one offset, and about `max_bytes` at most.
