@@ -11,6 +11,7 @@ import logging
 import random
 import secrets
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -104,7 +105,7 @@ class Transport(Protocol):
     Attributes:
         is_local: Whether both ends have the same address, which suggests that the server runs on this host.
         unsent_bytes: The number of bytes that `write` has accepted but not sent yet.
-        in_foreground: Whether the thread in `Consumer.poll` reads the stream.
+        in_foreground: Whether the caller's thread reads the stream.
     """
 
     is_local: bool
@@ -118,7 +119,10 @@ class Transport(Protocol):
         """Passes the bytes that have arrived to the connection, without blocking."""
 
     def read_in_foreground(self) -> None:
-        """Leaves reading to the thread that waits in `Consumer.poll`, which saves a thread switch for each record."""
+        """Leaves reading to the thread that waits for a response, which saves a thread switch for each of them."""
+
+    def read_in_background(self) -> None:
+        """Undoes `read_in_foreground`, if that was called."""
 
     def close(self) -> None:
         """Closes the stream and discards unsent bytes."""
@@ -419,6 +423,30 @@ class NodeConnection:
         callbacks, self._close_callbacks = self._close_callbacks, []
         for callback in callbacks:
             callback()
+
+
+@dataclass(eq=False, slots=True)
+class DirectCall:
+    """A request for `DirectCalls` to send from the caller's thread. The first fields are arguments of `send`.
+
+    An interrupt can stop `begin` and `finish` at any point.
+
+    Attributes:
+        begin: Records that the request is in flight. It runs again after an interrupt.
+        finish: Receives a response that is not an error, and returns whether the call is complete.
+        hand_over: Runs on the scheduler unless `finish` has returned True.
+        response: Completes with the arguments of a `ResponseHandler`.
+    """
+
+    connection: NodeConnection
+    api: Api[Any, Any]
+    request: Any
+    timeout: float
+    buffers: Sequence[Buffer]
+    begin: Callable[[], None]
+    finish: Callable[[Any, Sequence[Buffer]], bool]
+    hand_over: Callable[[], None]
+    response: Future[tuple[Any, Sequence[Buffer]]] = field(default_factory=Future)
 
 
 class NetworkClient:

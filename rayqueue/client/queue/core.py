@@ -2,6 +2,8 @@
 
 `get` takes an item in two steps. It acquires a provisional lock, and then acknowledges the item. A consumer that dies
 before the second step therefore loses nothing.
+
+The methods that return a `DirectCall` prepare the first attempt of an operation for the caller's thread.
 """
 
 from __future__ import annotations
@@ -13,19 +15,19 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from rayqueue.client.admin.queues import delete_queue_request, is_queue
 from rayqueue.client.consumer.completed_fetch import Deserializers
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.conversion.tables import TopicLayout
-from rayqueue.client.network.client import Channel
+from rayqueue.client.network.client import Channel, DirectCall
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Operation, Semaphore
 from rayqueue.client.share.acknowledgements import runs
 from rayqueue.client.share.core import decode_acquired
 from rayqueue.client.share.fetcher import MAX_WAIT_S, Demand, ShareFetcher
-from rayqueue.client.share.leaders import LeaderClient
+from rayqueue.client.share.leaders import LeaderClient, response_of
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.errors import (
     DeliveryTimeout,
@@ -34,7 +36,9 @@ from rayqueue.errors import (
     QueueFull,
     RayQueueError,
     RecordTooLarge,
+    RequestTimeout,
     UnknownTopicOrPartition,
+    UnsupportedVersion,
     from_code,
 )
 from rayqueue.format.batch_header import SEQUENCE_MODULUS
@@ -50,12 +54,14 @@ from rayqueue.protocol.controller import (
     TopicInfo,
 )
 from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest
+from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest, ProduceResponse
 from rayqueue.protocol.share import (
     DEAD_LETTER_MESSAGE,
+    PURGE_QUEUE,
     QUEUE_SIZE,
     Acknowledgement,
     AcknowledgeType,
+    PurgeQueueRequest,
     QueueSizeRequest,
     QueueSizeResponse,
 )
@@ -73,6 +79,8 @@ MAX_CONCURRENT_SIZE_REQUESTS = 8
 MAX_BATCH_BYTES = 96 << 20
 # An item that was acknowledged for a cancelled `get` waits this long for the next one, and is then put back.
 RESTORE_DELAY_S = 0.5
+# The pause between two requests for a condition that the leader does not wait for.
+POLL_INTERVAL_S = 0.1
 NO_ROOM_ERROR = b"A cancelled call had removed the item, and the queue had no room for it when the client closed."
 
 
@@ -116,15 +124,19 @@ class _Producer:
 
 
 @dataclass
-class _Put:
+class Put:
     """The progress of one `put`.
 
     Attributes:
+        delay_ms: The time for which the queue keeps the items before it delivers them.
         producer: The producer under which an attempt has an unknown outcome, or None. Every retry must then use it.
+        direct_outcome: The response or the error of a direct call, until the next attempt continues with it.
     """
 
     items: EncodedItems
+    delay_ms: int = 0
     producer: _Producer | None = None
+    direct_outcome: Future[Any] | None = None
 
 
 @dataclass(eq=False)
@@ -138,6 +150,14 @@ class ItemRequest(Demand):
 
     restored: list[bytes | None] | None = None
     acceptance: Future[None] | None = None
+
+
+@dataclass
+class Completion:
+    """The progress of the acknowledgement that ends a task. `outcome` is None until it has been queued."""
+
+    acknowledgement: Acknowledgement
+    outcome: Future[None] | None = None
 
 
 class QueueCore:
@@ -256,11 +276,45 @@ class QueueCore:
         finally:
             self._size_slots.release()
 
-    async def _request_size(self, room: int, wait: float) -> QueueSizeResponse:
+    async def _request_size(self, room: int, wait: float, until_empty: bool = False) -> QueueSizeResponse:
         await self._ensure_open()
         connection = await self._leaders.connect(self._partition)
-        request = QueueSizeRequest(self.topic_id, room, math.ceil(wait * 1000))
+        request = QueueSizeRequest(self.topic_id, room, math.ceil(wait * 1000), until_empty)
         return await self._leaders.call(connection, self._partition, QUEUE_SIZE, request, wait)
+
+    async def join(self, timeout: float | None) -> None:
+        """Waits until all items are finished. It keeps waiting while the cluster is unavailable.
+
+        Raises:
+            RequestTimeout: The queue still has items after `timeout` seconds, or its leader has not responded.
+        """
+        await self._metadata.bootstrap()
+        now = self._scheduler.now
+        deadline = math.inf if timeout is None else now() + timeout
+        while True:
+            remaining = max(0.0, deadline - now())
+            request = self._network.retry(partial(self._request_size, 0, min(MAX_WAIT_S, remaining), until_empty=True))
+            limit = None if timeout is None else remaining + RESPONSE_MARGIN_S
+            response = await self._scheduler.with_timeout(request, limit)
+            if not response.size and not response.in_flight:
+                return
+            if now() >= deadline:
+                raise RequestTimeout(
+                    f"The queue {self.name!r} still has {response.size - response.delayed} waiting items, "
+                    f"{response.delayed} delayed ones and {response.in_flight} in flight."
+                )
+            await self._scheduler.sleep(min(POLL_INTERVAL_S, deadline - now()))  # A leader of 0.2 does not wait.
+
+    async def purge(self) -> int:
+        """Removes the waiting and the delayed items, and returns their number."""
+        await self._metadata.bootstrap()
+        return await self._bounded(self._network.retry(self._request_purge), None)
+
+    async def _request_purge(self) -> int:
+        await self._ensure_open()
+        connection = await self._leaders.connect(self._partition)
+        request = PurgeQueueRequest(self.topic_id)
+        return (await self._leaders.call(connection, self._partition, PURGE_QUEUE, request)).count
 
     async def _bounded(self, operation: Operation[T], timeout: float | None) -> T:
         """Runs an operation within the user's timeout and its margin, and at most for `OUTAGE_TIMEOUT_S`."""
@@ -269,7 +323,27 @@ class QueueCore:
 
     # Putting
 
-    async def put(self, items: EncodedItems, block: bool, timeout: float | None) -> None:
+    def direct_put(self, put: Put) -> DirectCall | None:
+        connection = self._leaders.idle_connection(self._partition, Channel.PRODUCE)
+        if connection is None or not self._idle_producers:
+            return None
+        producer = put.producer = self._idle_producers.pop()
+        outcome = put.direct_outcome = Future()
+
+        def finish(response: ProduceResponse, _: object) -> bool:
+            if response.results[0].error:
+                return False
+            self._handle_produce_response(put, response, was_unknown=False)
+            return True
+
+        def hand_over() -> None:
+            self._leaders.take_over(call, self._partition, lambda response, _: outcome.set_result(response))
+
+        request, limit = self._produce_request(put.items, put.delay_ms, producer), self._leaders.request_timeout()
+        call = DirectCall(connection, PRODUCE, request, limit, [put.items.message], lambda: None, finish, hand_over)
+        return call
+
+    async def put(self, put: Put, block: bool, timeout: float | None) -> None:
         """Appends items, and returns when they have been replicated.
 
         Raises:
@@ -278,15 +352,19 @@ class QueueCore:
             RayQueueError: Nothing was written.
         """
         await self._metadata.bootstrap()
-        put, now = _Put(items), self._scheduler.now
+        now = self._scheduler.now
         deadline = now() + timeout if block and timeout else None
         try:
             while True:
                 try:
                     return await self._bounded(self._append(put), None if deadline is None else deadline - now())
                 except QueueFull:
-                    if not block or timeout == 0 or not await self._wait_for_room(items.size, deadline):
+                    if not block or timeout == 0 or not await self._wait_for_room(put.items.size, deadline):
                         raise
+                    if put.delay_ms:  # The queue may have reached its limit for delayed items instead.
+                        await self._scheduler.sleep(POLL_INTERVAL_S)
+                        if deadline is not None and now() >= deadline:
+                            raise
         except RayQueueError as error:
             if put.producer is None:
                 raise
@@ -294,7 +372,7 @@ class QueueCore:
                 f"The items may or may not have been written. {type(error).__name__}: {error}"
             ) from error
 
-    async def _append(self, put: _Put) -> None:
+    async def _append(self, put: Put) -> None:
         """Retries until the leader has appended the items or has rejected them."""
         await self._ensure_open()
         failures = 0
@@ -309,7 +387,17 @@ class QueueCore:
             await self._scheduler.sleep(self._network.backoff(failures))
             failures += 1
 
-    async def _attempt(self, put: _Put) -> None:
+    async def _attempt(self, put: Put) -> None:
+        outcome, put.direct_outcome = put.direct_outcome, None
+        was_unknown = put.producer is not None and outcome is None
+        try:
+            response = await (self._send(put) if outcome is None else response_of(outcome))
+        except UnsupportedVersion:
+            put.producer = None  # The request was not sent.
+            raise
+        self._handle_produce_response(put, response, was_unknown)
+
+    async def _send(self, put: Put) -> ProduceResponse:
         await self._put_slots.acquire(self._scheduler)
         try:
             await self._put_order.acquire(self._scheduler)  # Concurrent calls are sent in the order of their arrival.
@@ -318,12 +406,15 @@ class QueueCore:
                 producer = put.producer or await self._take_producer()
             finally:
                 self._put_order.release()
-            was_unknown, put.producer = put.producer is not None, producer
-            request = self._produce_request(put.items, producer)
-            response = await self._leaders.call(connection, self._partition, PRODUCE, request, 0.0, [put.items.message])
+            put.producer = producer
+            request = self._produce_request(put.items, put.delay_ms, producer)
+            return await self._leaders.call(connection, self._partition, PRODUCE, request, 0.0, [put.items.message])
         finally:
             self._put_slots.release()
-        (result,) = response.results
+
+    def _handle_produce_response(self, put: Put, response: ProduceResponse, was_unknown: bool) -> None:
+        (result,), producer = response.results, put.producer
+        assert producer is not None
         if not result.error:
             producer.sequence = (producer.sequence + put.items.size) % SEQUENCE_MODULUS
         if not result.error or not (was_unknown or result.appended):
@@ -339,7 +430,7 @@ class QueueCore:
             return self._idle_producers.pop()
         return _Producer((await self._metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id)
 
-    def _produce_request(self, items: EncodedItems, producer: _Producer) -> ProduceRequest:
+    def _produce_request(self, items: EncodedItems, delay_ms: int, producer: _Producer) -> ProduceRequest:
         batch = ProduceBatch(
             topic_id=self.topic_id,
             partition=0,
@@ -352,6 +443,7 @@ class QueueCore:
             max_timestamp=items.timestamp_ms,
             attributes=0,
             crc=items.crc,
+            delay_ms=delay_ms,
         )
         return ProduceRequest(-1, self._network.config.request_timeout_ms, [batch])
 
@@ -372,12 +464,14 @@ class QueueCore:
 
     # Taking
 
+    def direct_acquire(self, wanted: ItemRequest, timeout: float | None) -> DirectCall | None:
+        return None if self._restored else self._fetcher.direct_call(self._partition, wanted, timeout)
+
     async def acquire(self, wanted: ItemRequest, timeout: float | None) -> bool:
         """Waits at most `timeout` seconds for the items, and returns whether `wanted` has them."""
         await self._metadata.bootstrap()
-        wanted.acquired, wanted.restored, wanted.acceptance = [], None, None
         await self._fetcher.wait_for_returns()
-        if wanted.provisional and len(self._restored) >= wanted.max_records:
+        if wanted.provisional and wanted.direct_request is None and len(self._restored) >= wanted.max_records:
             wanted.restored = [self._restored.popleft() for _ in range(wanted.max_records)]
             return True
         fetch = self._fetch(wanted, timeout)
@@ -411,17 +505,22 @@ class QueueCore:
         """Returns the serialized items. Any thread may call this method."""
         return [message.value for message in self.messages(wanted)] if wanted.restored is None else wanted.restored
 
+    def direct_accept(self, wanted: ItemRequest) -> DirectCall | None:
+        def on_queued(acceptance: Future[None]) -> None:
+            wanted.acceptance = acceptance
+
+        if wanted.restored is not None:
+            return None
+        return self._fetcher.acknowledgements.direct_call(self._partition, _acceptance_of(wanted), on_queued)
+
     async def accept(self, wanted: ItemRequest, timeout: float | None) -> bool:
         """Removes the items from the queue. Returns False if their locks had ended, which leaves them queued."""
         if wanted.restored is not None:
             return True
-        call = [
-            Acknowledgement(one.offsets.start, one.offsets.stop, AcknowledgeType.ACCEPT, one.delivery_count)
-            for one in wanted.acquired
-        ]
-        acceptance = wanted.acceptance = self._fetcher.acknowledgements.send(self._partition, call)
+        if wanted.acceptance is None:
+            wanted.acceptance = self._fetcher.acknowledgements.send(self._partition, _acceptance_of(wanted))
         try:
-            await self._bounded(_result_of(acceptance), timeout)
+            await self._bounded(_result_of(wanted.acceptance), timeout)
         except InvalidRecordState:
             return False
         return True
@@ -440,14 +539,22 @@ class QueueCore:
         wanted.acquired = []
         await self._scheduler.wait(self._fetcher.acknowledgements.send(self._partition, call), RESPONSE_MARGIN_S)
 
-    async def finish(self, acknowledgement: Acknowledgement) -> None:
+    def direct_finish(self, completion: Completion) -> DirectCall | None:
+        def on_queued(outcome: Future[None]) -> None:
+            completion.outcome = outcome
+
+        return self._fetcher.acknowledgements.direct_call(self._partition, [completion.acknowledgement], on_queued)
+
+    async def finish(self, completion: Completion) -> None:
         """Sends the outcome of an item that `receive` has returned, and waits until it has been stored."""
-        await self._bounded(_result_of(self._fetcher.acknowledgements.send(self._partition, [acknowledgement])), None)
+        if completion.outcome is None:
+            completion.outcome = self._fetcher.acknowledgements.send(self._partition, [completion.acknowledgement])
+        await self._bounded(_result_of(completion.outcome), None)
 
     async def abandon(self, wanted: ItemRequest) -> None:
         """Undoes a call that has failed or was cancelled, so that its items are not lost."""
         if wanted.restored is None and wanted.acceptance is None:
-            self._fetcher.give_back(wanted.acquired)
+            self._fetcher.abandon(wanted)
             return
         acceptance, values = wanted.acceptance, partial(self.values, wanted)
         restoration = self._scheduler.spawn(self._put_back(acceptance))
@@ -470,7 +577,7 @@ class QueueCore:
         while self._restored:
             value = self._restored.popleft()
             try:
-                await self.put(encode_items([value]), block=False, timeout=None)
+                await self.put(Put(encode_items([value])), block=False, timeout=None)
             except QueueFull:
                 if self._is_closing:
                     await self._put_dead_letter(value)
@@ -484,7 +591,14 @@ class QueueCore:
         await dead_letters.open(None, None)
         self._metadata.track([self.name, dead_letters.name])
         items = encode_items([value], headers=[[(DEAD_LETTER_MESSAGE, NO_ROOM_ERROR)]])
-        await dead_letters.put(items, block=True, timeout=None)
+        await dead_letters.put(Put(items), block=True, timeout=None)
+
+
+def _acceptance_of(wanted: ItemRequest) -> list[Acknowledgement]:
+    return [
+        Acknowledgement(part.offsets.start, part.offsets.stop, AcknowledgeType.ACCEPT, part.delivery_count)
+        for part in wanted.acquired
+    ]
 
 
 async def _result_of(future: Future[None]) -> None:

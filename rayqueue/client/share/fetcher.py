@@ -3,10 +3,15 @@
 With one leader, a request waits there and acquires the records as soon as they arrive. With several leaders, that could
 acquire more than the caller wants. The member then asks all of them only whether they have records, and acquires from
 one at a time.
+
+After a request or a connection has failed, the member reports its locks to the leader, even if the application reads no
+further record. The leader then lets the member keep those locks, and takes back the records of a lost response without
+counting their delivery.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import uuid
 from collections.abc import Sequence
@@ -15,13 +20,14 @@ from functools import partial
 from typing import NamedTuple
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches
-from rayqueue.client.network.client import Channel, NodeConnection, copy_error
-from rayqueue.client.network.scheduler import Future, Semaphore
+from rayqueue.client.network.client import Channel, DirectCall, NodeConnection, copy_error
+from rayqueue.client.network.scheduler import Future, ScheduledTask, Semaphore
 from rayqueue.client.share.acknowledgements import AcknowledgementSender
 from rayqueue.client.share.leaders import LeaderClient, deleted_error, no_leader_error
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.controller import Endpoint
+from rayqueue.protocol.features import FIRST_LEVEL
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import (
     CANCEL_SHARE_FETCH,
@@ -32,6 +38,8 @@ from rayqueue.protocol.share import (
     ShareFetchRequest,
     ShareFetchResponse,
 )
+
+log = logging.getLogger("rayqueue.consumer")
 
 # The wait is short for two reasons. The member notices a frozen leader only when a request is overdue. The leader can
 # lock records for an unreachable member for as long as that member's request waits.
@@ -68,6 +76,9 @@ class Demand:
         needs_response: Whether the fetch continues after its timeout until a leader has responded.
         acquired: The records, which all belong to one topic.
         values: The same records with decoded values, or None if `value.format` does not apply.
+        time_limit_ms: The time for which the member may process the records, or -1 if there is no limit.
+        feature_level: The level of the cluster when the records were acquired.
+        direct_request: The request of a direct call, until `fetch` continues with it.
     """
 
     max_records: int
@@ -76,6 +87,9 @@ class Demand:
     needs_response: bool = False
     acquired: list[AcquiredBatches] = field(default_factory=list)
     values: list[DecodedBatches] | None = None
+    time_limit_ms: int = -1
+    feature_level: int = FIRST_LEVEL
+    direct_request: _Request | None = None
 
 
 @dataclass(eq=False)
@@ -89,7 +103,7 @@ class _Request:
 
 
 class ShareFetcher:
-    """The fetches and the locks of one member. Call its methods only on the scheduler.
+    """The fetches and the locks of one member. Call its methods under the driver's lock.
 
     Args:
         leaders: The topics and the connections.
@@ -114,6 +128,8 @@ class ShareFetcher:
         self._ready_leaders: dict[Endpoint, None] = {}  # The leaders that probably have records.
         self._watched_at = -math.inf
         self._returns: dict[Future[None], None] = {}  # Each completes when records are back at their leader.
+        self._connections: set[NodeConnection] = set()  # The open connections that have delivered records.
+        self._reporting: ScheduledTask[None] | None = None
 
     async def fetch(self, demand: Demand, timeout: float | None) -> None:
         """Fills `demand.acquired`, or leaves it empty if no record is available within `timeout` seconds.
@@ -127,7 +143,10 @@ class ShareFetcher:
         while True:
             partitions, retry_at = self._fetchable()
             wait = max(0.0, min(MAX_WAIT_S, min(deadline, retry_at) - scheduler.now()))
-            if not partitions:
+            if (request := demand.direct_request) is not None:
+                demand.direct_request = None
+                await self._wait_for_response(request)
+            elif not partitions:
                 scheduler.record_error(self._last_error or no_leader_error())
                 await scheduler.sleep(retry_at - scheduler.now() if demand.needs_response else wait)
             elif len(partitions) == 1:
@@ -137,6 +156,41 @@ class ShareFetcher:
             has_responded = bool(partitions) and not self._failures
             if demand.acquired or (scheduler.now() >= deadline and (has_responded or not demand.needs_response)):
                 return
+
+    def direct_call(self, partition: GroupPartition, demand: Demand, timeout: float | None) -> DirectCall | None:
+        """Returns the call that sends the first request of `fetch` from the caller's thread, or None.
+
+        An interrupt can close the connection, so the member must hold no lock.
+        """
+        connection, locks = self._leaders.idle_connection(partition), self.acknowledgements
+        if connection is None or connection not in self._connections or self._failures or self._returns:
+            return None
+        if locks.holds_locks(partition) or locks.has_missed_renewals:
+            return None
+        wait = MAX_WAIT_S if timeout is None else min(MAX_WAIT_S, timeout)
+        request = _Request(connection, self._message([partition], demand, wait), demand)
+
+        def begin() -> None:
+            demand.direct_request = request
+
+        def finish(response: ShareFetchResponse, buffers: Sequence[Buffer]) -> bool:
+            if response.errors or not response.parts:
+                return False
+            self._on_response(request, response, buffers)  # After an interrupt, `hand_over` repeats this.
+            return True
+
+        def hand_over() -> None:
+            self._leaders.take_over(call, partition, partial(self._on_response, request), wait)
+
+        limit = self._leaders.request_timeout(wait)
+        call = DirectCall(connection, SHARE_FETCH, request.message, limit, (), begin, finish, hand_over)
+        return call
+
+    def abandon(self, demand: Demand) -> None:
+        """Returns the records of a call that has failed, including those that its direct request may still acquire."""
+        if demand.direct_request is not None:
+            self._stop_waiting(demand.direct_request)
+        self.give_back(demand.acquired)
 
     async def open_partitions(self) -> None:
         """Makes the leaders load all partitions, which sets the start offsets of a new group."""
@@ -149,6 +203,25 @@ class ShareFetcher:
                 raise copy_error(self._last_error or no_leader_error())
 
         await self._metadata.network.retry(attempt)
+
+    def _start_reporting(self) -> None:
+        if (self._reporting is None or self._reporting.done) and not self._scheduler.stopped:
+            self._reporting = self._scheduler.spawn(self._report_locks())
+
+    async def _report_locks(self) -> None:
+        try:
+            await self.open_partitions()  # Each request for a partition that has failed lists the locks.
+        except RayQueueError as error:  # The topic was deleted or may no longer be read. The next call raises that.
+            log.debug("Failed to report the locks in group %r: %s", self._group_id, error)
+
+    def _connection_closed(self, connection: NodeConnection) -> None:
+        self._connections.remove(connection)
+        for topic_id, topic in self._leaders.topics.items():
+            for info in topic.partitions:
+                if self.acknowledgements.holds_locks(partition := GroupPartition(topic_id, info.partition)):
+                    self._failures.setdefault(partition, (0, self._scheduler.now()))
+                    self._last_error = self._leaders.as_retriable(connection.error)
+                    self._start_reporting()
 
     def give_back(
         self, acquired: Sequence[AcquiredBatches], failed: tuple[int, int] = (-1, -1), error: str = ""
@@ -191,6 +264,8 @@ class ShareFetcher:
         """Waits until the records of cancelled calls are back, and all acknowledgements have an outcome."""
         await self.wait_for_returns()
         await self.acknowledgements.flush()
+        if self._reporting is not None:
+            await self._scheduler.wait(self._reporting, MAX_RETURN_WAIT_S)
 
     def _fetchable(self) -> tuple[Partitions, float]:
         """Returns the partitions that can be fetched now, and the time at which to look for further ones."""
@@ -232,12 +307,18 @@ class ShareFetcher:
         request.done.add_done_callback(self._slots.release)
         if wait:
             request.done.add_done_callback(self._waiting_slots.release)
+        await self._wait_for_response(request)
+
+    async def _wait_for_response(self, request: _Request) -> None:
         try:
             await request.done
         finally:
-            if not request.done.done:
-                self._cancel(request)
-                self.hold_fetches_until(request.done)
+            self._stop_waiting(request)
+
+    def _stop_waiting(self, request: _Request) -> None:
+        if not request.done.done:
+            self._cancel(request)
+            self.hold_fetches_until(request.done)
 
     async def _acquire_from_any(self, partitions: Partitions, demand: Demand, wait: float) -> None:
         if not self._ready_leaders or self._scheduler.now() - self._watched_at >= WATCH_INTERVAL_S:
@@ -272,15 +353,20 @@ class ShareFetcher:
             for request in requests:
                 self._cancel(request)
 
-    def _send(self, leader: Endpoint, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> _Request:
+    def _message(self, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> ShareFetchRequest:
         self._request_number += 1
         message = ShareFetchRequest(self._group_id, self.member_id, self._request_number, partitions, 0)
         message.max_bytes, message.max_wait_ms = self._max_bytes, math.ceil(wait * 1000)
         if demand is not None:
             message.max_records, message.min_records = demand.max_records, demand.min_records
             message.provisional = demand.provisional
-        if not self._failures.keys().isdisjoint(partitions):  # A response with records may have been lost.
+        # A response with records may have been lost, or the member would receive a record that it is still processing.
+        if not self._failures.keys().isdisjoint(partitions) or self.acknowledgements.has_missed_renewals:
             message.held = [self.acknowledgements.held(partition) for partition in partitions]
+        return message
+
+    def _send(self, leader: Endpoint, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> _Request:
+        message = self._message(partitions, demand, wait)
         request = _Request(self._metadata.network.connection(leader, Channel.SHARE), message, demand)
         on_response = partial(self._on_response, request)
         self._leaders.send(request.connection, partitions, SHARE_FETCH, message, on_response, wait)
@@ -317,6 +403,14 @@ class ShareFetcher:
                 self.acknowledgements.add_locks(
                     one.partition, one.offsets, one.delivery_count, response.lock_duration_ms
                 )
+            if acquired and request.connection not in self._connections:
+                self._connections.add(request.connection)
+                request.connection.on_close(partial(self._connection_closed, request.connection))
+            if request.demand is not None:
+                request.demand.time_limit_ms = response.time_limit_ms
+                request.demand.feature_level = response.feature_level
+        if request.message.max_records and any(error.retriable for error in errors.values()):
+            self._scheduler.call_soon(self._start_reporting)
         for partition in partitions:
             if partition in errors:
                 self._failed(partition, errors[partition])
