@@ -24,7 +24,7 @@ from rayqueue.client.arguments import as_int64
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.conversion.decoding import with_declared_types
 from rayqueue.client.network.drivers import BlockingDriver
-from rayqueue.client.queue.core import QueueCore, encode_items
+from rayqueue.client.queue.core import Put, QueueCore, encode_items
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.group import MAX_DELIVERY_COUNT
 from rayqueue.config.names import is_topic_name
@@ -216,7 +216,7 @@ class _QueueTarget:
         """Works like `_TopicTarget.write`. A queue accepts every letter."""
         values, keys = [one.value for one in letters.values()], [one.key for one in letters.values()]
         items = encode_items(values, keys, [one.headers for one in letters.values()])
-        self._driver.run(self._core.put(items, block=True, timeout=None))
+        self._driver.run(self._core.put(Put(items), block=True, timeout=None))
         return {}
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby, pairwise
+from operator import itemgetter
 from typing import TypeVar
 
+from rayqueue.client.network.client import DirectCall
 from rayqueue.client.network.scheduler import Future, ScheduledTask, Timer
 from rayqueue.client.share.leaders import LeaderClient
 from rayqueue.errors import RayQueueError, from_code
@@ -50,16 +53,18 @@ class _PartitionLocks:
 
     Attributes:
         leases: The lease of each record that the application has not acknowledged, by offset.
-        calls: The acknowledgements without an outcome, in order. The request in flight has the first ones.
+        calls: The acknowledgements without an outcome, in order.
+        request: The request in flight, which has the first calls. A retry must have the same number and content.
     """
 
     leases: dict[int, _Lease] = field(default_factory=dict)
     calls: deque[tuple[list[Acknowledgement], Future[None]]] = field(default_factory=deque)
+    request: ShareAcknowledgeRequest | None = None
     sender: ScheduledTask[None] | None = None
 
 
 class AcknowledgementSender:
-    """The locks of one member. Call its methods only on the scheduler.
+    """The locks of one member. Call its methods under the driver's lock.
 
     Args:
         leaders: The connections.
@@ -110,19 +115,64 @@ class AcknowledgementSender:
 
     def send(self, partition: GroupPartition, call: list[Acknowledgement]) -> Future[None]:
         """Queues acknowledgements that succeed or fail together. They are retried until they have an outcome."""
-        locks, outcome, now = self._locks_of(partition), Future[None](), self._scheduler.now()
-        for one in call:
-            for offset in range(one.first_offset, one.end_offset):
-                lease = locks.leases.get(offset)
-                if lease is not None and lease.delivery_count == one.delivery_count:
-                    if one.type is AcknowledgeType.RENEW:
+        locks = self._locks_of(partition)
+        outcome: Future[None] = Future()
+        self._update_leases(locks, call)
+        locks.calls.append((call, outcome))
+        self._start_sender(partition, locks)
+        return outcome
+
+    def direct_call(
+        self, partition: GroupPartition, call: list[Acknowledgement], on_queued: Callable[[Future[None]], None]
+    ) -> DirectCall | None:
+        """Returns the call that sends acknowledgements from the caller's thread, or None if `send` is necessary.
+
+        An interrupt can close the connection, so the member must hold no other lock. `on_queued` receives what `send`
+        would return, possibly twice.
+        """
+        locks, connection = self._locks_of(partition), self._leaders.idle_connection(partition)
+        count = sum(part.end_offset - part.first_offset for part in call)
+        if connection is None or locks.sender is not None or len(locks.leases) > count:
+            return None
+        request = self._next_request(partition, [call])
+        outcome: Future[None] = Future()
+
+        def begin() -> None:
+            if not outcome.done and not locks.calls:
+                locks.request = request
+                self._update_leases(locks, call)
+                locks.calls.append((call, outcome))
+            on_queued(outcome)
+
+        def finish(response: ShareAcknowledgeResponse, _: object) -> bool:
+            if locks.sender is not None or any(response.errors):
+                return False
+            self._note_response(response)
+            outcome.set_result(None)
+            locks.request = None
+            locks.calls.clear()
+            return True
+
+        # The sender repeats the request, and the leader responds with the result of the first attempt.
+        hand_over = partial(self._start_sender, partition, locks)
+        timeout = self._leaders.request_timeout()
+        return DirectCall(connection, SHARE_ACKNOWLEDGE, request, timeout, (), begin, finish, hand_over)
+
+    def _update_leases(self, locks: _PartitionLocks, call: list[Acknowledgement]) -> None:
+        leases, now = locks.leases, self._scheduler.now()
+        for part in call:
+            is_renewal, delivery_count = part.type is AcknowledgeType.RENEW, part.delivery_count
+            for offset in range(part.first_offset, part.end_offset):
+                lease = leases.get(offset)
+                if lease is not None and lease.delivery_count == delivery_count:
+                    if is_renewal:
                         lease.renewed_at = now
                     else:
-                        del locks.leases[offset]
-        locks.calls.append((call, outcome))
+                        del leases[offset]
+
+    def _start_sender(self, partition: GroupPartition, locks: _PartitionLocks) -> None:
         if locks.sender is None:
             locks.sender = self._scheduler.spawn(self._send_calls(partition, locks))
-        return outcome
 
     def release_all(self, error: str) -> None:
         """Releases the records that the application has not acknowledged."""
@@ -144,14 +194,16 @@ class AcknowledgementSender:
 
     async def _send_calls(self, partition: GroupPartition, locks: _PartitionLocks) -> None:
         while locks.calls:
-            self._sequence += 1
-            calls = list(_calls_of_one_request(call for call, _ in locks.calls))
-            request = ShareAcknowledgeRequest(self._group_id, self._member_id, partition, self._sequence, calls)
+            if locks.request is None:
+                calls = list(_calls_of_one_request(call for call, _ in locks.calls))
+                locks.request = self._next_request(partition, calls)
+            count = len(locks.request.calls)
             try:
-                response = await self._leaders.metadata.network.retry(partial(self._attempt, request))
-                self._lock_duration, self._confirmed_at = response.lock_duration_ms / 1000, self._scheduler.now()
+                response = await self._leaders.metadata.network.retry(partial(self._attempt, locks.request))
+                self._note_response(response)
             except RayQueueError as error:
-                response = ShareAcknowledgeResponse([error.code] * len(calls), [str(error)] * len(calls), 0)
+                response = ShareAcknowledgeResponse([error.code] * count, [str(error)] * count, 0)
+            locks.request = None
             for code, message in zip(response.errors, response.messages, strict=True):
                 _, outcome = locks.calls.popleft()
                 if code:
@@ -160,6 +212,13 @@ class AcknowledgementSender:
                     outcome.set_result(None)
         locks.sender = None
 
+    def _next_request(self, partition: GroupPartition, calls: list[list[Acknowledgement]]) -> ShareAcknowledgeRequest:
+        self._sequence += 1
+        return ShareAcknowledgeRequest(self._group_id, self._member_id, partition, self._sequence, calls)
+
+    def _note_response(self, response: ShareAcknowledgeResponse) -> None:
+        self._lock_duration, self._confirmed_at = response.lock_duration_ms / 1000, self._scheduler.now()
+
     async def _attempt(self, request: ShareAcknowledgeRequest) -> ShareAcknowledgeResponse:
         connection = await self._leaders.connect(request.partition)
         return await self._leaders.call(connection, request.partition, SHARE_ACKNOWLEDGE, request)
@@ -167,9 +226,10 @@ class AcknowledgementSender:
     # Renewal
 
     def _schedule_renewal(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        previous = self._timer  # It is cancelled last, so that an interrupt cannot end the renewals.
         self._timer = self._scheduler.call_later(self._lock_duration * RENEWAL_FRACTION / 2, self._renew_or_forget)
+        if previous is not None:
+            previous.cancel()
 
     def _renew_or_forget(self) -> None:
         """Renews the locks that are due. Without automatic renewal, it forgets the locks that have expired."""
@@ -213,14 +273,16 @@ def _calls_of_one_request(calls: Iterable[list[Acknowledgement]]) -> Iterator[li
 
 
 def runs(items: Iterable[tuple[int, T]]) -> Iterator[tuple[int, int, T]]:
-    """Yields the first offset, the end offset and the value of each run of consecutive offsets with equal values."""
-    run: tuple[int, int, T] | None = None
-    for offset, value in items:
-        if run is not None and run[1] == offset and run[2] == value:
-            run = run[0], offset + 1, value
-            continue
-        if run is not None:
-            yield run
-        run = offset, offset + 1, value
-    if run is not None:
-        yield run
+    """Yields the first offset, the end offset and the value of each run of consecutive offsets with equal values.
+
+    The offsets must be distinct and ascend.
+    """
+    for value, group in groupby(items, itemgetter(1)):
+        offsets = list(map(itemgetter(0), group))
+        first = offsets[0]
+        if offsets[-1] - first >= len(offsets):
+            for offset, following in pairwise(offsets):
+                if following > offset + 1:
+                    yield first, offset + 1, value
+                    first = following
+        yield first, offsets[-1] + 1, value
