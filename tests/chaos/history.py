@@ -38,7 +38,8 @@ partition and no offset. A worker makes one call at a time, so each result belon
     refused                          It definitely failed, because a lock had ended.
     acknowledgement-unknown  error   It raised another error, and may still take effect.
     disconnected                     One of the client's connections has closed. This can happen during a call.
-    dead-letter              values  The final worker has read these dead letters.
+    dead-letter              values  The final worker has read these dead letters. `times` has the time at which
+                                     each of them was written.
     error                    error   The preceding error is not retriable.
     done                             The worker has finished, and was not killed.
 
@@ -127,6 +128,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     topic: str | None = None
     key: str | None = None
     source: str | None = None
+    times: list[int] | None = None
 
 
 class Recorder:

@@ -6,7 +6,11 @@ The checker reports only what the histories prove. A worker knows that it held a
 * The lock had not expired, and none of the worker's connections closed until the leader refused its acknowledgement.
 
 The second case also covers a change of leader, because the new leader takes over the stored locks. A worker that is
-killed or frozen proves nothing beyond its last confirmation or the expiry of its lock.
+killed or frozen proves nothing beyond its last confirmation or the expiry of its lock. A queue accepts late results,
+so its confirmations count only as the second case, and several workers can finish one of its tasks.
+
+A delivery can also fail without reaching the application, if its worker is killed, frozen or cut off while it waits
+for a task. Each such *silence* of a worker can explain one attempt of the tasks that were queued at that time.
 """
 
 from __future__ import annotations
@@ -22,9 +26,14 @@ KINDS = {
     "lost-task": "A queued task was neither accepted, nor a dead letter, nor delivered again.",
     "double-lock": "Two workers held an unexpired lock on one task.",
     "repeat-after-ack": "A task was delivered again after its acknowledgement was confirmed.",
+    "premature-dead-letter": "A task was given up before its last delivery, although no worker rejected it or died.",
     "client-error": "A client raised an error that no fault explains.",
 }
 
+QUEUE = "tasks"
+MAX_DELIVERIES = 4
+# A call for tasks ends well within this time if its leader responds.
+SILENCE_NS = int(0.7 * NS_PER_S)
 LOCK_DURATION_S = 4.0
 # A leader rounds its clock down to milliseconds, so a lock can be that much shorter than its duration.
 CERTAIN_LOCK_NS = round((LOCK_DURATION_S - 0.001) * NS_PER_S)
@@ -51,6 +60,7 @@ class _Delivery:
         received_ns: The end of that call.
         expires_ns: The time before which the lock cannot expire.
         held_until_ns: The last time at which the worker certainly held the lock, or 0 if there is no such time.
+        is_exclusive: Whether no other delivery of the task may be finished as well.
         finished_ns: The time at which the worker learned that it had finished the task, or None.
     """
 
@@ -59,6 +69,7 @@ class _Delivery:
     received_ns: int
     expires_ns: int
     held_until_ns: int = 0
+    is_exclusive: bool = True
     finished_ns: int | None = None
 
 
@@ -70,6 +81,7 @@ class _Worker:
         call: The event that started the current call, or None between calls.
         deliveries: The latest delivery of each value.
         disconnected_ns: The last time at which one of the worker's connections closed.
+        idle_since_ns: The time of the last event if the worker has no task, or else None.
         failed_gets: The number of `get` calls that raised an error. The worker's process puts their items back, unless
             it is killed first.
     """
@@ -77,6 +89,7 @@ class _Worker:
     call: Event | None = None
     deliveries: dict[str, _Delivery] = field(default_factory=dict)
     disconnected_ns: int = -1
+    idle_since_ns: int | None = None
     failed_gets: int = 0
 
     def end_call(self) -> Event:
@@ -97,14 +110,21 @@ class ShareGroupChecker:
     def __init__(self) -> None:
         self._queued: set[str] = set()  # The values that were acknowledged to a producer, or were delivered.
         self._possible_accepts: dict[str, int] = defaultdict(int)  # Those that were sent, and were not refused.
-        self._dead_letters: set[str] = set()
+        self._sent_ns: dict[str, int] = {}
+        self._rejected: set[str] = set()
+        self._dead_letters: dict[str, int] = {}  # With the time of the first one.
+        self._silences: list[tuple[int, int]] = []
         self._deliveries: dict[str, list[_Delivery]] = defaultdict(list)
         self._workers: dict[str, _Worker] = defaultdict(_Worker)
         self._errors: list[Anomaly] = []
 
     def add(self, event: Event) -> None:
         worker = self._workers[event.process]
+        self._note_silence(worker, event)
         match event.event:
+            case "send":
+                assert event.value is not None
+                self._sent_ns[event.value] = event.time
             case "ack":
                 assert event.value is not None
                 self._queued.add(event.value)
@@ -122,7 +142,10 @@ class ShareGroupChecker:
             case "accept":
                 worker.call = event
                 self._count_accepts(event, 1)
-            case "release" | "reject" | "renew":
+            case "reject":
+                worker.call = event
+                self._rejected.update(event.values or ())
+            case "release" | "renew":
                 worker.call = event
             case "confirmed":
                 self._add_confirmation(worker, event)
@@ -131,18 +154,31 @@ class ShareGroupChecker:
             case "disconnected":
                 worker.disconnected_ns = event.time
             case "dead-letter":
-                self._dead_letters.update(event.values or ())
+                values = event.values or []
+                for value, time_ns in zip(values, event.times or [event.time] * len(values), strict=True):
+                    self._dead_letters.setdefault(value, time_ns)
             case "done":
                 worker.failed_gets = 0
             case "error":
                 self._errors.append(Anomaly("client-error", f"{event.process}: {event.error}"))
 
+    def _note_silence(self, worker: _Worker, event: Event) -> None:
+        if event.event == "disconnected":  # Another thread records it.
+            return
+        if worker.idle_since_ns is not None and event.time - worker.idle_since_ns >= SILENCE_NS:
+            self._silences.append((worker.idle_since_ns, event.time))
+        is_waiting = event.event in ("receive", "get", "receive-failed", "get-unknown")
+        has_found_nothing = event.event in ("received", "removed") and not event.values
+        worker.idle_since_ns = event.time if is_waiting or has_found_nothing else None
+
     def anomalies(self) -> list[Anomaly]:
-        return [*self.lost_tasks(), *self._double_locks(), *self._repeats(), *self._errors]
+        return [*self.lost_tasks(), *self._double_locks(), *self._repeats(), *self._premature_letters(), *self._errors]
 
     def lost_tasks(self) -> list[Anomaly]:
         """Returns the tasks that are unfinished, unless the `get` calls of killed workers can explain all of them."""
-        missing = sorted(value for value in self._queued - self._dead_letters if not self._possible_accepts[value])
+        missing = sorted(
+            value for value in self._queued - self._dead_letters.keys() if not self._possible_accepts[value]
+        )
         explained = sum(worker.unknown_removals for worker in self._workers.values())
         if len(missing) <= explained:
             return []
@@ -156,6 +192,7 @@ class ShareGroupChecker:
         requested_ns, deliveries = worker.end_call().time, []
         for value in event.values or ():
             delivery = _Delivery(event.process, requested_ns, event.time, requested_ns + CERTAIN_LOCK_NS)
+            delivery.is_exclusive = event.group != QUEUE or event.event == "removed"
             worker.deliveries[value] = delivery
             self._deliveries[value].append(delivery)
             self._queued.add(value)
@@ -170,7 +207,10 @@ class ShareGroupChecker:
         call = worker.end_call()
         for value in call.values or ():
             delivery = worker.deliveries[value]
-            delivery.held_until_ns = call.time
+            if delivery.is_exclusive:
+                delivery.held_until_ns = call.time
+            elif worker.disconnected_ns < delivery.requested_ns:
+                delivery.held_until_ns = min(call.time, delivery.expires_ns)
             if call.event == "renew":
                 delivery.expires_ns = call.time + CERTAIN_LOCK_NS
             elif call.event in ("accept", "reject"):
@@ -204,6 +244,19 @@ class ShareGroupChecker:
                 continue
             finished_ns, first = min(finished, key=lambda pair: pair[0])
             for other in deliveries:
-                if other is not first and (other.requested_ns > finished_ns or other.finished_ns is not None):
+                is_finished_twice = other.finished_ns is not None and first.is_exclusive and other.is_exclusive
+                if other is not first and (other.requested_ns > finished_ns or is_finished_twice):
                     text = f"{first.worker} finished {value}, but {other.worker} received it again"
                     yield Anomaly("repeat-after-ack", text)
+
+    def _premature_letters(self) -> Iterator[Anomaly]:
+        # A worker that was killed while it had no task is silent from its last event until its lock would expire.
+        last_events = [worker.idle_since_ns for worker in self._workers.values() if worker.idle_since_ns is not None]
+        silences = self._silences + [(time_ns, time_ns + CERTAIN_LOCK_NS) for time_ns in last_events]
+        for value, given_up_ns in self._dead_letters.items():
+            if value in self._rejected:
+                continue
+            received, sent_ns = len(self._deliveries[value]), self._sent_ns.get(value, 0)
+            unknown = sum(start_ns <= given_up_ns and sent_ns <= end_ns for start_ns, end_ns in silences)
+            if received + unknown < MAX_DELIVERIES:
+                yield Anomaly("premature-dead-letter", f"{value} was given up after {received} deliveries")

@@ -35,10 +35,9 @@ from tests.chaos.log_clients import (
     stop_on_stdin_close,
     value_of,
 )
-from tests.chaos.queue_checker import LOCK_DURATION_S, ShareGroupChecker
+from tests.chaos.queue_checker import LOCK_DURATION_S, QUEUE, ShareGroupChecker
 from tests.chaos.waiting import pause, wait_for
 
-QUEUE = "tasks"
 SHARE_GROUP = "workers"
 DEAD_LETTER_TOPIC = "dlq.workers"
 
@@ -120,8 +119,8 @@ class Worker(ABC):
         """Takes the next tasks and processes them. Returns whether there were any."""
 
     @abstractmethod
-    def _read_dead_letters(self) -> list[str]:
-        """Returns the values of the next dead letters, or an empty list if there are none at the moment."""
+    def _read_dead_letters(self) -> list[tuple[str, int]]:
+        """Returns the value and the timestamp of the next dead letters, or nothing if there are none at the moment."""
 
     @abstractmethod
     def _close(self) -> None:
@@ -134,7 +133,9 @@ class Worker(ABC):
             if self._work():
                 deadline = time.monotonic() + self._end_timeout_s
             elif letters := self._read_dead_letters():
-                self._history.add("dead-letter", values=letters)
+                clock_difference_ns = time.monotonic_ns() - time.time_ns()
+                times = [timestamp_ms * 1_000_000 + clock_difference_ns for _, timestamp_ms in letters]
+                self._history.add("dead-letter", values=[value for value, _ in letters], times=times)
                 deadline = time.monotonic() + self._end_timeout_s
             elif not self._has_unfinished_tasks():
                 return
@@ -228,8 +229,12 @@ class QueueWorker(Worker):
         self._acknowledge(outcome, [task.value], send)
         return True
 
-    def _read_dead_letters(self) -> list[str]:
-        return self._dead_letters.get_nowait_batch(self._dead_letters.qsize())
+    def _read_dead_letters(self) -> list[tuple[str, int]]:
+        letters = []
+        for _ in range(self._dead_letters.qsize()):
+            with self._dead_letters.receive(block=False) as letter:
+                letters.append((letter.value, letter.timestamp))
+        return letters
 
     def _close(self) -> None:
         """Does nothing, because a queue finishes its background work when the process exits."""
@@ -281,10 +286,11 @@ class ShareWorker(Worker):
                 remaining += part
         return remaining
 
-    def _read_dead_letters(self) -> list[str]:
+    def _read_dead_letters(self) -> list[tuple[str, int]]:
         if self._dead_letters is None:
             self._dead_letters = rayqueue.Consumer(DEAD_LETTER_TOPIC, self._connection, auto_offset_reset="earliest")
-        return _values(self._dead_letters.consume(timeout=POLL_TIMEOUT_S))
+        letters = self._dead_letters.consume(timeout=POLL_TIMEOUT_S)
+        return [(value_of(letter.value), letter.timestamp) for letter in letters]
 
     def _close(self) -> None:
         self._consumer.close()

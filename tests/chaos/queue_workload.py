@@ -10,11 +10,10 @@ from rayqueue.config.names import SHARE_STATE_TOPIC, dead_letter_queue_name
 from tests.chaos import queue_checker
 from tests.chaos.history import Anomaly, Event
 from tests.chaos.planted import PlantedBug
-from tests.chaos.queue_checker import LOCK_DURATION_S
-from tests.chaos.queue_clients import DEAD_LETTER_TOPIC, QUEUE, SHARE_GROUP
+from tests.chaos.queue_checker import LOCK_DURATION_S, MAX_DELIVERIES, QUEUE
+from tests.chaos.queue_clients import DEAD_LETTER_TOPIC, SHARE_GROUP
 from tests.chaos.workload import TOPIC_CONFIG, Role, Workload
 
-MAX_DELIVERIES = 4
 RETRY_DELAY_S = 0.05
 MAX_QUEUE_SIZE = 200
 
@@ -27,6 +26,7 @@ class QueueWorkload(Workload):
         "locks-stored-as-finished": PlantedBug("lost-task", "locked records are stored as finished"),
         "early-lock-expiry": PlantedBug("double-lock", "a lock expires early"),
         "confirmation-before-write": PlantedBug("repeat-after-ack", "response before the write"),
+        "early-dead-letter": PlantedBug("premature-dead-letter", "a record is given up one delivery early"),
     }
     coordinator_topic = SHARE_STATE_TOPIC
 

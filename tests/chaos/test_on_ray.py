@@ -105,6 +105,7 @@ def test_faults_cause_no_anomaly_in_work_queues(tmp_path: Path) -> None:
     ("bug", "anomaly", "options"),
     [
         ("locks-stored-as-finished", "lost-task", ["--rounds=3", "--faults=kill-leader"]),
+        ("early-dead-letter", "premature-dead-letter", ["--rounds=2", "--faults=kill-member"]),
         ("early-lock-expiry", "double-lock", ["--seconds=45", "--faults=kill-member"]),
         (
             "confirmation-before-write",

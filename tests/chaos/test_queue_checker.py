@@ -5,10 +5,11 @@ The times are in seconds. A lock lasts for four seconds.
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from tests.chaos.history import NS_PER_S, Event
-from tests.chaos.queue_checker import KINDS, check
+from tests.chaos.queue_checker import KINDS, QUEUE, check
 
 
 def event(time_s: float, process: str, name: str, *values: str) -> list[Event]:
@@ -40,6 +41,14 @@ def finish(start_s: float, worker: str) -> list[Event]:
     return receive(start_s, worker) + acknowledge(start_s + 0.5, worker)
 
 
+def fail(start_s: float, worker: str, times: int) -> list[Event]:
+    """Returns the events of a worker that receives the task and releases it once in each second."""
+    events = []
+    for number in range(times):
+        events += receive(start_s + number, worker) + acknowledge(start_s + number + 0.5, worker, "release")
+    return events
+
+
 DEAD_LETTER = event(99, "final", "dead-letter", "x")
 UNKNOWN = "acknowledgement-unknown"
 
@@ -49,6 +58,13 @@ VALID_HISTORIES = {
     "removed by get": [get(1, "a")],
     "released and accepted": [receive(1, "a"), acknowledge(2, "a", "release"), finish(2.01, "b")],
     "rejected": [receive(1, "a"), acknowledge(2, "a", "reject"), DEAD_LETTER, DEAD_LETTER],
+    "failed four times": [fail(1, "a", 4), DEAD_LETTER],
+    "a killed worker may have received the last delivery": [fail(1, "a", 3), event(5, "b", "receive"), DEAD_LETTER],
+    "a frozen worker may have missed the last delivery": [
+        fail(1, "a", 3),
+        event(5, "b", "receive") + event(10, "b", "received") + event(10.1, "b", "done"),
+        DEAD_LETTER,
+    ],
     "failed and unknown puts are missing": [finish(1, "a"), put("y", "fail"), put("z", "unknown")],
     "an unknown accept took effect": [receive(1, "a"), acknowledge(2, "a", result=UNKNOWN)],
     "an unknown accept had no effect": [receive(1, "a"), acknowledge(2, "a", result=UNKNOWN), finish(3, "b")],
@@ -129,6 +145,11 @@ INVALID_HISTORIES = {
         "delivered after a get": [get(1, "a"), receive(2, "b")],
         "removed by two concurrent gets": [get(1, "a"), get(1, "b")],
     },
+    "premature-dead-letter": {
+        "never delivered": [DEAD_LETTER],
+        "failed three times": [fail(1, "a", 3), DEAD_LETTER],
+        "a worker was killed after the dead letter": [fail(1, "a", 3), event(100, "b", "receive"), DEAD_LETTER],
+    },
     "client-error": {"an error is not retriable": [finish(1, "a"), event(2, "a", "error")]},
 }
 
@@ -147,6 +168,12 @@ def test_valid_history_has_no_anomalies(name: str) -> None:
 )
 def test_checker_finds_only_the_expected_anomaly(kind: str, name: str) -> None:
     assert kinds(INVALID_HISTORIES[kind][name]) == {kind}
+
+
+def test_only_a_queue_accepts_a_late_result() -> None:
+    history = put("x") + receive(1, "a") + receive(6, "b") + acknowledge(7, "a") + acknowledge(8, "b")
+    assert {anomaly.kind for anomaly in check(history)} == {"double-lock", "repeat-after-ack"}
+    assert not check(msgspec.structs.replace(recorded, group=QUEUE) for recorded in history)
 
 
 def test_every_kind_of_anomaly_has_a_test_case() -> None:

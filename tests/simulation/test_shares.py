@@ -1,4 +1,4 @@
-"""A simulated share group keeps its invariants under faults and finishes its records, and planted bugs are detected."""
+"""A simulated share group or queue keeps its invariants under faults, and planted bugs are detected."""
 
 from __future__ import annotations
 
@@ -16,15 +16,24 @@ MIN_ACKS = 50
 # The anomaly that each bug causes, and the faults that expose it in the fewest seeds.
 EXPECTED = {
     "a record is finished before its dead letter": ("lost task", ["failed dead letters", "kill leader"]),
-    "locked records are stored as finished": ("lost task", ["kill leader"]),
-    "a repeated acknowledgement fails": ("lost task", ["faulty coordinator messages", "slow network"]),
+    "locked records are stored as finished": ("lost lock", ["kill leader"]),
+    "a repeated acknowledgement fails": ("lost lock", ["reset connection", "kill leader"]),
     "a lock expires early": ("double lock", ["pause worker"]),
-    "a held lock is reclaimed": ("double lock", ["faulty coordinator messages", "slow network"]),
+    "a held lock is reclaimed": ("exceeded limit", ["reset connection"]),
+    "a lock starts before its delivery": ("premature dead letter", ["slow reads"]),
+    "a record is given up one delivery early": ("premature dead letter", ["move leader"]),
+    "a lost response counts as a delivery": ("premature dead letter", ["reset connection", "kill leader"]),
+    "locks expire during a stall": ("lost lock", ["pause coordinator"]),
+    "a reconnection does not end the grace period": ("lost lock", ["reset connection"]),
     "no check of the owner": ("repeat after ack", ["deposed leader"]),
     "response before the write": ("repeat after ack", ["deposed leader", "kill leader"]),
-    "delivery without a write": ("repeat after ack", ["deposed leader"]),
+    "delivery without a write": ("lost lock", ["deposed leader"]),
 }
-QUICK_MUTANTS = {"a record is finished before its dead letter", "a lock expires early", "no check of the owner"}
+QUICK_MUTANTS = {
+    "a record is finished before its dead letter",
+    "a lock expires early",
+    "a lock starts before its delivery",
+}
 
 
 @pytest.mark.slow

@@ -94,12 +94,18 @@ class Demand:
 
 @dataclass(eq=False)
 class _Request:
-    """A fetch request in flight. `demand` is None if it acquires nothing, or if its caller has stopped waiting."""
+    """A fetch request in flight.
+
+    Attributes:
+        demand: None if the request acquires nothing, or if its caller has stopped waiting.
+        failures: The entries of `ShareFetcher._failures` after which the request has reported the member's locks.
+    """
 
     connection: NodeConnection
     message: ShareFetchRequest
     demand: Demand | None
     done: Future[None] = field(default_factory=Future)
+    failures: dict[GroupPartition, tuple[int, float]] = field(default_factory=dict)
 
 
 class ShareFetcher:
@@ -360,14 +366,17 @@ class ShareFetcher:
         if demand is not None:
             message.max_records, message.min_records = demand.max_records, demand.min_records
             message.provisional = demand.provisional
-        # A response with records may have been lost, or the member would receive a record that it is still processing.
-        if not self._failures.keys().isdisjoint(partitions) or self.acknowledgements.has_missed_renewals:
-            message.held = [self.acknowledgements.held(partition) for partition in partitions]
         return message
 
     def _send(self, leader: Endpoint, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> _Request:
         message = self._message(partitions, demand, wait)
         request = _Request(self._metadata.network.connection(leader, Channel.SHARE), message, demand)
+        # A response with records may have been lost, or the member would receive a record that it is still processing.
+        if not self._failures.keys().isdisjoint(partitions) or self.acknowledgements.has_missed_renewals:
+            # The leader takes back what the report omits, so no former leader may deliver those records afterwards.
+            self._leaders.disconnect_former_leaders(partitions, request.connection)
+            message.held = [self.acknowledgements.held(partition) for partition in partitions]
+            request.failures = {key: self._failures[key] for key in partitions if key in self._failures}
         on_response = partial(self._on_response, request)
         self._leaders.send(request.connection, partitions, SHARE_FETCH, message, on_response, wait)
         return request
@@ -414,8 +423,8 @@ class ShareFetcher:
         for partition in partitions:
             if partition in errors:
                 self._failed(partition, errors[partition])
-            elif request.message.held is not None:
-                self._failures.pop(partition, None)
+            elif partition in request.failures and self._failures.get(partition) is request.failures[partition]:
+                del self._failures[partition]
         if request.demand is None:
             self.give_back(acquired)
         else:

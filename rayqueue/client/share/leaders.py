@@ -150,6 +150,14 @@ class LeaderClient:
         response: Response = await response_of(outcome)
         return response
 
+    def disconnect_former_leaders(self, partitions: Sequence[GroupPartition], current: NodeConnection) -> None:
+        """Fails the requests for some partitions that are in flight on other connections than the current one."""
+        moved = set(partitions)
+        for connection, requested, _ in list(self._pending.values()):
+            is_former = connection.channel is current.channel and connection is not current
+            if is_former and not moved.isdisjoint(requested):
+                connection.close(NotLeaderOrFollower("Another replica has become the leader."))
+
     def as_retriable(self, error: RayQueueError) -> RayQueueError:
         """Refreshes the metadata if an error may stem from it. Only the metadata can show that a topic was deleted."""
         if isinstance(error, UnknownTopicOrPartition):

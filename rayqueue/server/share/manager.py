@@ -576,14 +576,34 @@ class SharePartitionManager:
     ) -> list[ActiveSharePartition]:
         """Returns the share partitions that can be fetched, in the order in which this fetch tries them."""
         shares = await self._load(session, keys, result.errors)
-        for share in shares:
-            if params.held is not None and share.is_serving and not session.closed:
-                machine = share.serving_machine()
-                machine.reclaim(session.member_id, params.held.get(share.key, ()), share.now())
-                share.changed(store=machine.has_changes)
+        if params.held is not None and not session.closed:
+            await self._reclaim(session, shares, params.held, result)
+            shares = [share for share in shares if share.key not in result.errors]
         session.turn += 1
         first = session.turn % max(1, len(shares))
         return shares[first:] + shares[:first]
+
+    async def _reclaim(
+        self,
+        session: ShareSession,
+        shares: list[ActiveSharePartition],
+        held: Mapping[GroupPartition, Sequence[tuple[int, int]]],
+        result: FetchResult[Any],
+    ) -> None:
+        """Compares a member's locks with those that it has reported.
+
+        A native member repeats its report until a response confirms it. That response waits for a write, because the
+        report has no effect at a leader that has been replaced.
+        """
+        for share in shares:
+            if share.is_serving:
+                machine = share.serving_machine()
+                machine.reclaim(session.member_id, held.get(share.key, ()), share.now())
+                share.changed(store=machine.has_changes)
+        if not session.connection.is_kafka:
+            for share, write in self._store_locks(shares).items():
+                if (failure := await write) is not None:
+                    result.add_error(share.key, failure)
 
     async def _wait(
         self,

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from rayqueue.client.network.client import NetworkClient, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Cancelled, TaskScheduler
+from rayqueue.client.network.scheduler import Cancelled, ScheduledTask, TaskScheduler
 from rayqueue.client.share.fetcher import ShareFetcher
 from rayqueue.client.share.leaders import LeaderClient
 from rayqueue.config.clients import AdminConfig
@@ -48,6 +48,9 @@ class Stream:
         if self.tcp is not None:
             self.tcp.write(b"".join(self._unsent))
             self._unsent.clear()
+
+    def read_in_background(self) -> None:
+        """Does nothing, because no other thread ever reads."""
 
     def close(self) -> None:
         if self.tcp is not None:
@@ -90,6 +93,20 @@ class ModelMetadata(ClusterMetadata):
         return response
 
 
+class StrictScheduler(TaskScheduler):
+    """Unlike a driver, it raises the unexpected error of an operation, which ends the simulation."""
+
+    def start(self, operation: Any, parent: ScheduledTask[Any] | None = None) -> ScheduledTask[Any]:
+        task = super().start(operation, parent)
+
+        def check() -> None:
+            if task.error is not None and not isinstance(task.error, RayQueueError | Cancelled):
+                self.call_soon(task.result)
+
+        task.add_done_callback(check)
+        return task
+
+
 class ShareClient:
     """The scheduler, the connections, the metadata cache and the `ShareFetcher` of one member.
 
@@ -103,7 +120,7 @@ class ShareClient:
     def __init__(self, name: str, cluster: Cluster, max_bytes: int, auto_renew: bool) -> None:
         self.loop: EventLoop = cluster.new_loop()
         self.connector = SimulatedConnector(cluster.network, name, self.loop, "")
-        self.scheduler = TaskScheduler(self.loop.time, self._wake)
+        self.scheduler = StrictScheduler(self.loop.time, self._wake)
         self._is_awake = False
         self._timer: Any = None
         open_stream, seed = lambda connection: Stream(self, connection), cluster.random.getrandbits(32)
@@ -124,12 +141,7 @@ class ShareClient:
             self.loop.call_soon(self._run_due)
 
     def _run_due(self) -> None:
-        """Unlike a driver, it raises the unexpected error of an operation, which ends the simulation."""
-        tasks = list(self.scheduler.tasks)
         self.scheduler.run_due()
-        for task in tasks:
-            if task.error is not None and not isinstance(task.error, RayQueueError | Cancelled):
-                raise task.error
         self._is_awake = False
         if self._timer is not None:
             self._timer.cancel()

@@ -52,7 +52,7 @@ GROUP = TOPIC = "tasks"  # The group of a queue has the name of its topic.
 TOPIC_ID = TOPIC.encode().ljust(16, b".")
 BROKER_IDS = [1, 2, 3]
 WALL_CLOCK_START_MS = 1_700_000_000_000
-BROKER_CONFIG = BrokerConfig.parse({})
+BROKER_CONFIG = BrokerConfig.parse({"group.disconnect.grace.ms": 500})
 
 
 class Records(NamedTuple):

@@ -13,6 +13,8 @@ from rayqueue.server.share.manager import SharePartitionManager
 from rayqueue.server.share.share_partition import Now, SharePartition
 from tests.simulation.framework import Mutants
 
+_lock = SharePartition._lock
+_fail = SharePartition._fail
 _acknowledge = SharePartition.acknowledge
 _reclaim = SharePartition.reclaim
 _take_change = SharePartition.take_change
@@ -49,6 +51,23 @@ def reclaim_held_locks(machine: SharePartition, member_id: str, held: Any, now: 
     _reclaim(machine, member_id, (), now)
 
 
+def start_lock_before_delivery(machine: SharePartition, batch: Any, member_id: str, provisional: bool, now: Now) -> Any:
+    """Lets a lock expire while the leader still reads or stores, as release 0.2 did."""
+    records = _lock(machine, batch, member_id, provisional, now)
+    batch.sent_ms = now.monotonic_ms
+    machine._restart_lock(batch, now)
+    return records
+
+
+def give_up_early(machine: SharePartition, batch: Any, *arguments: Any, **options: Any) -> None:
+    batch.delivery_count += batch.delivery_count + 1 == machine.config.share_delivery_count_limit
+    _fail(machine, batch, *arguments, **options)
+
+
+def do_nothing(*_: Any) -> None:
+    pass
+
+
 def accept_any_owner(shard: ShareCoordinatorShard, request: WriteShareStateRequest) -> None:
     stored = shard._find(request.group_id, request.partition)
     if stored is not None and stored.owner != request.owner:
@@ -71,6 +90,11 @@ MUTANTS: Mutants = {
     "a repeated acknowledgement fails": (SharePartition, "acknowledge", forget_receipts),
     "a lock expires early": (SharePartition, "_lock_deadline", expire_early),
     "a held lock is reclaimed": (SharePartition, "reclaim", reclaim_held_locks),
+    "a lock starts before its delivery": (SharePartition, "_lock", start_lock_before_delivery),
+    "a record is given up one delivery early": (SharePartition, "_fail", give_up_early),
+    "a lost response counts as a delivery": (SharePartition, "reclaim", do_nothing),
+    "locks expire during a stall": (SharePartition, "extend_locks", do_nothing),
+    "a reconnection does not end the grace period": (SharePartition, "reconnect", do_nothing),
     "no check of the owner": (ShareCoordinatorShard, "_write", accept_any_owner),
     "response before the write": (ActiveSharePartition, "store", confirm_without_storing),
     "delivery without a write": (SharePartitionManager, "_store_locks", deliver_without_storing),

@@ -164,7 +164,10 @@ class Simulation:
         worker = self._random.choice(self._workers)
         if not (transports := self._network.transports(worker.name)):
             return None
-        self._random.choice(transports).break_silently()
+        transport = self._random.choice(transports)
+        transport.break_silently()
+        if self._random.random() < 0.5:  # Otherwise the worker replaces the connection before the leader notices.
+            transport.peer.break_silently()
         return Injected(f"reset a connection of {worker.name}")
 
     def _kill_worker(self) -> Injected | None:
