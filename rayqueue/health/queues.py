@@ -98,8 +98,8 @@ def queue_statuses(reports: Iterable[ProcessReport], topics: Topics) -> list[Que
         queue, letters = by_name.get(name), by_name.get(dead_letter_queue_name(name))
         letter_count = 0 if letters is None else letters.waiting + letters.in_flight
         if queue is not None:
-            ready, longest_task_s = queue.waiting - queue.delayed, queue.longest_task_ms / 1000
-            statuses.append(QueueStatus(name, ready, queue.delayed, queue.in_flight, letter_count, longest_task_s))
+            counts = queue.waiting - queue.delayed, queue.delayed, queue.in_flight, letter_count
+            statuses.append(QueueStatus(name, *counts, queue.longest_task_ms / 1000, queue.idle_ms / 1000))
         elif letter_count:
-            statuses.append(QueueStatus(name, 0, 0, 0, letter_count, 0.0))
+            statuses.append(QueueStatus(name, dead_letters=letter_count))
     return statuses

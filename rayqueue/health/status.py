@@ -18,6 +18,8 @@ WIDTH = 100
 MAX_LISTED = 5
 # The status and the console point out a transaction that has been open for this long.
 LONG_TRANSACTION_S = 60.0
+# The status mentions a task that has been running, or a backlog that has not moved, for this time.
+STALLED_QUEUE_S = 600
 
 
 @dataclass(frozen=True)
@@ -230,14 +232,37 @@ class QueueStatus:
         in_flight: The number of items that workers have received and have not finished.
         dead_letters: The number of items in its dead-letter queue.
         longest_task_s: The time for which its oldest task has been running since the last failover, in seconds.
+        idle_s: The time since its last delivery or failover, in seconds.
     """
 
     name: str
-    ready: int
-    delayed: int
-    in_flight: int
-    dead_letters: int
-    longest_task_s: float
+    ready: int = 0
+    delayed: int = 0
+    in_flight: int = 0
+    dead_letters: int = 0
+    longest_task_s: float = 0.0
+    idle_s: float = 0.0
+
+    @property
+    def notes(self) -> list[str]:
+        """What may need a person, although it can also be intended."""
+        notes = []
+        if self.dead_letters:
+            notes.append(
+                f"Queue {self.name!r} has dead letters. Run 'rayqueue queue dead-letters {self.name}' to see their "
+                f"errors, and 'rayqueue queue resend {self.name}' to retry them."
+            )
+        if self.longest_task_s >= STALLED_QUEUE_S:
+            notes.append(
+                f"A task of queue {self.name!r} has been running for {self.longest_task_s:,.0f} s. If it hangs, "
+                "restart its worker, and give the queue a time limit."
+            )
+        elif self.ready and self.idle_s >= STALLED_QUEUE_S:
+            notes.append(
+                f"Queue {self.name!r} has delivered nothing for {self.idle_s:,.0f} s, although items are ready. Check "
+                "whether its workers are running."
+            )
+        return notes
 
 
 @dataclass(frozen=True)
@@ -629,10 +654,9 @@ class ClusterStatus:
             longest_task = f"{queue.longest_task_s:,.0f} s" if queue.in_flight else "-"
             rows.append((queue.name, queue.ready, queue.delayed, queue.in_flight, longest_task, queue.dead_letters))
         lines = _table(("QUEUE", "READY", "DELAYED", "IN-FLIGHT", "LONGEST-TASK", "DEAD-LETTERS"), rows)
-        if any(queue.dead_letters for queue in self.queues):
-            lines.append(
-                "Run 'rayqueue queue dead-letters NAME' to see the errors, and 'rayqueue queue resend NAME' to retry."
-            )
+        for queue in self.queues:
+            for note in queue.notes:
+                lines += _wrap(note, "  - ", "    ", break_long_words=True)
         return lines
 
     def _partition_details(self) -> list[str]:

@@ -83,6 +83,7 @@ class QueueReport(FrozenApiMessage, frozen=True):
 
     Attributes:
         longest_task_ms: The time for which the oldest running task has been running under this leader, or 0.
+        idle_ms: The time since this leader has last delivered an item, or since it has loaded the queue.
     """
 
     partition: GroupPartition
@@ -91,6 +92,7 @@ class QueueReport(FrozenApiMessage, frozen=True):
     delayed: int
     in_flight: int
     longest_task_ms: int
+    idle_ms: int
 
 
 class ProcessReport(ApiMessage):

@@ -55,7 +55,7 @@ def _redeploy_with(app: Feature, **settings: Any) -> None:
 
 
 def _feed_until_a_call_is_affected(app: Feature) -> None:
-    app.world.feed()
+    app.feed()
     if app.has_workers:
         app.wait_for(app.world.dependency.has_affected_a_call, "a call of the dependency")
 
@@ -67,24 +67,24 @@ def _feed_until_a_call_is_affected(app: Feature) -> None:
 def redeployed(app: Feature) -> None:
     app.scale(2)
     app.wait_for_members()
-    app.world.feed()
+    app.feed()
     app.redeploy()
 
 
 @event()
 def scaled_beyond_the_partitions_and_back(app: Feature) -> None:
-    app.world.feed()
+    app.feed()
     app.scale(PARTITIONS + 1)
     app.wait_for_members()
     app.keep_working()
-    app.world.feed()
+    app.feed()
     app.scale(1)
 
 
 @event()
 def scaled_to_zero(app: Feature) -> None:
     app.scale(0)
-    app.world.feed()
+    app.feed()
     assert app.world.problems() == []
     app.scale(1)
 
@@ -93,8 +93,8 @@ def scaled_to_zero(app: Feature) -> None:
 def stopped_for_a_month(app: Feature) -> None:
     world = app.world
     app.scale(0)
-    world.feed()
-    if app.has_workers:  # An operator's reset must not make the offsets expire.
+    app.feed()
+    if app.has_workers and app.has_group:  # An operator's reset must not make the offsets expire.
         current = {(one.topic, one.partition): one.committed for one in world.admin.describe_group(GROUP).offsets}
         world.admin.reset_group_offsets(GROUP, current)
     world.admin.reset_group_offsets("witness", topics=[SOURCE])
@@ -132,7 +132,7 @@ def source_gains_a_column(app: Feature) -> None:
 def source_gains_a_column_before_a_deployment(app: Feature) -> None:
     app.scale(0)
     app.world.admin.alter_topic_schema(SOURCE, add={"note": pa.string()})
-    app.world.feed(note="new")
+    app.feed(note="new")
     app.scale(1)
     app.expect_report()
     app.world.admin.alter_topic_schema(TARGET, add={"note": pa.string()})
@@ -153,30 +153,32 @@ def source_gains_partitions(app: Feature) -> None:
 
 @event()
 def target_gains_partitions(app: Feature) -> None:
-    app.world.feed()
+    app.feed()
     app.world.admin.create_partitions(TARGET, PARTITIONS + 1)
 
 
 @event()
 def settings_change(app: Feature) -> None:
     changes = {"compression.type": "zstd", "message.timestamp.type": "LogAppendTime", "flush.messages": 1}
-    app.world.feed()
-    for topic in (SOURCE, TARGET):
+    app.feed()
+    for topic in (app.source, TARGET):
         app.world.admin.alter_topic_config(topic, changes)
     app.world.admin.alter_cluster_config({"transactional.id.expiration.ms": 1, "producer.id.expiration.ms": 1000})
 
 
 @event()
 def retention_deletes_processed_records(app: Feature) -> None:
-    _expire_source(app.world)
+    _expire_source(app)
 
 
 @event()
 def retention_deletes_waiting_records(app: Feature) -> None:
     app.scale(0)
-    app.world.expected -= app.world.feed()
-    _expire_source(app.world)
-    app.world.feed()
+    waiting = app.feed()
+    if app.has_retention:
+        app.world.expected -= waiting
+    _expire_source(app)
+    app.feed()
     app.scale(1)
     app.expect_report()
     if app.was_reported:
@@ -184,10 +186,16 @@ def retention_deletes_waiting_records(app: Feature) -> None:
     app.follow_advice()
 
 
-def _expire_source(world: World) -> None:
-    world.admin.alter_topic_config(SOURCE, {"retention.ms": 1})
-    wait_until(lambda: all(p.start_offset == p.end_offset for p in world.admin.describe_topic(SOURCE).partitions))
-    world.admin.alter_topic_config(SOURCE, {"retention.ms": -1})
+def _expire_source(app: Feature) -> None:
+    """Shortens the retention until it has emptied the source topic. For a queue, that topic is a witness."""
+    admin, topics = app.world.admin, {SOURCE, app.source}
+    if app.source != SOURCE:
+        app.world.expected -= app.world.feed()
+    for topic in topics:
+        admin.alter_topic_config(topic, {"retention.ms": 1})
+    wait_until(lambda: all(p.start_offset == p.end_offset for p in admin.describe_topic(SOURCE).partitions))
+    for topic in topics:
+        admin.alter_topic_config(topic, {"retention.ms": -1})
 
 
 # The user's code
@@ -197,7 +205,7 @@ def _expire_source(world: World) -> None:
 def dependency_is_down(app: Feature) -> None:
     _redeploy_with(app, max_poll_interval_ms=500, heartbeat_interval_ms=100)
     with app.dependency_down():
-        app.world.feed()
+        app.feed()
         if app.report is None:
             app.wait_for(app.world.dependency.has_affected_a_call, "a call of the dependency")
         app.expect_report()
@@ -208,7 +216,7 @@ def dependency_is_down(app: Feature) -> None:
 def every_call_is_slow(app: Feature) -> None:
     _redeploy_with(app, max_poll_interval_ms=int(2000 * SLOW_CALL_S))
     with app.world.dependency.being("slow"):
-        app.world.feed()
+        app.feed()
         app.expect_report()
         if app.was_reported:
             app.producer_overrides["transaction_timeout_ms"] = 60_000
@@ -256,7 +264,7 @@ def cluster_is_down(app: Feature) -> None:
 
 @event()
 def cluster_is_restarted(app: Feature) -> None:
-    app.world.feed()
+    app.feed()
     app.world.cluster.stop()
     app.world.cluster.start()
 
@@ -266,7 +274,7 @@ def brokers_are_restarted_in_turn(app: Feature) -> None:
     """Stands for an upgrade too. `tests/deployment` tests the previous release."""
     world = app.world
     for broker_id in range(3):
-        world.feed()
+        app.feed()
         world.cluster.stop_broker(broker_id)
         world.cluster.start_broker(broker_id)
         app.wait_for(lambda: not world.problems(), "all replicas to be in sync")
@@ -277,7 +285,7 @@ def disk_fills_up(app: Feature) -> None:
     world = app.world
     app.scale(0)
     for _ in range(3):
-        world.feed()
+        app.feed()
     with world.cluster.full_disk(0):
         app.scale(1)
         app.expect_report()
@@ -292,7 +300,7 @@ def second_user_works_in_the_cluster(app: Feature) -> None:
     kinds = ("topic", "group", "transactional_id")
     world.admin.create_acls([Acl("guest", "all", kind, "guest-", "prefixed") for kind in kinds])
     guest = world.login("guest")
-    world.feed()
+    app.feed()
     with rayqueue.AdminClient(**guest) as admin, rayqueue.Producer(**guest, transactional_id="guest-1") as producer:
         admin.create_topic("guest-notes", schema=pa.schema({"id": pa.int64()}))
         with producer.transaction():
@@ -314,6 +322,7 @@ def second_user_works_in_the_cluster(app: Feature) -> None:
             lambda: admin.alter_topic_config(SOURCE, {"retention.ms": 1}),
             lambda: admin.restore_topic("guest-copy", world.admin.describe_topic(SOURCE).remote_uri or world.store),
             admin.describe_health,
+            *app.intrusions(guest),
         ]
         for transaction in world.admin.list_transactions(include_idle=True):
             if transaction.transactional_id != "guest-1":
@@ -335,7 +344,7 @@ def cluster_is_moved(app: Feature) -> None:
     if app.has_workers:
         app.keep_working()
     app.scale(0)
-    world.feed()
+    app.feed()
     world.cluster.stop()
     _restore_in_a_new_cluster(world)
     world.admin.alter_topic_config(SOURCE, TIERED)
@@ -349,7 +358,7 @@ def cluster_is_lost(app: Feature) -> None:
     world.admin.alter_topic_config(TARGET, {"remote.upload.interval.ms": HOUR_MS})
     app.keep_working()
     app.scale(0)
-    world.feed()
+    app.feed()
     _wait_for_upload(world)
     world.cluster.stop(timeout_s=0)
     _restore_in_a_new_cluster(world, force=True)

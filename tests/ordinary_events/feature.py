@@ -72,6 +72,9 @@ class Feature(ABC):
         was_reported: Whether the status has contained the text of `report`.
     """
 
+    source: ClassVar[str] = SOURCE
+    has_group: ClassVar[bool] = True  # Whether the workers are the members of a consumer group.
+    has_retention: ClassVar[bool] = True  # Whether the source's retention deletes records that are still waiting.
     is_exactly_once: ClassVar[bool] = True
     has_workers: ClassVar[bool] = True  # Otherwise the cluster does the work, and runs no code of the user.
     needs_tiering: ClassVar[bool] = False
@@ -106,9 +109,24 @@ class Feature(ABC):
         assert self.world.expected <= counts.keys()
         assert self.may_repeat or [number for number, count in counts.items() if count > 1] == []
 
+    def feed(self, **columns: Any) -> set[int]:
+        """Gives the application new input, and returns its ids. `columns` has further values."""
+        return self.world.feed(**columns)
+
+    def status_text(self) -> str:
+        """Returns the part of `rayqueue status` in which the feature's problems must appear."""
+        return " ".join(self.world.problems())
+
+    def intrusions(self, guest: dict[str, Any]) -> list[Callable[[], object]]:
+        """Returns further calls that must be denied to a user with these settings and no right to the application."""
+        return []
+
     def dependency_down(self) -> AbstractContextManager[None]:
         """Makes the outside service that the feature needs fail for the duration of a block."""
         return self.world.dependency.being("down")
+
+    def client_settings(self) -> dict[str, Any]:
+        return _IMPATIENT_CLIENT if self.world.setup.is_impatient else {}
 
     def member_settings(self) -> dict[str, Any]:
         impatient = _IMPATIENT_CLIENT | _IMPATIENT_MEMBER if self.world.setup.is_impatient else {}
@@ -152,7 +170,7 @@ class Feature(ABC):
             listed = [group for group in self.world.admin.list_groups() if group.group == GROUP]
             return [(group.state, group.members) for group in listed] == [("Stable", len(self._workers))]
 
-        if self.has_workers:
+        if self.has_workers and self.has_group:
             self.wait_for(is_stable, "all workers to join")
 
     def catch_up(self) -> None:
@@ -161,14 +179,14 @@ class Feature(ABC):
 
     def keep_working(self, **columns: Any) -> None:
         """Writes new records, and waits for their results."""
-        self.world.feed(**columns)
+        self.feed(**columns)
         self.catch_up()
 
     def expect_report(self) -> None:
         """Waits until the status names the cause, unless the application must continue without help."""
         if self.report is not None:
             text = self.report.text
-            wait_until(lambda: text in " ".join(self.world.problems()), TIMEOUT, f"the status to contain {text!r}")
+            wait_until(lambda: text in self.status_text(), TIMEOUT, f"the status to contain {text!r}")
             self.was_reported = True
             if self.report.ends_workers:
                 wait_until(lambda: all(worker.error for worker in self._workers), TIMEOUT, "the workers to end")

@@ -15,6 +15,7 @@ import pytest
 from tests.ordinary_events.events import EVENTS
 from tests.ordinary_events.feature import Feature, Reported
 from tests.ordinary_events.features import ConsumerGroup, Stream, TieredTopic, TransactionalLoop
+from tests.ordinary_events.queue_features import FAILED_QUEUE, ServeAdapter, WorkQueue
 from tests.ordinary_events.world import World
 
 
@@ -29,6 +30,20 @@ _HANGING_CALL = Reported("has not asked for records")
 _NO_TARGET = NotApplicable("The results are not stored in a topic.")
 _NO_WORKERS = NotApplicable("The cluster does the work, so there is no application to deploy or to scale.")
 _NO_USER_CODE = NotApplicable("The cluster runs no code of the user.")
+_NO_SCHEMA = NotApplicable("A queue has one partition, and its items have no schema.")
+_NO_RESTORE = NotApplicable("A queue cannot be tiered, so it is not restored.")
+_QUEUE: dict[str, Reported | NotApplicable] = {
+    "source_gains_a_column": _NO_SCHEMA,
+    "source_gains_a_column_before_a_deployment": _NO_SCHEMA,
+    "source_gains_partitions": _NO_SCHEMA,
+    "target_gains_a_column": _NO_TARGET,
+    "target_gains_partitions": _NO_TARGET,
+    "call_hangs": Reported("If it hangs"),
+    "disk_fills_up": _FULL_DISK,
+    "cluster_is_moved": _NO_RESTORE,
+    "cluster_is_lost": _NO_RESTORE,
+    "restore_is_tested": _NO_RESTORE,
+}
 
 TABLE: dict[type[Feature], dict[str, Reported | NotApplicable]] = {
     ConsumerGroup: {
@@ -50,6 +65,8 @@ TABLE: dict[type[Feature], dict[str, Reported | NotApplicable]] = {
         "call_hangs": _HANGING_CALL,
         "disk_fills_up": _FULL_DISK,
     },
+    WorkQueue: {**_QUEUE, "dependency_is_down": Reported("rayqueue queue resend")},
+    ServeAdapter: {**_QUEUE, "dependency_is_down": Reported(f"Queue {FAILED_QUEUE!r} has delivered nothing")},
     TieredTopic: {
         "redeployed": _NO_WORKERS,
         "scaled_beyond_the_partitions_and_back": _NO_WORKERS,
@@ -76,6 +93,11 @@ _SOAK = {
     (Stream, "every_call_is_slow"),
     (Stream, "cluster_is_restarted"),
     (Stream, "restore_is_tested"),
+    (WorkQueue, "retention_deletes_processed_records"),
+    (ServeAdapter, "scaled_to_zero"),
+    (ServeAdapter, "retention_deletes_processed_records"),
+    (ServeAdapter, "every_call_is_slow"),
+    (ServeAdapter, "cluster_is_restarted"),
     (TieredTopic, "connections_are_reset"),
     (TieredTopic, "cluster_is_down"),
     (TieredTopic, "brokers_are_restarted_in_turn"),
@@ -104,7 +126,7 @@ def run_pair(feature: type[Feature], name: str, directory: Path) -> None:
     with closing(World(directory, setup)) as world:
         app = feature(world, outcome if isinstance(outcome, Reported) else None)
         try:
-            world.feed()
+            app.feed()
             app.scale(1)
             app.catch_up()
             happen(app)

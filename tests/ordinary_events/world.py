@@ -98,15 +98,20 @@ class World:
     def login(self, user: str) -> dict[str, Any]:
         return {"bootstrap_servers": self.cluster.bootstrap_servers, "sasl_username": user, "sasl_password": PASSWORD}
 
+    def new_ids(self, count: int) -> list[int]:
+        """Returns the next ids, for which there must be results."""
+        ids = [next(self._ids) for _ in range(count)]
+        self.expected.update(ids)
+        return ids
+
     def feed(self, **columns: Any) -> set[int]:
         """Writes three records to each partition of the source, and returns their ids. `columns` has other values."""
         written = set()
         for partition in range(len(self.admin.describe_topic(SOURCE).partitions)):
-            ids = [next(self._ids) for _ in range(3)]
+            ids = self.new_ids(3)
             table = pa.table({"id": ids} | {name: [value] * len(ids) for name, value in columns.items()})
             self.producer.produce_batch(SOURCE, table, partition=partition).result(TIMEOUT)
             written.update(ids)
-        self.expected |= written
         return written
 
     def read(self, topic: str, **connection: Any) -> list[int]:

@@ -33,6 +33,9 @@ T = TypeVar("T")
 
 # A lock is renewed after this fraction of its duration, which leaves time for a failover.
 RENEWAL_FRACTION = 1 / 3
+# A leader extends the locks after an outage. A member without automatic renewal therefore keeps reporting a lock for
+# this long after its time has passed.
+EXPIRED_LEASE_S = 600.0
 # The approximate limit for the message of one request. The leader accepts twice as much.
 MAX_REQUEST_BYTES = 512 << 10
 ACKNOWLEDGEMENT_BYTES = 28
@@ -232,9 +235,9 @@ class AcknowledgementSender:
             previous.cancel()
 
     def _renew_or_forget(self) -> None:
-        """Renews the locks that are due. Without automatic renewal, it forgets the locks that have expired."""
+        """Renews the locks that are due. Without automatic renewal, it forgets the locks that expired long ago."""
         now, self._timer = self._scheduler.now(), None
-        due_age = self._lock_duration * (RENEWAL_FRACTION if self._auto_renew else 1)
+        due_age = self._lock_duration * RENEWAL_FRACTION if self._auto_renew else self._lock_duration + EXPIRED_LEASE_S
         for partition, locks in self._partitions.items():
             due = [item for item in locks.leases.items() if now - item[1].renewed_at >= due_age]
             for first, end, lease in list(runs(sorted(item for item in due if not item[1].is_renewing))):

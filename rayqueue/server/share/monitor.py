@@ -91,6 +91,7 @@ def _describe_queue(share: ActiveSharePartition) -> QueueReport:
         delayed=machine.delayed_count,
         in_flight=machine.in_flight_count,
         longest_task_ms=machine.longest_delivery_ms(share.now()),
+        idle_ms=share.now().monotonic_ms - share.delivered_ms,
     )
 
 

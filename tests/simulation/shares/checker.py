@@ -2,7 +2,8 @@
 
 A worker is *impaired* while it is dead, paused, or behind a faulty link. The leader cannot know whether such a worker
 has received a record, so only then may a delivery fail without the application's doing. A fault of the cluster is no
-excuse.
+excuse, with one exception: a leader that has been replaced without its knowledge keeps expiring locks until its
+successor has loaded the state, while the workers already send their renewals to that successor.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ ACCEPT, RELEASE, REJECT, RENEW, RETURN = AcknowledgeType
 
 # A connection can still break this long after its link has healed, because its retransmissions have timed out.
 LATE_EFFECT_US = 1_500_000
+# A lock that is being renewed lasts at least this long, because that is a third of the shortest lock.
+SLOW_SUCCESSION_US = 100_000
 
 
 class Task(NamedTuple):
@@ -99,6 +102,7 @@ class Checker:
         self._has_late_results = has_late_results
         self._tasks: defaultdict[Task, History] = defaultdict(History)
         self._impairments: defaultdict[str, list[Impairment]] = defaultdict(list)
+        self._split_leaderships: list[Impairment] = []
 
     # Faults
 
@@ -112,8 +116,14 @@ class Checker:
 
         return heal
 
+    def deposed_leader_wrote(self, deposed_us: int) -> None:
+        """Records that a leader has stored a change after it was replaced, because its successor has not loaded."""
+        if self._scheduler.now_us - deposed_us >= SLOW_SUCCESSION_US:
+            self._split_leaderships.append(Impairment(deposed_us, self._scheduler.now_us))
+
     def _was_impaired(self, worker: str, start_us: int, end_us: int) -> bool:
-        return any(fault.start_us <= end_us and start_us <= fault.end_us for fault in self._impairments[worker])
+        faults = [*self._impairments[worker], *self._split_leaderships]
+        return any(fault.start_us <= end_us and start_us <= fault.end_us for fault in faults)
 
     # Deliveries
 

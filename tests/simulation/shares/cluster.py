@@ -75,6 +75,7 @@ class TaskLog:
     Attributes:
         leaders: The leader of each epoch.
         epoch_ends: The offset at which each past epoch has ended.
+        elected_us: The time at which the current epoch has begun.
         gaps: The offsets that have no record.
         delayed: The headers of the batches that were put with a delay.
         start_offset: The offset below which a queue has deleted its records.
@@ -84,6 +85,7 @@ class TaskLog:
     leaders: list[int]
     end_offset: int = 0
     epoch_ends: list[int] = field(default_factory=list)
+    elected_us: int = 0
     gaps: set[int] = field(default_factory=set)
     delayed: list[BatchHeader] = field(default_factory=list)
     start_offset: int = 0
@@ -171,6 +173,7 @@ class Cluster:
         log = self.logs[index]
         log.epoch_ends.append(log.end_offset)
         log.leaders.append(broker_id)
+        log.elected_us = self.scheduler.now_us
         self.trace.add("controller", f"Broker {broker_id} leads partition {index} in epoch {log.leader_epoch}")
         self.publish_metadata()
 
@@ -384,9 +387,17 @@ class LeaderProcess:
         cluster = self._cluster
         cluster.trace.add(f"leader {self._broker_id}", cluster.trace.on and str(request))
         # A leader repeats a write, but each attempt to load has its own owner id.
-        return await cluster.coordinators.call(
+        response = await cluster.coordinators.call(
             self.loop,
             SHARE_STATE_TOPIC,
             lambda process: group_shard(process).call(request),
             may_repeat=api is WRITE_SHARE_STATE,
         )
+        partition = self._partitions[TOPIC_ID, request.partition.partition]
+        if (
+            api is WRITE_SHARE_STATE
+            and partition.leader is not None
+            and partition.leader_epoch < partition.log.leader_epoch
+        ):
+            cluster.checker.deposed_leader_wrote(partition.log.elected_us)
+        return response
