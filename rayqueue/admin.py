@@ -816,17 +816,19 @@ class AdminClient:
         retry_delay: float | None = None,
         lock_timeout: float | None = None,
         exist_ok: bool = False,
+        format: str | None = None,
     ) -> None:
         """Creates a queue with its dead-letter queue. The arguments are those of `rayqueue.Queue`.
 
-        With `exist_ok`, an existing queue gets the settings that you pass, and keeps the others.
+        With `exist_ok`, an existing queue gets the settings that you pass, and keeps the others. It gets the `format`
+        only if it has not stored one.
 
         Raises:
             TopicAlreadyExists: A queue or a topic has the name, and `exist_ok` is false.
             InvalidTopic: The name is invalid, or belongs to a topic that is not a queue.
-            ConfigError: An argument is invalid.
+            ConfigError: An argument is invalid, or the queue has stored another format.
         """
-        request = open_queue_request(name, maxsize, max_deliveries, retry_delay, lock_timeout)
+        request = open_queue_request(name, maxsize, max_deliveries, retry_delay, lock_timeout, format_name=format)
         self._run(AdminCore.create_queue, request, exist_ok)
 
     def delete_queue(self, name: str) -> None:

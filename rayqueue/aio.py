@@ -429,9 +429,10 @@ class AdminClient:
         retry_delay: float | None = None,
         lock_timeout: float | None = None,
         exist_ok: bool = False,
+        format: str | None = None,
     ) -> None:
         """Creates a queue with its dead-letter queue. See `rayqueue.AdminClient.create_queue`."""
-        request = open_queue_request(name, maxsize, max_deliveries, retry_delay, lock_timeout)
+        request = open_queue_request(name, maxsize, max_deliveries, retry_delay, lock_timeout, format_name=format)
         await self._run(AdminCore.create_queue, request, exist_ok)
 
     async def delete_queue(self, name: str) -> None:

@@ -28,7 +28,7 @@ class Queue:
         max_deliveries: int | None = None,
         retry_delay: float | None = None,
         lock_timeout: float | None = None,
-        format: Literal["pickle", "json", "bytes"] = "pickle",
+        format: Literal["pickle", "json", "bytes"] | None = None,
         **settings: Any,
     ) -> None:
         self._handle = QueueHandle.create(maxsize, name, max_deliveries, retry_delay, lock_timeout, format, settings)

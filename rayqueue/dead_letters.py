@@ -3,6 +3,9 @@
 Resending takes the dead letters with a share consumer, and accepts them after their copies have been replicated. It is
 therefore at least once, and concurrent calls divide the work. A dead-letter queue deletes the accepted letters. An
 ordinary topic keeps them, and the share group `resend_group_name` remembers that they were resent.
+
+Any client that may write to the dead-letter topic can forge the headers of a letter. They therefore only choose among
+the topics that the cluster knows as the group's sources.
 """
 
 from __future__ import annotations
@@ -26,8 +29,7 @@ from rayqueue.client.conversion.decoding import with_declared_types
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.queue.core import QueueCore, encode_items
 from rayqueue.config.clients import AdminConfig
-from rayqueue.config.group import MAX_DELIVERY_COUNT
-from rayqueue.config.names import is_topic_name
+from rayqueue.config.group import MAX_DELIVERY_COUNT, SOURCES_SETTING
 from rayqueue.config.topic import MAX_RECORD_BYTES, TopicConfig
 from rayqueue.consumer import Consumer
 from rayqueue.errors import (
@@ -45,6 +47,7 @@ from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.producer import Producer
 from rayqueue.protocol import share
 from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.dead_letters import original_headers, read_error
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
 from rayqueue.share_consumer import ShareConsumer
 from rayqueue.types import TopicPartition
@@ -59,6 +62,10 @@ POLL_TIMEOUT_S = 1.0
 STALL_TIMEOUT_S = 30.0
 
 _READER_SETTINGS = {"share.auto.offset.reset": "earliest", "share.delivery.count.limit": MAX_DELIVERY_COUNT}
+_UNKNOWN_SOURCE = (
+    "The dead letter names a topic that the group does not read, or that was deleted. If the topic is a source of this "
+    f"share group, add it to the group's {SOURCES_SETTING}."
+)
 
 
 class DeadLetterClient:
@@ -119,6 +126,7 @@ class DeadLetterClient:
         unfinished = {offset.partition for offset in backlog.offsets if offset.waiting}
         remaining, resent, skipped = backlog.waiting, 0, Counter[str]()
         kept: list[Message] = []  # These stay locked until the end, so that they are not delivered again.
+        sources = self._driver.run(self._admin.dead_letter_sources(backlog.group))
         while remaining > 0 and unfinished and resent != limit:
             count = min(remaining, target.batch_size(), remaining if limit is None else limit - resent)
             if not (messages := self._take(backlog, consumer, count)):
@@ -137,6 +145,9 @@ class DeadLetterClient:
                     passed.append(message)
                 elif letter.omitted is not None:
                     skipped["The dead letter lacks the content of its record."] += 1
+                    passed.append(message)
+                elif not _is_from(letter, sources, backlog):
+                    skipped[_UNKNOWN_SOURCE] += 1
                     passed.append(message)
                 else:
                     letters[index] = letter
@@ -240,7 +251,7 @@ class _TopicTarget:
         futures: list[Any] = []
         obstacles: dict[int, str] = {}
         for name, partitions in sources.items():
-            topic = self._find_topic(name) if is_topic_name(name) else None
+            topic = self._find_topic(name)
             for partition, batch in partitions.items():
                 if topic is None or partition is None or partition >= len(topic.partitions):
                     obstacles |= dict.fromkeys(batch, "The source partition no longer exists.")
@@ -326,21 +337,30 @@ def parse_dead_letter(message: Message) -> DeadLetter:
         value = source.get(name) or b""
         return int(value) if value.isdigit() and len(value) < 20 else None
 
+    error, traceback = read_error(headers)
     return DeadLetter(
         partition=message.partition,
         offset=message.offset,
         timestamp=message.timestamp,
         key=message.key,
         value=message.value,
-        headers=[(name, value) for name, value in headers if name not in source],
+        headers=original_headers(headers),
         group=text(share.DEAD_LETTER_GROUP),
         source_topic=text(share.DEAD_LETTER_TOPIC),
         source_partition=number(share.DEAD_LETTER_PARTITION),
         source_offset=number(share.DEAD_LETTER_OFFSET),
         delivery_count=number(share.DEAD_LETTER_DELIVERY_COUNT),
-        error=text(share.DEAD_LETTER_MESSAGE),
+        error=error,
         omitted=text(share.DEAD_LETTER_RECORD_OMITTED),
+        traceback=traceback,
     )
+
+
+def _is_from(letter: DeadLetter, sources: set[str], backlog: DeadLetterBacklog) -> bool:
+    """Returns whether a letter names one of the sources. An item that a client has put there names none."""
+    if letter.source_topic is None:
+        return backlog.queue is not None
+    return letter.source_topic in sources
 
 
 def _checked_limit(limit: int | None) -> int | None:

@@ -36,8 +36,9 @@ class Queue:
             each further failure, up to five minutes. The default is 0.
         lock_timeout: The time after which the items of a frozen or unreachable consumer are delivered again, in
             seconds. The default is 30. It does not limit how long a task may run.
-        format: How this handle stores and reads items: `"pickle"`, `"json"` or `"bytes"`. Unpickling can run any code,
-            so a reader that uses `"pickle"` must trust every client that can write to the queue.
+        format: How this handle stores and reads items: `"pickle"`, `"json"` or `"bytes"`. A new queue stores it. The
+            default is the stored format, or `"pickle"` if the queue has none. Unpickling can run any code, so a reader
+            that uses `"pickle"` must trust every client that can write to the queue.
         **settings: Client settings, such as `bootstrap_servers`, `cluster` or `token`.
 
     Raises:
@@ -55,7 +56,7 @@ class Queue:
         max_deliveries: int | None = None,
         retry_delay: float | None = None,
         lock_timeout: float | None = None,
-        format: Literal["pickle", "json", "bytes"] = "pickle",
+        format: Literal["pickle", "json", "bytes"] | None = None,
         **settings: Any,
     ) -> None:
         self._handle = QueueHandle.create(maxsize, name, max_deliveries, retry_delay, lock_timeout, format, settings)
@@ -120,7 +121,7 @@ class Queue:
 
         Raises:
             Full: The queue had no room in time. The item was not added.
-            SerializationError: The item cannot be serialized, or contains an `ObjectRef`.
+            SerializationError: The format cannot represent the item, or the item contains an `ObjectRef`.
             RecordTooLarge: The item exceeds 64 MiB.
             DeliveryTimeout: The cluster became unavailable, and the item may or may not have been added.
             ValueError: The timeout is negative.

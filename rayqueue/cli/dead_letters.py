@@ -9,6 +9,7 @@ import click
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option
+from rayqueue.protocol.share import MAX_ERROR_CHARACTERS
 
 if TYPE_CHECKING:
     from rayqueue.admin import DeadLetter
@@ -28,9 +29,12 @@ ERROR_CHARACTERS = 120
     metavar="N",
     help="Maximum number of dead letters to show.",
 )
+@click.option("--traceback", "with_tracebacks", is_flag=True, help="Also show the end of each error's traceback.")
 @json_option
 @connection_options
-def list_dead_letters(name: str, count: int, as_json: bool, connection: ConnectionOptions) -> None:
+def list_dead_letters(
+    name: str, count: int, with_tracebacks: bool, as_json: bool, connection: ConnectionOptions
+) -> None:
     """Show the dead letters of a queue or a share group.
 
     The command shows the oldest ones that have not been resent, with their source and their last error. It does not
@@ -40,7 +44,7 @@ def list_dead_letters(name: str, count: int, as_json: bool, connection: Connecti
     Examples:
 
     \b
-        rayqueue queue dead-letters thumbnails
+        rayqueue queue dead-letters thumbnails --traceback
         rayqueue group dead-letters models -n 100 --json | jq -r '.[].error'
     """
     with connection.admin() as admin:
@@ -52,8 +56,21 @@ def list_dead_letters(name: str, count: int, as_json: bool, connection: Connecti
     else:
         columns = ("TIME", "SOURCE", "OFFSET", "DELIVERIES", "SIZE", "VALUE", "ERROR")
         output.table(columns, map(_letter_row, letters[:count]), right=("OFFSET", "DELIVERIES", "SIZE"))
+        if with_tracebacks:
+            _print_tracebacks(letters[:count])
+        elif any(letter.traceback for letter in letters[:count]):
+            output.info("Pass --traceback to see where the errors were raised.")
     if len(letters) > count:
         output.info("There are more dead letters. Pass a higher --count to see them.")
+
+
+def _print_tracebacks(letters: list[DeadLetter]) -> None:
+    for letter in letters:
+        if letter.traceback:
+            source = _printable(f"{letter.source_topic}-{letter.source_partition}", ERROR_CHARACTERS)
+            output.write(f"\n{source} at offset {letter.source_offset}:")
+            for line in letter.traceback.split("\n"):
+                output.write(_printable(line, MAX_ERROR_CHARACTERS))
 
 
 def _letter_row(letter: DeadLetter) -> tuple[Any, ...]:

@@ -12,6 +12,7 @@ from rayqueue.cli.dead_letters import list_dead_letters, resend
 from rayqueue.cli.group import print_settings
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, parsed_by
 from rayqueue.config.settings import parse_duration
+from rayqueue.config.topic import ITEM_FORMATS
 from rayqueue.errors import TopicAlreadyExists
 
 if TYPE_CHECKING:
@@ -63,10 +64,11 @@ def _print_queues(queues: Sequence[QueueDescription]) -> None:
             q.dead,
             output.seconds_text(q.oldest_age_s),
             q.max_size or None,
+            q.format,
         )
         for q in queues
     ]
-    output.table(("QUEUE", *numeric), rows, right=numeric)
+    output.table(("QUEUE", *numeric, "FORMAT"), rows, right=numeric)
     for queue in queues:
         if queue.error:
             output.info(f"Warning: {queue.name}: {queue.error}")
@@ -140,6 +142,12 @@ def _parse_seconds(text: str) -> float:
     callback=parsed_by(_parse_seconds),
     help="Time after which the items of a frozen or unreachable consumer are delivered again. Default: 30s.",
 )
+@click.option(
+    "--format",
+    "format_name",
+    type=click.Choice(ITEM_FORMATS),
+    help="Format of the items, for the clients that do not choose one. It cannot be changed later. Default: pickle.",
+)
 @click.option("--exist-ok", is_flag=True, help="If the queue exists, apply the given options to it instead of failing.")
 @json_option
 @connection_options
@@ -149,6 +157,7 @@ def create(
     max_deliveries: int | None,
     retry_delay: float | None,
     lock_timeout: float | None,
+    format_name: str | None,
     exist_ok: bool,
     as_json: bool,
     connection: ConnectionOptions,
@@ -164,7 +173,7 @@ def create(
     with connection.admin() as admin:
         existed = exist_ok and name in admin.list_topics()
         try:
-            admin.create_queue(name, max_size, max_deliveries, retry_delay, lock_timeout, exist_ok)
+            admin.create_queue(name, max_size, max_deliveries, retry_delay, lock_timeout, exist_ok, format=format_name)
         except TopicAlreadyExists as error:
             raise TopicAlreadyExists(f"{error} Pass --exist-ok to accept an existing queue.") from None
         if as_json:

@@ -9,6 +9,7 @@ from typing import Any
 from rayqueue.config.clients import offset_reset
 from rayqueue.config.names import is_topic_name
 from rayqueue.config.settings import INT32_MAX, Config, boolean, integer, milliseconds, one_of, setting, text, to_text
+from rayqueue.config.topic import split_list
 from rayqueue.errors import ConfigError
 
 # The highest value of `share.partition.max.record.locks`.
@@ -16,6 +17,7 @@ MAX_RECORD_LOCKS = 10_000
 # Kafka's protocol has 16 bits for a delivery count.
 MAX_DELIVERY_COUNT = 2**15 - 1
 DEAD_LETTER_SETTING = "errors.deadletterqueue.topic.name"
+SOURCES_SETTING = "errors.deadletterqueue.source.topics"
 
 
 def _start_position(value: Any) -> str:
@@ -29,6 +31,13 @@ def _topic_name_or_empty(value: Any) -> str:
     if text(value) and not is_topic_name(value):
         raise ValueError("the name of a topic, or empty")
     return text(value)
+
+
+def _topic_names(value: Any) -> str:
+    names = split_list(text(value))
+    if not all(map(is_topic_name, names)):
+        raise ValueError("names of topics, separated by commas")
+    return ",".join(names)
 
 
 @dataclass(frozen=True)
@@ -97,6 +106,14 @@ class GroupConfig(Config, kind="group"):
         "Topic that receives the records that a member has rejected or that have reached the delivery limit. It must "
         "be untyped and have `errors.deadletterqueue.group.enable=true`. If the name is empty, the group skips such "
         "records.",
+    )
+    errors_deadletterqueue_source_topics: str = setting(
+        "",
+        _topic_names,
+        "Topics that a group with a dead-letter topic may read, and to which its dead letters may be resent, separated "
+        "by commas. If the list is empty, a user who may write to a topic also needs the permission to write to the "
+        "dead-letter topic, in order to read that topic with the group. It does not apply to a queue.",
+        level=2,
     )
     errors_deadletterqueue_copy_record_enable: bool = setting(
         True,

@@ -29,8 +29,12 @@ PARTITIONERS = ("default", "round_robin", "hash", "sticky")
 BY_HASH = ("default", "hash")
 # The highest value of `max.message.bytes`.
 MAX_RECORD_BYTES = 512 << 20
+QUEUE_FORMAT = "queue.format"
+ITEM_FORMATS = ("pickle", "json", "bytes")
+# The format of a queue that has not stored one.
+DEFAULT_ITEM_FORMAT = "pickle"
 # The settings that only a queue has. They cannot be defaults for the cluster.
-QUEUE_SETTINGS = frozenset({"queue.enable", "queue.max.size", "queue.expiration.ms"})
+QUEUE_SETTINGS = frozenset({"queue.enable", "queue.max.size", "queue.expiration.ms", QUEUE_FORMAT})
 # The topic settings that Kafka does not have.
 NATIVE_SETTINGS = frozenset(
     {"retention.records", "partitioner", "partition.by", "schema.validation", "remote.upload.interval.ms"}
@@ -241,6 +245,13 @@ class TopicConfig(Config, kind="topic"):
         milliseconds(-1),
         "Time without any use after which a queue is deleted with its items and its dead letters, in milliseconds. "
         "-1 means never. It applies only to a queue.",
+    )
+    queue_format: str = setting(
+        DEFAULT_ITEM_FORMAT,
+        one_of(*ITEM_FORMATS),
+        "Format in which a `Queue` without the argument `format` writes and reads the items: `pickle`, `json` or "
+        "`bytes`. Once it has been set, it cannot be changed. It applies only to a queue and its dead letters.",
+        level=2,
     )
     remote_storage_enable: bool = setting(
         False,

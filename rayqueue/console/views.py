@@ -47,6 +47,7 @@ from rayqueue.format.schema.type_text import parse_schema
 from rayqueue.health.status import LONG_TRANSACTION_S, PartitionStatus
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.groups import SHARE_GROUP
+from rayqueue.protocol.share import MAX_ERROR_CHARACTERS
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action
 from rayqueue.types import TopicPartition
@@ -479,8 +480,8 @@ async def _resend_needs(request: web.Request) -> list[Action]:
     state, group_id = request.app[CONTEXT].state, read_id(request)
     actions = _dead_letter_actions(state, group_id, Operation.READ)
     if state.is_queue(group_id):
-        actions += [Action(Operation.WRITE, TOPIC, group_id), Action(Operation.DESCRIBE, GROUP, group_id)]
-    return actions
+        actions.append(Action(Operation.WRITE, TOPIC, group_id))
+    return [*actions, Action(Operation.DESCRIBE, GROUP, group_id)]
 
 
 @routes.get("/api/queues")
@@ -547,6 +548,7 @@ def _describe_dead_letter(letter: DeadLetter) -> Json:
     return {
         **{name: getattr(letter, name) for name in numbers},
         **{name: text and text[:PREVIEW_BYTES] for name, text in texts.items()},
+        "traceback": letter.traceback and letter.traceback[-2 * MAX_ERROR_CHARACTERS :],
         "value": describe_bytes(letter.value),
     }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rayqueue.config.iceberg import catalog_location
+from rayqueue.config.topic import QUEUE_FORMAT
 from rayqueue.metadata.records import (
     NO_LEADER,
     BrokerRecord,
@@ -67,17 +68,20 @@ def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
             partition.remote = topic.remote_pointer(partition.partition)
         if topic.overrides.get(ICEBERG_ENABLE) == "true":
             catalog = catalog_location(state.config, remote.store_uri)
+    configs = state.configs(topic)
+    del configs[QUEUE_FORMAT]
     return TopicInfo(
         topic.name,
         topic.topic_id,
         topic.schema,
-        state.configs(topic),
+        configs,
         partitions,
-        sorted(topic.overrides),
+        sorted(topic.overrides.keys() - {QUEUE_FORMAT}),
         "" if remote is None else remote.uri,
         "" if catalog is None else catalog.uri,
         "" if catalog is None else ".".join(catalog.identifier(topic.name)),
         state.is_read_only(topic.topic_id),
+        state.queue_format(topic.name),
     )
 
 

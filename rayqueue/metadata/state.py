@@ -15,8 +15,9 @@ import msgspec
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.group import GroupConfig
+from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import to_text
-from rayqueue.config.topic import BY_HASH, TopicConfig
+from rayqueue.config.topic import BY_HASH, QUEUE_FORMAT, TopicConfig
 from rayqueue.errors import CorruptRecord, UnknownTopicOrPartition
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.metadata.records import (
@@ -530,6 +531,13 @@ class ClusterState:
     def is_queue(self, name: str) -> bool:
         """Returns whether a topic with this name exists and is a queue. Its share group has the same name."""
         return name in self.topics and self.topics[name].overrides.get("queue.enable") == "true"
+
+    def queue_format(self, name: str) -> str:
+        """Returns the stored format of a queue, or "". Dead letters without one have the format of their queue."""
+        for candidate in (name, name.removeprefix(dead_letter_queue_name(""))):
+            if self.is_queue(candidate) and QUEUE_FORMAT in self.topics[candidate].overrides:
+                return self.topics[candidate].overrides[QUEUE_FORMAT]
+        return ""
 
     def min_insync_replicas(self, topic_id: bytes) -> int:
         """Returns the effective `min.insync.replicas` of a topic."""

@@ -6,7 +6,7 @@ An `error` field has the numeric code of a class in `rayqueue.errors`, or 0 for 
 from __future__ import annotations
 
 import enum
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 
@@ -126,6 +126,8 @@ class TopicInfo(ApiMessage):
         iceberg_catalog: The URI of the catalog with the topic's Iceberg table, or "" if it has no table.
         iceberg_table: The namespace and the name of that table, joined by a dot.
         is_read_only: Whether the topic shows the files of another cluster.
+        queue_format: The value of `queue.format`, or "" if it has not been set. `configs` and `overrides` omit that
+            setting, because a client of release 0.2 rejects a name that it does not know.
     """
 
     name: str
@@ -138,6 +140,7 @@ class TopicInfo(ApiMessage):
     iceberg_catalog: str = ""
     iceberg_table: str = ""
     is_read_only: Annotated[bool, Since(2, ignorable=True)] = False
+    queue_format: Annotated[str, Since(2, ignorable=True)] = ""
 
     @property
     def typed(self) -> bool:
@@ -315,6 +318,8 @@ class OpenQueueRequest(ApiMessage):
 
     Attributes:
         user: See `AlterGroupConfigRequest`.
+        initial_format: The `queue.format` for a new queue, or "". It has no effect on an existing queue, and in a
+            cluster that cannot store it.
     """
 
     name: Name
@@ -322,6 +327,11 @@ class OpenQueueRequest(ApiMessage):
     group_configs: Annotated[dict[Name, Name], _AT_MOST_100] = {}
     timeout_ms: int = 30_000
     user: Name = ""
+    initial_format: Annotated[Name, Since(2, ignorable=True)] = ""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickles the fields of release 0.2, for an unopened `QueueHandle`. It adds the format when it opens."""
+        return type(self), (self.name, self.topic_configs, self.group_configs, self.timeout_ms, self.user)
 
 
 class AlterSchemaRequest(ApiMessage):

@@ -6,7 +6,7 @@ highest level of its release, and an operator raises the level after an upgrade.
 
     level   first release   what it adds
     1       0.2             everything in that release
-    2       0.3             read-only topics
+    2       0.3             read-only topics, the format of a queue, the sources of dead letters
 """
 
 from __future__ import annotations

@@ -35,7 +35,9 @@ DEAD_LETTER_OFFSET = f"{DEAD_LETTER_PREFIX}offset"
 DEAD_LETTER_GROUP = f"{DEAD_LETTER_PREFIX}group"
 DEAD_LETTER_DELIVERY_COUNT = f"{DEAD_LETTER_PREFIX}delivery.count"
 DEAD_LETTER_MESSAGE = f"{DEAD_LETTER_PREFIX}message"
-# Kafka does not have this header. It is present if the dead letter lacks the record's key, value and headers.
+# Kafka does not have the next two headers. This one is present if the last error was an exception.
+DEAD_LETTER_TRACEBACK = f"{DEAD_LETTER_PREFIX}traceback"
+# This one is present if the dead letter lacks the record's key, value and headers.
 DEAD_LETTER_RECORD_OMITTED = f"{DEAD_LETTER_PREFIX}record.omitted"
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
@@ -61,7 +63,7 @@ class Acknowledgement(FrozenApiMessage, frozen=True, gc=False):
 
     Attributes:
         delivery_count: The delivery that is meant, or 0 for any. It protects a lock that the member has acquired again.
-        error: The reason for a release or a rejection, or "". A dead letter has it in a header.
+        error: The reason for a release or a rejection, or "". See `dead_letters.error_report`.
     """
 
     first_offset: Offset

@@ -21,8 +21,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from rayqueue.client.queue.item_formats import item_format
-from rayqueue.client.share.core import error_text
 from rayqueue.errors import InvalidRecordState, RayQueueError, RecordTooLarge, SerializationError
+from rayqueue.protocol.dead_letters import error_text
 from rayqueue.queue import Empty, Queue, Task
 from rayqueue.serve.messages import ArgumentFormat, TaskMessage, decode_message, failure_item
 from rayqueue.serve.result_store import MAX_EXPIRATION_INTERVAL_S, ResultStore, TaskStatus

@@ -11,8 +11,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.config.group import DEAD_LETTER_SETTING
+from rayqueue.config.group import DEAD_LETTER_SETTING, SOURCES_SETTING
 from rayqueue.config.names import INTERNAL_TOPICS, dead_letter_queue_name
+from rayqueue.config.topic import split_list
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import (
     controller,
@@ -158,6 +159,8 @@ def configure_group(group_id: str, settings: Mapping[str, str | None]) -> Iterat
     """Yields what a change of a group's settings needs. The leader checks the source when it writes a dead letter."""
     yield Action(ALTER_CONFIGS, GROUP, group_id)
     yield from _topics(WRITE, _setting(settings, DEAD_LETTER_SETTING))
+    for sources in _setting(settings, SOURCES_SETTING):
+        yield from _topics(READ, split_list(sources))
 
 
 def _open_queue(request: controller.OpenQueueRequest, state: ClusterState) -> Iterator[Action]:
@@ -166,6 +169,8 @@ def _open_queue(request: controller.OpenQueueRequest, state: ClusterState) -> It
     yield Action(DESCRIBE, TOPIC, name)
     if topic is None:
         yield from _topics(CREATE, [name, dead_letters])
+        if dead_letters in state.topics:  # The new queue would write to a queue that can belong to another user.
+            yield Action(WRITE, TOPIC, dead_letters)
     elif not request.topic_configs.items() <= state.configs(topic).items():
         yield Action(ALTER_CONFIGS, TOPIC, name)
     if dead_letters not in state.topics and dead_letters in _setting(request.group_configs, DEAD_LETTER_SETTING):

@@ -26,7 +26,6 @@ from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns
 from rayqueue.client.conversion.tables import TopicLayout, to_dataframe
 from rayqueue.client.producer.accumulator import TopicBatch
-from rayqueue.client.share.core import error_text
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.consumer import Consumer, InternalConsumer
 from rayqueue.data.connection import connect
@@ -44,8 +43,8 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.format.json.json_columns import encode_json
-from rayqueue.protocol import share
 from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter, error_report, error_text
 from rayqueue.record_text.printed_records import table_records
 from rayqueue.stage.output import OutputProducer
 from rayqueue.stage.spec import StageSpec
@@ -380,24 +379,17 @@ class StageWorker:
         spec, offset = self._spec, int(batch.offsets[0])
         if spec.dead_letter_topic is None:
             raise _RecordFailed(batch, error)
-        source = {
-            share.DEAD_LETTER_TOPIC: spec.source,
-            share.DEAD_LETTER_PARTITION: str(batch.partition),
-            share.DEAD_LETTER_OFFSET: str(offset),
-            share.DEAD_LETTER_GROUP: spec.group_id,
-            share.DEAD_LETTER_DELIVERY_COUNT: str(attempts),
-            share.DEAD_LETTER_MESSAGE: error_text(error),
-        }
+        failure = Failure(spec.group_id, spec.source, batch.partition, offset, attempts, error_report(error))
         self._begin()
         send = partial(self._producer.produce, spec.dead_letter_topic)
         try:
-            key, value, headers = self._read_record(batch.partition, offset)
-            send(value, key, headers=[*(one for one in headers if one[0] not in source), *source.items()])
+            letter = build_dead_letter(failure, self._read_record(batch.partition, offset))
+            send(letter.value, letter.key, headers=letter.headers)
         except (RecordTooLarge, OffsetOutOfRange) as reason:
-            send(None, headers={**source, share.DEAD_LETTER_RECORD_OMITTED: str(reason)})
+            send(None, headers=build_dead_letter(failure, str(reason)).headers)
         self._count(batch, dead_letters=1)
 
-    def _read_record(self, partition: int, offset: int) -> tuple[bytes | None, bytes | None, list[tuple[str, Any]]]:
+    def _read_record(self, partition: int, offset: int) -> RecordContent:
         """Returns the key, the value and the headers of a record, which its batch may lack. A typed value is JSON."""
         settings = {**self._spec.connection, "auto_offset_reset": "none", "isolation_level": "read_uncommitted"}
         with RecordConsumer(settings) as reader:
@@ -409,7 +401,9 @@ class StageWorker:
             raise OffsetOutOfRange("Compaction has removed the record.")
         value = record.whole_value
         key = record.key if isinstance(record.key, bytes) else None  # The value has the key column.
-        return key, value if value is None or isinstance(value, bytes) else encode_json(value), record.headers or []
+        if value is not None and not isinstance(value, bytes):
+            value = encode_json(value)
+        return RecordContent(key, value, record.headers or [])
 
     def _stop_at(self, failure: _RecordFailed) -> None:
         """Commits the work before a failed record, so that the next start of the stage begins with that record."""

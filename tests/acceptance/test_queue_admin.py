@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
@@ -146,6 +147,97 @@ def test_letters_that_are_not_resent_stay_in_a_dead_letter_queue(env, queue):
     assert (queue.resend_dead_letters(), queue.get(), queue.qsize()) == (1, b"item", 0)
     result = env.admin.resend_dead_letters(group)
     assert (result.resent, list(result.skipped.values()), queue.dead_letters.qsize()) == (0, [1], 1)
+
+
+def test_groups_of_a_queue_read_only_their_queue(env, queue):
+    topic = env.topic()
+    env.fill(topic, 1)
+    for group in (queue.name, queue.dead_letters.name):
+        with pytest.raises(errors.InvalidGroup):
+            ShareConsumer(topic, group_id=group, bootstrap_servers=env.servers)
+
+
+def test_group_that_becomes_a_queue_brings_neither_its_records_nor_its_dead_letter_settings(env):
+    topic, name = env.topic(), share_group(env)
+    env.admin.alter_group_config(name, {"share.delivery.count.limit": 1})
+    env.admin.alter_group_config(name, {"errors.deadletterqueue.copy.record.enable": False})
+    env.fill(topic, 1)
+    with ShareConsumer(topic, group_id=name, bootstrap_servers=env.servers) as consumer:
+        message = consumer.poll(TIMEOUT)
+        env.admin.alter_group_config(name, {"share.record.lock.duration.ms": 100})
+        consumer.acknowledge(message, "renew")
+        queue = Queue(name=name, format="bytes", lock_timeout=30, bootstrap_servers=env.servers)
+        wait_until(lambda: env.admin.describe_group(name).dead == 1)
+    queue.put(b"item")
+    reject(queue, 1)
+    assert [letter.value for letter in env.admin.list_dead_letters(name)] == [b"item"]
+
+
+def test_forged_headers_do_not_choose_where_a_letter_is_resent(env, queue):
+    source, victim = env.topic(), env.topic()
+    letters = env.topic(config={"errors.deadletterqueue.group.enable": True})
+    group = share_group(env, letters)
+    forged = {"__dlq.errors.topic": victim, "__dlq.errors.partition": "0", "__dlq.errors.record.omitted": "forged"}
+    env.default_producer.produce(source, b"value", headers=forged).result()
+    give_up_all(env, group, source, 1)
+    del forged["__dlq.errors.record.omitted"]
+    for name, topic in ((group, letters), (queue.name, queue.dead_letters.name)):
+        env.default_producer.produce(topic, b"forged", headers={**forged, "__dlq.errors.group": name}).result()
+
+    results = [env.admin.resend_dead_letters(name) for name in (group, queue.name)]
+    assert [(result.resent, sum(result.skipped.values())) for result in results] == [(1, 1), (0, 1)]
+    assert (len(env.read(source)), env.read(victim), queue.qsize()) == (2, [], 0)
+
+
+def test_dead_letter_shows_the_end_of_the_traceback(env, queue):
+    def load(depth):
+        if depth:
+            load(depth - 1)
+        raise FileNotFoundError("missing.png")
+
+    env.admin.create_queue(queue.name, max_deliveries=1, exist_ok=True)
+    queue.put(b"item")
+    with pytest.raises(FileNotFoundError), queue.receive(timeout=TIMEOUT):
+        load(50)
+    (letter,) = wait_until(lambda: env.admin.list_dead_letters(queue.name))
+    assert letter.error == "FileNotFoundError: missing.png"
+    assert letter.traceback.endswith(f'in load\n    raise FileNotFoundError("missing.png")\n{letter.error}')
+    assert letter.traceback in Cli(env.servers)("queue", "dead-letters", queue.name, "--traceback").stdout
+    with queue.dead_letters.receive(timeout=TIMEOUT) as task:
+        assert (task.error, task.traceback) == (letter.error, letter.traceback)
+        assert dict(task.headers)["__dlq.errors.message"] == letter.error.encode()
+
+
+def test_queue_stores_its_format(env):
+    name, address = unique_name("jobs"), {"bootstrap_servers": env.servers}
+    Queue(name=name, format="json", **address).put_nowait_batch([[1], [2], [3], [4]])
+    assert Queue(name=name, format="bytes", **address).get() == b"[1]"
+    Queue(name=name, format="pickle", **address)
+    assert pickle.loads(pickle.dumps(Queue(name=name, **address))).get() == [2]
+    reject(Queue(name=name, **address), 2)
+    assert Queue(name=f"dlq.{name}", **address).get(timeout=TIMEOUT) == [3]
+
+    async def use_unopened_handles():
+        unopened = pickle.loads(pickle.dumps(aio.Queue(name=name, **address)))
+        await unopened.put(await unopened.dead_letters.get(timeout=TIMEOUT))
+
+    asyncio.run(use_unopened_handles())
+    assert Queue(name=name, format="bytes", **address).get() == b"[4]"
+    assert (
+        env.admin.describe_queue(name).format == env.admin.describe_topic_config(name)["queue.format"].value == "json"
+    )
+    for topic, value in ((name, "pickle"), (name, None), (f"dlq.{name}", "pickle")):
+        with pytest.raises(errors.ConfigError):
+            env.admin.alter_topic_config(topic, {"queue.format": value})
+
+
+def test_queue_without_a_stored_format_gets_one_only_on_request(env):
+    name, address = unique_name("jobs"), {"bootstrap_servers": env.servers}
+    Queue(name=name, **address).put({1})
+    Queue(name=name, format="json", **address).put([2])
+    assert Queue(name=name, **address).get() == {1}
+    assert Cli(env.servers).json("queue", "create", name, "--exist-ok", "--format", "json")["format"] == "json"
+    assert Queue(name=name, **address).get() == [2]
 
 
 def test_typed_records_are_resent_with_their_types(env):

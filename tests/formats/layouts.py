@@ -56,7 +56,7 @@ from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.metadata import records as metadata_records
 from rayqueue.metadata import state as metadata_state
 from rayqueue.net import framing
-from rayqueue.protocol import controller, groups, metrics, replica, share, transactions
+from rayqueue.protocol import controller, dead_letters, groups, metrics, replica, share, transactions
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.groups import STREAM_MARK, TRANSACTION_MARK
 from rayqueue.ray_api import named_actors
@@ -257,6 +257,7 @@ def _progress() -> Layouts:
 
 def _queues_and_tasks() -> Layouts:
     yield from _constants("header", share, "DEAD_LETTER_.*")
+    yield "separator in the report of an error", repr(dead_letters.TRACEBACK_SEPARATOR)
     yield "name of a dead-letter queue", names.dead_letter_queue_name("jobs")
     yield from describe.lenient_json("Serve task", serve_messages.TaskMessage)
     arguments = serve_messages.ArgumentFormat("json").encode([1], {"b": 2})

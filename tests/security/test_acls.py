@@ -268,6 +268,46 @@ def test_dead_letters_need_the_permissions_of_the_user_who_configured_them(env: 
     wait_until(lambda: env.admin.describe_topic(target).records == 1, TIMEOUT)
 
 
+def reject_first(topic: str, group: str, login: dict[str, Any]) -> None:
+    with rayqueue.ShareConsumer(topic, group_id=group, **login) as consumer:
+        consumer.acknowledge(consumer.poll(TIMEOUT), "reject")
+
+
+def test_member_cannot_write_to_the_dead_letters_through_another_topic(env: SecureEnv):
+    source, scratch, group = env.topic(records=1), env.topic(records=1), unique_name("g")
+    target = env.topic(config={"errors.deadletterqueue.group.enable": True})
+    settings = {"errors.deadletterqueue.topic.name": target, "share.auto.offset.reset": "earliest"}
+    env.admin.alter_group_config(group, settings)
+    login = env.login(env.user(f"read group {group}", f"read topic {source}", f"all topic {scratch}"))
+    with pytest.raises(errors.TopicAuthorizationFailed):
+        reject_first(scratch, group, login)
+    reject_first(source, group, login)
+    wait_until(lambda: env.admin.list_dead_letters(group), TIMEOUT)
+
+    env.admin.alter_group_config(group, {"errors.deadletterqueue.source.topics": scratch})
+    with pytest.raises(errors.InvalidGroup):
+        reject_first(source, group, env.superuser)
+    reject_first(scratch, group, login)
+    wait_until(lambda: len(env.admin.list_dead_letters(group)) == 2, TIMEOUT)
+    assert [letter.source_topic for letter in env.admin.list_dead_letters(group)] == [source, scratch]
+
+
+def test_sources_of_dead_letters_can_be_named_only_by_their_readers(env: SecureEnv):
+    group, own, foreign = unique_name("g"), env.topic(), env.topic()
+    admin = env.open(rayqueue.AdminClient(**env.login(env.user(f"alter_configs group {group}", f"read topic {own}"))))
+    admin.alter_group_config(group, {"errors.deadletterqueue.source.topics": own})
+    with pytest.raises(errors.TopicAuthorizationFailed):
+        admin.alter_group_config(group, {"errors.deadletterqueue.source.topics": f"{own}, {foreign}"})
+
+
+def test_new_queue_cannot_take_over_an_existing_queue_for_its_dead_letters(env: SecureEnv):
+    name = unique_name("queue")
+    env.admin.create_queue(f"dlq.{name}")
+    user = env.user("create topic *", f"all topic {name}", f"all group {name}")
+    with pytest.raises(errors.TopicAuthorizationFailed):
+        rayqueue.Queue(name=name, **env.login(user))
+
+
 def test_dead_letter_topic_is_checked_in_either_spelling(env: SecureEnv):
     group, target = unique_name("g"), env.topic(config={"errors.deadletterqueue.group.enable": True})
     request = controller.AlterGroupConfigRequest(group, {"errors_deadletterqueue_topic_name": target})

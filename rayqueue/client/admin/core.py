@@ -66,7 +66,7 @@ from rayqueue.client.network.scheduler import Operation
 from rayqueue.config import clients
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import AdminConfig
-from rayqueue.config.group import GroupConfig
+from rayqueue.config.group import SOURCES_SETTING, GroupConfig
 from rayqueue.config.names import (
     GROUPS_TOPIC,
     INTERNAL_TOPICS,
@@ -794,6 +794,16 @@ class AdminCore:
                 raise NotLeaderOrFollower(f"Cannot read {name}-{offset.partition}. {reason}")
         queue = source if source is not None and queues.is_queue(source) else None
         return DeadLetterBacklog(group, queue, topic, reader_group, offsets)
+
+    async def dead_letter_sources(self, group: str) -> set[str]:
+        """Returns the topics from which a group's dead letters can have come, according to the cluster's state."""
+        topics = await self._all_topics()
+        if group in topics and queues.is_queue(topics[group]):
+            return {group}
+        if named := (await self.describe_group_config(group))[SOURCES_SETTING].value:
+            return set(named.split(","))
+        read = {summary.partition.topic_id for summary in await self._share_progress(group)}
+        return {name for name, topic in topics.items() if topic.topic_id in read}
 
     async def _queues(self, names: Iterable[str] | None) -> tuple[list[TopicInfo], dict[str, TopicInfo]]:
         """Returns the named queues or all of them, and all topics."""

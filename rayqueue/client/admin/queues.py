@@ -19,7 +19,7 @@ from rayqueue.client.admin.descriptions import (
 from rayqueue.config.group import GroupConfig
 from rayqueue.config.names import check_topic_name, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
-from rayqueue.config.topic import TopicConfig
+from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, TopicConfig
 from rayqueue.errors import ConfigError
 from rayqueue.format.json.json_columns import bytes_to_json
 from rayqueue.protocol.controller import DeleteTopicsRequest, OpenQueueRequest, TopicInfo
@@ -42,6 +42,7 @@ class QueueDescription:
         dead_letters: The number of items that are in its dead-letter queue now. It is `None` without such a queue.
         oldest_age_s: The time since the oldest unfinished item was put, in seconds, or 0 if there is no such item.
         error: The reason why the queue's own figures are missing, or `""`.
+        format: The format of the items, for the handles that do not choose one.
     """
 
     name: str
@@ -52,6 +53,7 @@ class QueueDescription:
     dead_letters: int | None = None
     oldest_age_s: float | None = None
     error: str = ""
+    format: str = DEFAULT_ITEM_FORMAT
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
@@ -62,7 +64,8 @@ class QueueDescription:
 class DeadLetter:
     """A record that a share group or a queue has given up (KIP-1191).
 
-    The attributes that describe the source are `None` if a client has written the record to the dead-letter topic.
+    The attributes that describe the source are `None` if the record lacks their headers. Any client that may write to
+    the dead-letter topic can set those headers.
 
     Attributes:
         partition: The partition of the dead-letter topic.
@@ -78,6 +81,7 @@ class DeadLetter:
         delivery_count: The number of times that the record was delivered.
         error: The last error.
         omitted: The reason why the dead letter lacks the key, the value and the headers of the record, or `None`.
+        traceback: The end of the last error's traceback, or `None` if that error was not an exception.
     """
 
     partition: int
@@ -93,6 +97,7 @@ class DeadLetter:
     delivery_count: int | None
     error: str | None
     omitted: str | None
+    traceback: str | None = field(default=None, repr=False)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON. Bytes have the form that `rayqueue topic consume` prints."""
@@ -204,12 +209,12 @@ def describe_queue(
     max_size = int(queue.configs["queue.max.size"])
     own, letters = describe(queue), describe(dead_letter_queue(queue, topics))
     letter_count = None if letters is None else letters.lag
+    format_name = queue.queue_format or DEFAULT_ITEM_FORMAT
     if own is None:
-        return QueueDescription(
-            queue.name, max_size, dead_letters=letter_count, error="The share coordinator did not respond."
-        )
+        error = "The share coordinator did not respond."
+        return QueueDescription(queue.name, max_size, dead_letters=letter_count, error=error, format=format_name)
     return QueueDescription(
-        queue.name, max_size, own.waiting, own.in_flight, own.dead, letter_count, own.lag_s, own.error
+        queue.name, max_size, own.waiting, own.in_flight, own.dead, letter_count, own.lag_s, own.error, format_name
     )
 
 
@@ -220,13 +225,19 @@ def open_queue_request(
     retry_delay: float | None,
     lock_timeout: float | None,
     expiration_ms: int | None = None,
+    format_name: str | None = None,
 ) -> OpenQueueRequest:
-    """Validates the arguments of `rayqueue.Queue`, and returns the request that creates or changes the queue."""
+    """Validates the arguments of `rayqueue.Queue`, and returns the request that creates or changes the queue.
+
+    With `format_name`, the request fails unless the queue has that format afterwards.
+    """
     topic: dict[str, Any] = {} if expiration_ms is None else {"queue.expiration.ms": expiration_ms}
     if maxsize is not None:
         if isinstance(maxsize, bool) or not isinstance(maxsize, Real):
             raise ConfigError(f"maxsize must be a number of items, not {maxsize!r}. Pass a queue's name as name=.")
         topic["queue.max.size"] = max(0, maxsize)
+    if format_name is not None:
+        topic[QUEUE_FORMAT] = format_name
     group = {
         "share.delivery.count.limit": max_deliveries,
         "share.retry.backoff.ms": _milliseconds(retry_delay, "retry_delay"),

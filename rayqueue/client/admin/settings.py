@@ -12,7 +12,7 @@ from rayqueue.config.group import GroupConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.protections import deleting_changes
 from rayqueue.config.settings import Scope, to_text
-from rayqueue.config.topic import TopicConfig
+from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, TopicConfig
 from rayqueue.protocol.controller import ClusterConfigResponse, TokenSource, TopicInfo
 
 _OFFSETS_RETENTION = "offsets.retention.minutes"
@@ -96,9 +96,10 @@ def describe_group_config(overrides: Mapping[str, str]) -> dict[str, ConfigEntry
 def describe_topic_config(topic: TopicInfo) -> dict[str, ConfigEntry]:
     """Returns the effective settings of a topic, sorted by dotted name."""
     entries = {}
-    for name, value in sorted(topic.configs.items()):
+    configs = {**topic.configs, QUEUE_FORMAT: topic.queue_format or DEFAULT_ITEM_FORMAT}
+    for name, value in sorted(configs.items()):
         setting = TopicConfig.find(name)  # A newer cluster can have settings that this client does not know.
-        if name in topic.overrides:
+        if name in topic.overrides or (name == QUEUE_FORMAT and topic.queue_format):
             source = "topic"
         elif setting is None or value == to_text(setting.default) or name == _MIN_INSYNC_REPLICAS:
             source = "default"

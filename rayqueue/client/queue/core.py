@@ -49,10 +49,10 @@ from rayqueue.protocol.controller import (
     OpenQueueRequest,
     TopicInfo,
 )
+from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest
 from rayqueue.protocol.share import (
-    DEAD_LETTER_MESSAGE,
     QUEUE_SIZE,
     Acknowledgement,
     AcknowledgeType,
@@ -73,7 +73,7 @@ MAX_CONCURRENT_SIZE_REQUESTS = 8
 MAX_BATCH_BYTES = 96 << 20
 # An item that was acknowledged for a cancelled `get` waits this long for the next one, and is then put back.
 RESTORE_DELAY_S = 0.5
-NO_ROOM_ERROR = b"A cancelled call had removed the item, and the queue had no room for it when the client closed."
+NO_ROOM_ERROR = "A cancelled call had removed the item, and the queue had no room for it when the client closed."
 
 
 class EncodedItems(NamedTuple):
@@ -483,8 +483,9 @@ class QueueCore:
         dead_letters = QueueCore(self._metadata, dead_letter_queue_name(self.name), b"")
         await dead_letters.open(None, None)
         self._metadata.track([self.name, dead_letters.name])
-        items = encode_items([value], headers=[[(DEAD_LETTER_MESSAGE, NO_ROOM_ERROR)]])
-        await dead_letters.put(items, block=True, timeout=None)
+        failure = Failure(self.name, self.name, 0, None, 0, NO_ROOM_ERROR)
+        letter = build_dead_letter(failure, RecordContent(None, value, []))
+        await dead_letters.put(encode_items([letter.value], headers=[letter.headers]), block=True, timeout=None)
 
 
 async def _result_of(future: Future[None]) -> None:

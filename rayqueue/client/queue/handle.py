@@ -19,6 +19,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
 from ray.util.queue import Empty, Full
 
 from rayqueue._internal.stable_names import reduce_by_stable_name
@@ -28,14 +29,14 @@ from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.queue.core import ItemRequest, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format
-from rayqueue.client.share.core import error_text
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
+from rayqueue.config.topic import DEFAULT_ITEM_FORMAT
 from rayqueue.errors import InvalidRecordState, QueueFull, RayQueueError, SerializationError
 from rayqueue.protocol.controller import OpenQueueRequest
+from rayqueue.protocol.dead_letters import error_report, error_text, read_error
 from rayqueue.protocol.share import (
-    DEAD_LETTER_MESSAGE,
     Acknowledgement,
     AcknowledgeType,
     QueueSizeResponse,
@@ -107,7 +108,7 @@ class QueueHandle:
 
     Args:
         name: The name of the queue.
-        format_name: The format of the items.
+        format_name: The format of the items, or None for the one that the queue has stored.
         settings: The client settings.
         request: The request that opens the queue before the first call, or None to look it up.
 
@@ -116,15 +117,19 @@ class QueueHandle:
         max_size: The queue's limit when it was opened, or 0 if it has none.
     """
 
+    # Whether opening the queue replaces `format_name`. A pickle of release 0.2 lacks the attribute.
+    _awaits_format = False
+
     def __init__(
-        self, name: str, format_name: str, settings: Mapping[str, Any], request: OpenQueueRequest | None = None
+        self, name: str, format_name: str | None, settings: Mapping[str, Any], request: OpenQueueRequest | None = None
     ) -> None:
         AdminConfig.parse(settings)
         self.name = name
-        self.format_name = format_name
+        self.format_name = DEFAULT_ITEM_FORMAT if format_name is None else format_name
         self.is_unnamed = False
         self.max_size = 0
-        self._format = item_format(format_name)
+        self._format = item_format(self.format_name)
+        self._awaits_format = format_name is None
         self._settings = dict(settings)
         self._request = request
         self._topic_id = b""
@@ -138,7 +143,7 @@ class QueueHandle:
         max_deliveries: int | None,
         retry_delay: float | None,
         lock_timeout: float | None,
-        format_name: str,
+        format_name: str | None,
         settings: Mapping[str, Any],
     ) -> QueueHandle:
         """Validates the arguments of `rayqueue.Queue`, and returns a handle that has not been opened."""
@@ -162,7 +167,8 @@ class QueueHandle:
 
     def dead_letters(self) -> QueueHandle:
         """Returns a handle for the queue's dead letters."""
-        return QueueHandle(dead_letter_queue_name(self.name), self.format_name, self._settings)
+        format_name = None if self._awaits_format else self.format_name
+        return QueueHandle(dead_letter_queue_name(self.name), format_name, self._settings)
 
     def open(self, timeout: float | None = None) -> Steps[QueueSession]:
         """Returns the session, after creating or looking up the queue if this handle has not done so."""
@@ -171,7 +177,13 @@ class QueueHandle:
             return session
         if not self._topic_id:
             session = QueueSession(self._settings, self.name, b"")
-            topic = yield session.driver, session.core.open(self._request, timeout)
+            request = self._request
+            if request is not None and not self._awaits_format:
+                request = replace(request, initial_format=self.format_name)
+            topic = yield session.driver, session.core.open(request, timeout)
+            if self._awaits_format:
+                self.format_name = topic.queue_format or DEFAULT_ITEM_FORMAT
+                self._format, self._awaits_format = item_format(self.format_name), False
             self._topic_id, self.max_size, self._request = topic.topic_id, int(topic.configs["queue.max.size"]), None
         key = self._topic_id, repr(sorted(self._settings.items()))
         shared = _sessions.get(key)
@@ -203,9 +215,11 @@ class QueueHandle:
     def put(self, items: Iterable[Any], block: bool, timeout: float | None) -> Steps[None]:
         """Appends all items or none of them."""
         timeout = _checked_timeout(block, timeout)
-        values = [self._format.encode(item) for item in items]
         started = time.monotonic()
         session = yield from self.open(timeout)
+        opened = time.monotonic()
+        values = [self._format.encode(item) for item in items]
+        started += time.monotonic() - opened  # The timeout does not include the serialization.
         if values:
             try:
                 yield session.driver, session.core.put(encode_items(values), block, _remaining(timeout, started))
@@ -257,10 +271,12 @@ class QueueHandle:
                 items.append(self._format.decode(value))
             except Exception as error:
                 failure = SerializationError(f"Failed to read an item as {self.format_name}: {error_text(error)}")
-                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.REJECT, error_text(failure))
+                report = error_report(failure.with_traceback(error.__traceback__))
+                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.REJECT, report)
                 raise SerializationError(f"{failure}. The item was moved to the queue's dead letters.") from error
             except SystemExit as error:
-                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.RELEASE, error_text(error))
+                report = error_report(error)
+                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.RELEASE, report)
                 raise
         return items
 
@@ -294,8 +310,12 @@ class Task:
     @property
     def error(self) -> str | None:
         """The last error of a dead letter, or `None` for any other item."""
-        text = dict(self.headers).get(DEAD_LETTER_MESSAGE)
-        return None if text is None else text.decode(errors="replace")
+        return read_error(self.headers)[0]
+
+    @property
+    def traceback(self) -> str | None:
+        """The end of the traceback of `error`, or `None` if that was not an exception."""
+        return read_error(self.headers)[1]
 
     def acknowledge(self) -> None:
         """Removes the item from the queue, and returns when that has been replicated.
@@ -375,7 +395,7 @@ class Task:
         yield session.driver, session.core.finish(self._acknowledgement(kind, error))
 
     def _acknowledgement(self, kind: AcknowledgeType, error: str | BaseException | None) -> Acknowledgement:
-        return Acknowledgement(self.offset, self.offset + 1, kind, self.delivery_count, error_text(error))
+        return Acknowledgement(self.offset, self.offset + 1, kind, self.delivery_count, error_report(error))
 
 
 def _finish_in_background(session: QueueSession, acknowledgement: Acknowledgement) -> None:

@@ -46,9 +46,9 @@ from rayqueue.errors import (
 )
 from rayqueue.format.schema.schemas import metadata_column
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
+from rayqueue.protocol.dead_letters import error_report, error_text
 from rayqueue.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, GroupPartition
 from rayqueue.protocol.share import (
-    MAX_ERROR_CHARACTERS,
     SHARE_HEARTBEAT,
     Acknowledgement,
     AcknowledgeType,
@@ -325,7 +325,7 @@ class ShareConsumerCore:
         counts: dict[GroupPartition, dict[int, int]] = {}
         for topic_id, partition, offset, delivery_count in self._positions(records):
             counts.setdefault(GroupPartition(topic_id, partition), {})[offset] = delivery_count
-        text = error_text(error)
+        text = error_report(error)
         return {
             partition: [
                 Acknowledgement(
@@ -405,15 +405,6 @@ def decode_acquired(
         )
         decoded.delivery_count, offset = acquired.delivery_count, decoded.next_offset
         yield decoded
-
-
-def error_text(error: str | BaseException | None) -> str:
-    """Returns the text of an error for a dead letter."""
-    try:
-        text = f"{type(error).__name__}: {error}" if isinstance(error, BaseException) else str(error or "")
-    except Exception:  # The class has a faulty `__str__`, which must not keep the record from being released.
-        text = type(error).__name__
-    return text.encode(errors="backslashreplace").decode()[:MAX_ERROR_CHARACTERS]
 
 
 def _metadata_values(table: pa.Table | pa.RecordBatch, name: str) -> list[Any]:

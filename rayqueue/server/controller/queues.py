@@ -10,7 +10,8 @@ from collections.abc import Collection, Mapping
 
 from rayqueue.config.group import DEAD_LETTER_SETTING, MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
 from rayqueue.config.names import INTERNAL_TOPICS, MAX_ID_CHARACTERS, check_topic_name, dead_letter_queue_name
-from rayqueue.errors import ConfigError, InvalidGroup, InvalidTopic, TopicAuthorizationFailed
+from rayqueue.config.topic import QUEUE_FORMAT
+from rayqueue.errors import ConfigError, InvalidGroup, InvalidTopic
 from rayqueue.metadata.records import GroupConfigRecord, Record
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import (
@@ -23,8 +24,7 @@ from rayqueue.protocol.controller import (
     OpenQueueRequest,
     TopicSpec,
 )
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import describe_denial
+from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.server.controller import topics
 from rayqueue.server.controller.result import ControllerResult
 from rayqueue.server.controller.topics import ControllerContext, TopicCreator
@@ -99,20 +99,6 @@ def check_dead_letter_topic(state: ClusterState, name: str) -> None:
         raise ConfigError(f"The dead-letter topic {name!r} must be neither typed nor compacted. Choose another topic.")
 
 
-def check_dead_letter_user(state: ClusterState, group_id: str, source: str, target: str) -> None:
-    """Raises `TopicAuthorizationFailed` unless the user who has configured a group's dead letters may copy them.
-
-    The dead letters that a queue has by default need no user, so the queue outlives the user who has created it.
-    """
-    user = state.dead_letter_users.get(group_id)
-    is_default = source == group_id and state.is_queue(source) and target in (source, dead_letter_queue_name(source))
-    if user is None or is_default:
-        return
-    for operation, topic in ((Operation.READ, source), (Operation.WRITE, target)):
-        if user not in state.users or not state.authorizer.authorize(user, None, operation, ResourceType.TOPIC, topic):
-            raise TopicAuthorizationFailed(describe_denial(user, operation, ResourceType.TOPIC, topic))
-
-
 # --- Queues ---
 
 
@@ -131,18 +117,27 @@ def open_queue(state: ClusterState, request: OpenQueueRequest, context: Controll
             )
 
     creator, records = TopicCreator(state, context), list[Record]()
-    group_settings = dict(request.group_configs)
+    group_settings: dict[str, str | None] = dict(request.group_configs)
     if name in state.topics:
         records += _altered_topic(state, name, request.topic_configs, context)
     else:
-        creator.add(_queue_spec(state, name, request.topic_configs, MAX_QUEUE_ITEM_BYTES + _RECORD_MARGIN_BYTES))
-        group_settings = {**_QUEUE_GROUP_SETTINGS, DEAD_LETTER_SETTING: dead_letter_name, **group_settings}
+        topic_settings = dict(request.topic_configs)
+        if request.initial_format and state.feature_level >= LEVEL_OF_0_3:
+            topic_settings.setdefault(QUEUE_FORMAT, request.initial_format)
+        creator.add(_queue_spec(state, name, topic_settings, MAX_QUEUE_ITEM_BYTES + _RECORD_MARGIN_BYTES))
+        group_settings = {**_new_group_settings(dead_letter_name), **group_settings}
     overrides = _changed_overrides(state, name, group_settings, [dead_letter_name])
     records += _group_records(state, name, overrides, request.user)
     if overrides.get(DEAD_LETTER_SETTING) == dead_letter_name and dead_letter_name not in state.topics:
         records += _add_dead_letter_queue(state, creator, dead_letter_name, request.user)
     waits = creator.waits if name not in state.topics else {name: topics.leader_waits(state, state.topics[name])}
     return topics.await_leaders([*records, *creator.records], [NamedError(name)], waits, request.timeout_ms)
+
+
+def _new_group_settings(dead_letter_name: str) -> dict[str, str | None]:
+    """Returns the changes for the group of a new queue. An existing group loses its settings for dead letters."""
+    removed = dict.fromkeys(name for name in GroupConfig.settings() if name.startswith(_DEAD_LETTER_PREFIX))
+    return {**removed, **_QUEUE_GROUP_SETTINGS, DEAD_LETTER_SETTING: dead_letter_name}
 
 
 def _queue_spec(state: ClusterState, name: str, settings: Mapping[str, str], max_record_bytes: int) -> TopicSpec:
@@ -160,6 +155,6 @@ def _add_dead_letter_queue(state: ClusterState, creator: TopicCreator, name: str
     """Creates a queue that is its own dead-letter topic, so that an item which fails there only moves to its end."""
     settings = {"errors.deadletterqueue.group.enable": "true"}
     creator.add(_queue_spec(state, name, settings, MAX_QUEUE_ITEM_BYTES + 2 * _RECORD_MARGIN_BYTES))
-    group_settings = {DEAD_LETTER_SETTING: name, "share.delivery.count.limit": str(MAX_DELIVERY_COUNT)}
-    overrides = _changed_overrides(state, name, _QUEUE_GROUP_SETTINGS | group_settings, [name])
+    group_settings = {**_new_group_settings(name), "share.delivery.count.limit": str(MAX_DELIVERY_COUNT)}
+    overrides = _changed_overrides(state, name, group_settings, [name])
     return _group_records(state, name, overrides, user)

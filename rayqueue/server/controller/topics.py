@@ -18,7 +18,7 @@ from rayqueue.config.group import DEAD_LETTER_SETTING
 from rayqueue.config.iceberg import catalog_location, missing_catalog_message, table_name
 from rayqueue.config.names import INTERNAL_TOPICS, check_topic_name
 from rayqueue.config.settings import INT64_MAX
-from rayqueue.config.topic import TopicConfig
+from rayqueue.config.topic import QUEUE_FORMAT, TopicConfig
 from rayqueue.errors import (
     ConfigError,
     IncompatibleSchema,
@@ -459,6 +459,13 @@ def config_records(state: ClusterState, request: AlterConfigRequest, context: Co
     overrides = normalize_overrides(merged, request_limit(topic.name, state.config))
     if (overrides.get("queue.enable") == "true") != state.is_queue(topic.name):
         raise ConfigError(f"Cannot change queue.enable of topic {topic.name!r}. Create another topic or queue instead.")
+    # A change to `pickle` would let every writer of the queue run code in its readers.
+    stored_format = state.queue_format(topic.name)
+    if stored_format and QUEUE_FORMAT in changes and overrides.get(QUEUE_FORMAT) != stored_format:
+        raise ConfigError(
+            f"The queue {topic.name!r} has the format {stored_format}, which cannot be changed. Create another queue, "
+            "or pass format= to its clients."
+        )
     configs = {**state.topic_defaults, **overrides}
     if MIN_INSYNC_REPLICAS in changes:
         check_min_insync(configs.get(MIN_INSYNC_REPLICAS), topic.smallest_factor, f"topic {topic.name!r}")

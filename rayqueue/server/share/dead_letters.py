@@ -1,13 +1,12 @@
 """Writes the records that a share group has given up to its dead-letter topic (KIP-1191).
 
-A dead letter has the key, the value and the headers that a Kafka consumer would receive. The value of a typed record
-is therefore JSON. Further headers name the source and the last error.
+`protocol.dead_letters` defines their format, and `server.share.sources` decides which topics can be their source.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
-from typing import NamedTuple
 
 import pyarrow as pa
 
@@ -18,29 +17,22 @@ from rayqueue.format.log.batches import decode, first_layout, unpack_entries
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.protocol import replica as rpc
-from rayqueue.protocol import share
+from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter, original_headers
 from rayqueue.protocol.kafka.json_records import JsonCodec
 from rayqueue.protocol.share import StateBatch
-from rayqueue.server.controller.queues import check_dead_letter_topic, check_dead_letter_user
+from rayqueue.server.controller.queues import check_dead_letter_topic
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.share.reader import ShareReader
 from rayqueue.server.share.share_partition import last_error
+from rayqueue.server.share.sources import check_dead_letter_user, is_source
 
 TIMEOUT_S = 10.0
 # Building the dead letters holds the GIL, so one write has a limited number of them.
 MAX_RECORDS_PER_WRITE = 200
 MAX_BYTES_PER_WRITE = 1 << 20
-
-Headers = list[tuple[str, bytes | None]]
-
-
-class _Record(NamedTuple):
-    key: bytes | None
-    value: bytes | None
-    headers: Headers
 
 
 class DeadLetterWriter:
@@ -77,7 +69,8 @@ class DeadLetterWriter:
     async def _write(self, group_id: str, partition: Partition, batch: StateBatch, end: int, omission: str) -> int:
         config, context = self._metadata.state.group_config(group_id), self._context
         target = config.errors_deadletterqueue_topic_name
-        if not target:
+        # The group can have received the records before it became a queue, or before its sources were named.
+        if not target or not is_source(self._metadata.state, group_id, partition.topic.name):
             return batch.end_offset
         check_dead_letter_user(self._metadata.state, group_id, partition.topic.name, target)
         if not config.errors_deadletterqueue_copy_record_enable:
@@ -130,31 +123,24 @@ def _build(
         keeps_source: Whether the records are dead letters that move to the end of their topic with their headers.
         wall_ms: The timestamp of the dead letters.
     """
+    contents: Sequence[RecordContent | str]
     if omission:
-        omitted: Headers = [(share.DEAD_LETTER_RECORD_OMITTED, omission.encode())]
-        records = [_Record(None, None, omitted)] * (stored.next_offset - stored.base_offset)
+        contents = [omission] * (stored.next_offset - stored.base_offset)
     else:
-        records = _read_records(stored, partition.topic.schemas)
-    headers = []
-    for offset, record in enumerate(records, stored.base_offset):
-        source = {
-            share.DEAD_LETTER_TOPIC: partition.topic.name,
-            share.DEAD_LETTER_PARTITION: partition.index,
-            share.DEAD_LETTER_OFFSET: offset,
-            share.DEAD_LETTER_GROUP: group_id,
-            share.DEAD_LETTER_DELIVERY_COUNT: batch.delivery_count,
-            share.DEAD_LETTER_MESSAGE: last_error(batch),
-        }
-        own = [header for header in record.headers if header[0] not in source]
-        has_source = keeps_source and len(own) < len(record.headers)
-        headers.append(
-            record.headers if has_source else [*own, *((name, str(one).encode()) for name, one in source.items())]
-        )
-    keys, values = [record.key for record in records], [record.value for record in records]
-    return len(records), *write_message(keys, values, headers, [wall_ms] * len(records))
+        contents = _read_records(stored, partition.topic.schemas)
+    letters, topic, report = [], partition.topic.name, last_error(batch)
+    for offset, content in enumerate(contents, stored.base_offset):
+        if keeps_source and not isinstance(content, str) and content.headers != original_headers(content.headers):
+            letters.append(content)
+        else:
+            failure = Failure(group_id, topic, partition.index, offset, batch.delivery_count, report)
+            letters.append(build_dead_letter(failure, content))
+    keys, values = [letter.key for letter in letters], [letter.value for letter in letters]
+    headers = [letter.headers for letter in letters]
+    return len(letters), *write_message(keys, values, headers, [wall_ms] * len(letters))
 
 
-def _read_records(stored: LogSlice, schemas: SchemaHistory) -> list[_Record]:
+def _read_records(stored: LogSlice, schemas: SchemaHistory) -> list[RecordContent]:
     """Returns at least one of the stored records, from the first one on.
 
     Raises:
@@ -169,4 +155,4 @@ def _read_records(stored: LogSlice, schemas: SchemaHistory) -> list[_Record]:
     if schema.typed:
         rows = schemas.current.conversion(JsonCodec).to_records(rows, schema, MAX_BYTES_PER_WRITE)
     columns = (rows.column(name).to_pylist() for name in ("key", "value", "headers"))
-    return [_Record(key, value, headers or []) for key, value, headers in zip(*columns, strict=True)]
+    return [RecordContent(key, value, headers or []) for key, value, headers in zip(*columns, strict=True)]

@@ -47,6 +47,7 @@ from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSha
 from rayqueue.server.share.queue_leader import QueueLeader
 from rayqueue.server.share.reader import ShareReader
 from rayqueue.server.share.share_partition import AcquiredRecords
+from rayqueue.server.share.sources import check_reader
 
 T = TypeVar("T")
 
@@ -337,6 +338,7 @@ class SharePartitionManager:
         """Returns the share partition that a session uses, and starts loading it if necessary."""
         if session.closed:
             raise NotLeaderOrFollower(f"The session of member {session.member_id!r} has ended.")
+        check_reader(self._state, session.connection.peer.caller, session.group_id, key.topic_id)
         share = session.shares.get(key)
         if share is None or share.error is not None:
             share = session.shares[key] = self._activate(session.group_id, key)

@@ -14,9 +14,17 @@ function valueOf({ value, omitted }) {
   return value?.format === "binary" ? h("span.null", "bytes") : bytesCell(value);
 }
 
+function errorOf({ error, traceback }) {
+  return h(
+    "div",
+    h("span.error-text", { title: error }, error || format.UNKNOWN),
+    traceback != null && h("details.traceback", h("summary", "Traceback"), h("pre", traceback)),
+  );
+}
+
 const columns = (topic) => [
   { title: "Offset", numeric: true, cell: ({ partition, offset }) => recordLink(topic, partition, offset, offset) },
-  { title: "Last error", cell: ({ error }) => h("span.error-text", { title: error }, error || format.UNKNOWN) },
+  { title: "Last error", cell: errorOf },
   {
     title: "Source",
     cell: ({ source_topic, source_partition, source_offset }) =>
