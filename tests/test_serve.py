@@ -83,3 +83,33 @@ def test_deployment_scales_from_zero_and_back_and_survives_the_loss_of_replicas(
     wait_until(lambda: all(client.get_task_status_sync(task).status == "SUCCESS" for task in tasks), timeout=TIMEOUT_S)
     assert [client.get_task_status_sync(task).result for task in tasks] == [0, 1, 4, 9]
     wait_until(lambda: replicas() == 0, timeout=TIMEOUT_S)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_serve_replaces_a_replica_whose_handler_hangs(serve_and_cluster: None, tmp_path: Path) -> None:
+    from ray import serve
+    from ray.serve.schema import TaskProcessorConfig
+    from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
+
+    from rayqueue.serve import QueueAdapter, QueueAdapterConfig
+
+    options = QueueAdapterConfig(time_limit=3, settings={"cluster": CLUSTER})
+    config = TaskProcessorConfig(queue_name="jobs", adapter=QueueAdapter, adapter_config=options, max_retries=1)
+    first_process = tmp_path / "first"
+
+    @serve.deployment(max_ongoing_requests=1, health_check_period_s=0.5, ray_actor_options={"num_cpus": 0})
+    @task_consumer(task_processor_config=config)
+    class Model:
+        @task_handler
+        def hang_once(self) -> int:
+            if not first_process.exists():
+                first_process.write_text(str(os.getpid()))
+                time.sleep(3600)
+            return os.getpid()
+
+    client = instantiate_adapter_from_config(config)
+    serve.run(Model.bind(), name="model", route_prefix=None)
+    task = client.wait_for_result(client.enqueue_task_sync("hang_once").id, TIMEOUT_S)
+    assert task.status == "SUCCESS" and task.result != int(first_process.read_text())
+    wait_until(lambda: not Path("/proc", first_process.read_text()).exists(), timeout=TIMEOUT_S)

@@ -8,8 +8,10 @@ from __future__ import annotations
 import asyncio
 import math
 import pkgutil
-from collections.abc import Callable, Iterable, Mapping
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from numbers import Real
@@ -19,14 +21,20 @@ import msgspec
 from ray.serve.config import AutoscalingContext
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
+from rayqueue._internal.backoff import doubled
 from rayqueue.admin import AdminClient
+from rayqueue.client.arguments import duration_ms
+from rayqueue.client.queue.core import RESPONSE_MARGIN_S
+from rayqueue.client.queue.handle import QueueHandle, item_count
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.config.clients import AdminConfig
-from rayqueue.config.group import MAX_DELIVERY_COUNT
+from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT, TIME_LIMIT_SETTING
 from rayqueue.config.names import check_topic_name
-from rayqueue.errors import ConfigError, RayQueueError, SerializationError
+from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, RequestTimeout, SerializationError
 from rayqueue.queue import Queue
+from rayqueue.serve.health import add_health_check
 from rayqueue.serve.messages import ArgumentFormat, TaskId, TaskMessage
+from rayqueue.serve.resend import FailedTaskSender
 from rayqueue.serve.result_store import ResultStore, TaskState, TaskStatus
 from rayqueue.serve.worker import TaskQueues, Worker
 
@@ -37,6 +45,8 @@ T = TypeVar("T")
 
 # The number of `_async` calls of one adapter that run at a time. Further calls wait.
 MAX_ASYNC_CALLS = 32
+# The pause between two lookups of `wait_for_result` grows from the first of these times to the second.
+FIRST_POLL_S, LAST_POLL_S = 0.005, 0.25
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,6 +66,9 @@ class QueueAdapterConfig:
             each further failure, up to five minutes. The default is 0.
         lock_timeout: The time after which the tasks of a frozen or unreachable replica go to another one, in seconds.
             The default is 30. It does not limit how long a task may run.
+        time_limit: The time that one attempt of a task may take, in seconds. There is no limit by default. An attempt
+            that exceeds it fails, and its result is discarded. An asynchronous handler is cancelled. While a handler
+            keeps running after its limit, the replica fails its health check, so that Serve replaces it.
         shutdown_timeout: The time for which a stopping replica waits for its running tasks, in seconds. Keep it at
             least five seconds below the deployment's `graceful_shutdown_timeout_s`, which is 20 by default.
         settings: Client settings, such as `bootstrap_servers`, `cluster` or `token`.
@@ -68,6 +81,7 @@ class QueueAdapterConfig:
     result_ttl: float | None = None
     retry_delay: float | None = None
     lock_timeout: float | None = None
+    time_limit: float | None = None
     shutdown_timeout: float = 10.0
     settings: Mapping[str, Any] = field(default_factory=dict, repr=False)
 
@@ -77,6 +91,8 @@ class QueueAdapterConfig:
         for name, minimum in {"result_ttl": 0.001, "retry_delay": 0, "lock_timeout": 0.1}.items():
             if getattr(self, name) is not None:
                 _check_seconds(name, getattr(self, name), minimum)
+        if self.time_limit is not None and not duration_ms(self.time_limit, "time_limit", MAX_DELAY_MS):
+            raise ConfigError(f"time_limit must be at least a millisecond, or None, not {self.time_limit!r}.")
         _check_seconds("shutdown_timeout", self.shutdown_timeout, 0)
         AdminConfig.parse(self.settings)
 
@@ -87,8 +103,9 @@ class QueueAdapter(TaskProcessorAdapter):
     Pass the class as the `adapter` of a `TaskProcessorConfig`. `@task_consumer` then creates the adapter of each
     replica, and `instantiate_adapter_from_config` creates one for a client. An adapter is thread-safe.
 
-    A task runs at least once, and has `max_retries + 1` attempts. An exception in the handler and the death of the
-    replica each use one attempt. The calls of a client raise a `RayQueueError` if the cluster stays unavailable.
+    A task runs at least once, and has `max_retries + 1` attempts. An exception in the handler, the time limit and the
+    death of the replica each use one attempt. The calls of a client raise a `RayQueueError` if the cluster stays
+    unavailable.
 
     Args:
         config: The queue, the retries and the queues for failures. Its `adapter_config` is a `QueueAdapterConfig`, or
@@ -133,15 +150,20 @@ class QueueAdapter(TaskProcessorAdapter):
             InvalidTopic: A name is invalid, or belongs to a topic that is not a queue.
         """
         config, options = self._config, self._options
-        open_queue = partial(Queue, format="bytes", **options.settings)
-        tasks = open_queue(
+        # The items are JSON, which a new queue stores as its format. The adapter converts them itself.
+        create_queue = partial(Queue, format="json", **options.settings)
+        create_queue(
             name=config.queue_name,
             max_deliveries=MAX_DELIVERY_COUNT if config.max_retries is None else config.max_retries + 1,
             retry_delay=options.retry_delay,
             lock_timeout=options.lock_timeout,
+            time_limit=options.time_limit,
         )
-        names = config.failed_task_queue_name, config.unprocessable_task_queue_name
-        self._queues = TaskQueues(tasks, *(open_queue(name=name) if name else None for name in names))
+        failures = [
+            QueueHandle(create_queue(name=name).name, "bytes", options.settings) if name else None
+            for name in (config.failed_task_queue_name, config.unprocessable_task_queue_name)
+        ]
+        self._queues = TaskQueues(Queue(name=config.queue_name, format="bytes", **options.settings), *failures)
         self._store = ResultStore(config.queue_name, options.result_ttl, self._admin, options.settings)
         self._concurrency = consumer_concurrency
 
@@ -154,8 +176,23 @@ class QueueAdapter(TaskProcessorAdapter):
 
     def start_consumer(self, **kwargs: Any) -> None:
         """Starts running tasks in the background. It has no effect if the consumer is running."""
+        if self._worker is None and self._has_time_limit():
+            add_health_check(self._handlers.values(), self._overdue_error)
         if self._worker is None or not self._worker.is_receiving:
             self._worker = Worker(self._queues, self._store, self._handlers, self._options.format, self._concurrency)
+
+    def _has_time_limit(self) -> bool:
+        if self._options.time_limit is None:
+            with suppress(AuthorizationError):  # A replica does not need the permission to describe the settings.
+                return self._admin.describe_group_config(self._config.queue_name)[TIME_LIMIT_SETTING].value != "-1"
+        return self._options.time_limit is not None
+
+    def _overdue_error(self) -> str | None:
+        if self._worker is None or not (count := self._worker.overdue_handlers()):
+            return None
+        return (
+            f"{count} of the handlers still run after their time limit. Python cannot stop them. Replace the replica."
+        )
 
     def stop_consumer(self, timeout: float | None = None) -> None:
         """Stops receiving tasks, and waits for the running ones. The unfinished tasks keep their attempt and go back.
@@ -180,23 +217,26 @@ class QueueAdapter(TaskProcessorAdapter):
             task_name: The name of the handler.
             args: The positional arguments of the handler.
             kwargs: The keyword arguments of the handler.
-            **options: Not supported. Celery's options, such as `countdown`, are rejected.
+            **options: `delay` is the time before the task can start, in seconds, up to a year. Celery's name for it,
+                `countdown`, also works. Celery's other options are rejected.
 
         Raises:
-            ConfigError: An option was given, the name is not a string, or `args` is a string or a dict.
+            ConfigError: An option is unknown or invalid, the name is not a string, or `args` is a string or a dict.
             SerializationError: The format cannot represent an argument.
             RecordTooLarge: The task exceeds 64 MiB. A pickle takes a third more space than its own size.
             DeliveryTimeout: The cluster became unavailable, and the task may or may not have been added.
+            UnsupportedVersion: A delay needs a cluster whose upgrade to 0.3 is finalized.
         """
+        delay = options.pop("delay" if "delay" in options else "countdown", None)
         if options:
-            raise ConfigError(f"QueueAdapter has no options for a task. Omit {', '.join(options)}.")
+            raise ConfigError(f"The only option of a task is its delay in seconds. Omit {', '.join(options)}.")
         if not isinstance(task_name, str):
             raise ConfigError(f"task_name must be the name of a handler, not {type(task_name).__name__}.")
         if isinstance(args, (str, bytes, Mapping)):
             raise ConfigError(f"args must be a list of arguments, not {type(args).__name__}. Pass args=[value].")
         arguments = self._arguments.encode(() if args is None else args, kwargs or {})
         task_id, created_at = self._store.create()
-        self._queues.tasks.put(msgspec.json.encode(TaskMessage(str(task_id), task_name, *arguments)))
+        self._queues.tasks.put(msgspec.json.encode(TaskMessage(str(task_id), task_name, *arguments)), delay=delay)
         return TaskResult(id=str(task_id), status=TaskStatus.PENDING.value, created_at=created_at, result=None)
 
     def get_task_status_sync(self, task_id: str) -> TaskResult:
@@ -211,6 +251,44 @@ class QueueAdapter(TaskProcessorAdapter):
         if data is not None:
             result = self._decode_result(data) if state.status is TaskStatus.SUCCESS else data.decode()
         return TaskResult(id=task_id, status=state.status.value, created_at=state.created_at, result=result)
+
+    def wait_for_result(self, task_id: str, timeout: float | None = None) -> TaskResult:
+        """Waits until a task has a final status, and returns what `get_task_status_sync` then returns.
+
+        A task that has failed or was cancelled raises no error, so check the status. The call also returns for the
+        status `UNKNOWN`. It keeps waiting while the cluster is unavailable.
+
+        Args:
+            task_id: The id of the task.
+            timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
+
+        Raises:
+            RequestTimeout: The task has not finished in time. It continues. The error is a `TimeoutError`.
+            SerializationError: The result cannot be read in this adapter's format.
+            ConfigError: The timeout is invalid.
+        """
+        wait = _Wait(task_id, timeout)
+        while True:
+            lookup = self._async_calls.submit(self.get_task_status_sync, task_id)
+            with wait.tolerating_outages():
+                try:
+                    if wait.is_over(result := lookup.result(wait.lookup_timeout())):
+                        return result
+                finally:
+                    lookup.cancel()
+            time.sleep(wait.next_pause())
+
+    def resend_failed_tasks(self, limit: int | None = None) -> int:
+        """Enqueues the tasks with the status `FAILURE` again, and returns their number.
+
+        Each task keeps its id, becomes `PENDING`, and has all its attempts again. The tasks come from the failed and
+        the unprocessable task queue. Without such a queue, a task can be resent until `result_ttl` has passed. If the
+        call is interrupted, the next one continues, and can enqueue one task twice.
+
+        Args:
+            limit: The maximum number of tasks. The default is all that have failed before the call.
+        """
+        return FailedTaskSender(self._queues, self._store, None if limit is None else item_count(limit)).run()
 
     def _decode_result(self, data: bytes) -> Any:
         try:
@@ -236,11 +314,11 @@ class QueueAdapter(TaskProcessorAdapter):
 
         | Name | Meaning |
         |---|---|
-        | `waiting` | Tasks that wait for a replica or for the end of a retry delay. |
+        | `waiting` | Tasks that wait for a replica or for the end of a delay. |
         | `in_flight` | Tasks that all replicas have received and have not finished. |
         | `running` | Tasks that this consumer is running. |
         | `succeeded` | Results that this consumer has stored. |
-        | `failed_attempts` | Exceptions of its handlers. |
+        | `failed_attempts` | Exceptions of its handlers, and attempts that have exceeded the time limit. |
         | `failed`, `unprocessable` | Tasks whose failure it has recorded. |
         | `skipped` | Tasks that were cancelled or had already finished. |
         | `returned` | Tasks that it gave back without using an attempt. |
@@ -251,6 +329,8 @@ class QueueAdapter(TaskProcessorAdapter):
 
     def health_check_sync(self) -> list[dict[str, Any]]:
         """Checks that the leaders of the queue and the two topics respond, and that a started consumer still runs.
+
+        The consumer is also unhealthy while a handler keeps running after its time limit.
 
         Returns:
             A dict for each of them, with its `name`, whether it is `healthy`, and an `error` text or `None`.
@@ -263,7 +343,9 @@ class QueueAdapter(TaskProcessorAdapter):
             errors = dict.fromkeys(names, str(error))
         checks = list(errors.items())
         if self._worker is not None:
-            checks.append(("consumer", None if self._worker.is_receiving else "The consumer has stopped."))
+            checks.append(
+                ("consumer", self._overdue_error() if self._worker.is_receiving else "The consumer has stopped.")
+            )
         return [{"name": name, "healthy": error is None, "error": error} for name, error in checks]
 
     async def enqueue_task_async(
@@ -275,6 +357,20 @@ class QueueAdapter(TaskProcessorAdapter):
     async def get_task_status_async(self, task_id: str) -> TaskResult:
         """Works like `get_task_status_sync`, without blocking the event loop."""
         return await self._in_thread(partial(self.get_task_status_sync, task_id))
+
+    async def wait_for_result_async(self, task_id: str, timeout: float | None = None) -> TaskResult:
+        """Works like `wait_for_result`, without blocking the event loop. A waiting call uses no thread."""
+        wait = _Wait(task_id, timeout)
+        while True:
+            with wait.tolerating_outages():
+                result = await asyncio.wait_for(self.get_task_status_async(task_id), wait.lookup_timeout())
+                if wait.is_over(result):
+                    return result
+            await asyncio.sleep(wait.next_pause())
+
+    async def resend_failed_tasks_async(self, limit: int | None = None) -> int:
+        """Works like `resend_failed_tasks`, without blocking the event loop. A cancelled call continues."""
+        return await self._in_thread(partial(self.resend_failed_tasks, limit))
 
     async def cancel_task_async(self, task_id: str) -> bool:
         """Works like `cancel_task_sync`, without blocking the event loop."""
@@ -293,12 +389,53 @@ class QueueAdapter(TaskProcessorAdapter):
         return await asyncio.get_running_loop().run_in_executor(self._async_calls, call)
 
 
+class _Wait:
+    """The progress of one `wait_for_result`."""
+
+    def __init__(self, task_id: str, timeout: float | None) -> None:
+        if timeout is not None and timeout != math.inf:
+            _check_seconds("timeout", timeout, 0)
+        self._task_id = task_id
+        self._deadline = math.inf if timeout is None else time.monotonic() + timeout
+        self._lookups = 0
+        self._reason = "The cluster has not responded."
+
+    def lookup_timeout(self) -> float | None:
+        if self._deadline == math.inf:
+            return None
+        return max(0.0, self._deadline - time.monotonic()) + RESPONSE_MARGIN_S
+
+    def is_over(self, result: TaskResult) -> bool:
+        status = TaskStatus(result.status)
+        self._reason = f"Its last known status is {status}."
+        return status.is_final or status is TaskStatus.UNKNOWN
+
+    @contextmanager
+    def tolerating_outages(self) -> Iterator[None]:
+        try:
+            yield
+        except RayQueueError as error:
+            if not error.retriable:
+                raise
+            self._reason = f"The last error was: {error}"
+        except TimeoutError:  # The lookup has outlasted the deadline, which `next_pause` reports.
+            pass
+
+    def next_pause(self) -> float:
+        """Returns the seconds until the next lookup, or raises `RequestTimeout`."""
+        if (remaining := self._deadline - time.monotonic()) <= 0:
+            raise RequestTimeout(f"The task {self._task_id} has not finished in time. {self._reason}")
+        self._lookups += 1
+        return min(remaining, doubled(FIRST_POLL_S, self._lookups, LAST_POLL_S))
+
+
 class BacklogAutoscalingPolicy:
     """Scales a `@task_consumer` deployment on its backlog, also from zero replicas and to zero replicas.
 
     Pass the class as the `policy_function` of Serve's `AutoscalingPolicy`, and its arguments as `policy_kwargs`. The
-    policy asks for one replica for every `target_ongoing_requests` tasks that are waiting or running. Ordinary requests
-    to the deployment count as well. Serve then applies the limits and the delays of the `AutoscalingConfig`.
+    policy asks for one replica for every `target_ongoing_requests` tasks that are waiting or running. A delayed task
+    counts when its delay has ended. Ordinary requests to the deployment count as well. Serve then applies the limits
+    and the delays of the `AutoscalingConfig`.
 
     The policy runs in Serve's controller, where rayqueue must be installed. It measures in the background, so it never
     delays the controller. It keeps the number of replicas while the cluster is unreachable or the queue is missing.

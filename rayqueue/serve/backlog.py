@@ -20,6 +20,8 @@ MAX_MEASUREMENT_S = 2.0
 class BacklogMonitor:
     """Counts the unfinished items of a queue and of its dead letters, which also need a worker. It creates no queue.
 
+    An item that waits for the end of a delay needs no worker yet, so it does not count.
+
     Each measurement has its own thread. Serve never stops a policy, so a permanent thread would outlive its deployment.
     """
 
@@ -58,4 +60,5 @@ class BacklogMonitor:
             self._backlog, self._is_failing = None, True
             self._handles = self._new_handles()  # The queue or the cluster may be created again.
         else:
-            self._backlog, self._is_failing = sum(size.size + size.in_flight for size in sizes), False
+            self._backlog = sum(size.size - size.delayed + size.in_flight for size in sizes)
+            self._is_failing = False

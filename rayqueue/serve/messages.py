@@ -13,6 +13,9 @@ import msgspec
 
 from rayqueue.client.queue.item_formats import item_format
 
+# Names the task queue in an item of a queue for failures, which several task queues can share.
+TASK_QUEUE_HEADER = "serve.queue"
+
 _TASK_ID = re.compile(r"([0-9]{1,18})-([0-7][0-9a-f]{15})")
 
 
@@ -37,13 +40,18 @@ class TaskId(NamedTuple):
         return None if match is None else cls(int(match[1]), int(match[2], 16))
 
 
-class TaskMessage(msgspec.Struct):
-    """A task in a queue. `args` and `kwargs` are the results of `ArgumentFormat.encode`."""
+class TaskMessage(msgspec.Struct, omit_defaults=True):
+    """A task in a queue. `args` and `kwargs` are the results of `ArgumentFormat.encode`.
+
+    Attributes:
+        resent: Whether the task was sent again after a failure, so that the status `FAILURE` does not end it.
+    """
 
     id: str
     name: str
     args: msgspec.Raw
     kwargs: msgspec.Raw
+    resent: bool = False
 
     @property
     def task_id(self) -> TaskId:
@@ -93,5 +101,7 @@ class ArgumentFormat:
 
 def failure_item(task: TaskMessage | bytes | None, error: str) -> bytes:
     """Returns the item for the failed or the unprocessable task queue. `task` is the item if that was not a task."""
-    fields = msgspec.structs.asdict(task) if isinstance(task, TaskMessage) else {"item": task}
+    if not isinstance(task, TaskMessage):
+        return msgspec.json.encode({"item": task, "error": error})
+    fields = {"id": task.id, "name": task.name, "args": task.args, "kwargs": task.kwargs}
     return msgspec.json.encode({**fields, "error": error})

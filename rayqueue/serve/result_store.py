@@ -2,7 +2,9 @@
 
 The *status topic* has one small record for each change of a status. The *result topic* has the results and the errors,
 and is read only at the offsets that the status records name. The first final status of a task is the valid one. The
-order of the status topic therefore decides between a cancellation and a result, and between two results.
+order of the status topic therefore decides between a cancellation and a result, and between two results. Only a
+`FAILURE` can end again: resending the task appends a `PENDING` that names the result of that failure. A late or
+repeated `PENDING` therefore has no effect on a later outcome.
 
 The id of a task contains the offset of its first status record. A lookup reads from there to the task's final record,
 or to the end of the topic. It reads in blocks, and caches a fixed number of them. For each complete block, the process
@@ -51,6 +53,8 @@ POLL_TIMEOUT_S = 0.5
 STATUS_SCHEMA = pa.schema(
     {"first_offset": pa.int64(), "token": pa.int64(), "status": pa.string(), "result_offset": pa.int64()}
 )
+# In the error of a failed task, this header has the offset of the task itself in the result topic.
+FAILED_TASK_HEADER = "serve.task.offset"
 _NO_RESULT = -1
 _CACHED_NUMBERS = ("offset", "timestamp", "first_offset", "token", "result_offset")
 _CACHED_RECORD = np.dtype([*((name, np.int64) for name in _CACHED_NUMBERS), ("status", "S7")])
@@ -80,7 +84,7 @@ class TaskStatus(StrEnum):
 
     @property
     def is_final(self) -> bool:
-        """Whether the status is `SUCCESS`, `FAILURE` or `REVOKED`, which change only by expiring."""
+        """Whether the status is `SUCCESS`, `FAILURE` or `REVOKED`, after which the task gets no further attempt."""
         return self in (TaskStatus.SUCCESS, TaskStatus.FAILURE, TaskStatus.REVOKED)
 
 
@@ -131,9 +135,29 @@ class ResultStore:
         Raises:
             RecordTooLarge: The result exceeds 64 MiB.
         """
+        self._write_status(task_id, status, _NO_RESULT if result is None else self._write_result(task_id, result))
+
+    def write_failure(self, task_id: TaskId, error: str, item: bytes) -> None:
+        """Stores the status `FAILURE`, and keeps the task's item for `failed_items` as long as the error.
+
+        Raises:
+            RecordTooLarge: The item exceeds 64 MiB. Nothing was stored.
+        """
+        headers = {FAILED_TASK_HEADER: str(self._write_result(task_id, item))}
+        self._write_status(task_id, TaskStatus.FAILURE, self._write_result(task_id, error.encode(), headers))
+
+    def reopen(self, task_id: TaskId, state: TaskState) -> None:
+        """Makes a task pending again if it still has `state`, and if that is a failure or is unknown."""
+        if state.status in (TaskStatus.FAILURE, TaskStatus.UNKNOWN):
+            self._write_status(task_id, TaskStatus.PENDING, state.result_offset)
+
+    def _write_result(self, task_id: TaskId, result: bytes, headers: Mapping[str, str] | None = None) -> int:
+        return self._producer.produce(self.result_topic, result, str(task_id), headers=headers).result().offset
+
+    def _write_status(self, task_id: TaskId, status: TaskStatus, result_offset: int) -> None:
         record = {**task_id._asdict(), "status": status.value}
-        if result is not None:
-            record["result_offset"] = self._producer.produce(self.result_topic, result, str(task_id)).result().offset
+        if result_offset != _NO_RESULT:
+            record["result_offset"] = result_offset
         self._producer.produce(self.status_topic, record).result()
 
     def expire_statuses(self) -> float:
@@ -158,11 +182,17 @@ class ResultStore:
         """Returns the state of a task. It reflects every write that had returned before this call."""
         state = TaskState()
         for record in self._records(task_id):
-            is_first = record["offset"] == task_id.first_offset
-            created_at = int(record["timestamp"]) / 1000 if is_first else state.created_at
-            state = TaskState(TaskStatus(record["status"].decode()), created_at, int(record["result_offset"]))
-            if state.status.is_final:
-                break
+            status, result_offset = TaskStatus(record["status"].decode()), int(record["result_offset"])
+            has_failed = state.status is TaskStatus.FAILURE
+            if record["offset"] == task_id.first_offset:
+                state = TaskState(status, int(record["timestamp"]) / 1000)
+            elif status is TaskStatus.PENDING:
+                if state.status is TaskStatus.UNKNOWN or (has_failed and result_offset == state.result_offset):
+                    state = TaskState(status, state.created_at)
+            elif not has_failed:
+                state = TaskState(status, state.created_at, result_offset)
+                if status in (TaskStatus.SUCCESS, TaskStatus.REVOKED):
+                    break
         return state
 
     def state_with_result(self, task_id: TaskId) -> tuple[TaskState, bytes | None]:
@@ -170,10 +200,27 @@ class ResultStore:
         state = self.state(task_id)
         if state.result_offset == _NO_RESULT:
             return state, None
-        messages = self._results.read(state.result_offset, state.result_offset + 1)
-        if messages:
-            return state, messages[0].value
+        if (result := self._read_result(state.result_offset)) is not None:
+            return state, result.value
         return TaskState() if state.status.is_final else state, None  # The result has expired.
+
+    def failed_items(self) -> Iterator[bytes]:
+        """Yields the items that `write_failure` has stored before this call, if that failure is still the status."""
+        low, high = self._statuses.watermarks()
+        for number in range(low // BLOCK_RECORDS, (high - 1) // BLOCK_RECORDS + 1):
+            block = self._block(number, low, high)
+            for record in block[(block["status"] == TaskStatus.FAILURE.encode()) & (block["offset"] < high)]:
+                state = self.state(TaskId(int(record["first_offset"]), int(record["token"])))
+                if state.status is not TaskStatus.FAILURE or state.result_offset != record["result_offset"]:
+                    continue
+                error = self._read_result(state.result_offset)
+                item_offset = None if error is None else dict(error.headers).get(FAILED_TASK_HEADER)
+                if item_offset and (item := self._read_result(int(item_offset))) is not None:
+                    yield item.value
+
+    def _read_result(self, offset: int) -> Message | None:
+        """Returns a record of the result topic, or None if it has expired."""
+        return next(iter(self._results.read(offset, offset + 1)), None)
 
     def _records(self, task_id: TaskId) -> Iterator[np.void]:
         low, high = self._statuses.watermarks()

@@ -4,7 +4,10 @@ The queue counts the attempts. It moves a task without an attempt left to its de
 an exception or the replica died. Every worker also receives those dead letters, and records them as failures.
 
 The worker stores a status before it acknowledges the task. If it dies between the two, the next worker finds the final
-status and does not run the task again.
+status and does not run the task again. During an outage, the worker keeps its tasks and their results, and retries.
+
+A lock can end while its handler runs, for example during a call that holds the GIL. If the task then comes back to this
+worker, also as a dead letter, that delivery waits for the outcome of the earlier one.
 """
 
 from __future__ import annotations
@@ -15,19 +18,23 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
-from contextlib import suppress
-from typing import Any, NamedTuple
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
+from rayqueue.client.queue.handle import QueueHandle, run
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.errors import InvalidRecordState, RayQueueError, RecordTooLarge, SerializationError
 from rayqueue.protocol.dead_letters import error_text
 from rayqueue.queue import Empty, Queue, Task
-from rayqueue.serve.messages import ArgumentFormat, TaskMessage, decode_message, failure_item
+from rayqueue.serve.messages import TASK_QUEUE_HEADER, ArgumentFormat, TaskId, TaskMessage, decode_message, failure_item
 from rayqueue.serve.result_store import MAX_EXPIRATION_INTERVAL_S, ResultStore, TaskStatus
 
 log = logging.getLogger("rayqueue.serve")
+
+T = TypeVar("T")
 
 # A receiving thread notices a stop after this time.
 RECEIVE_TIMEOUT_S = 0.5
@@ -35,20 +42,27 @@ RECEIVE_TIMEOUT_S = 0.5
 RECEIVER_EXIT_S = 2.0
 # The pause after an error of the cluster.
 BACKOFF_S = 1.0
+# An asynchronous handler is cancelled this long after its time limit, because the timer of a loop can fire early.
+CANCELLATION_DELAY_S = 0.01
+TIME_LIMIT_ERROR = "TimeoutError: The attempt has exceeded the time limit."
 
 COUNTERS = ("succeeded", "failed_attempts", "failed", "unprocessable", "skipped", "returned")
 
 
 class TaskQueues(NamedTuple):
-    """The queues of a worker, in the format `bytes`. A failure is dropped if its queue is None."""
+    """The queues of a worker, in the format `bytes`. The result store keeps a failure whose queue is None."""
 
     tasks: Queue
-    failed: Queue | None
-    unprocessable: Queue | None
+    failed: QueueHandle | None
+    unprocessable: QueueHandle | None
 
 
 class _Stopped(Exception):
-    """The worker has cancelled an asynchronous handler."""
+    """The worker has stopped before the task had an outcome."""
+
+
+class _Overdue(Exception):
+    """The handler has ended after its time limit, and the failure of its attempt has been recorded."""
 
 
 class Worker:
@@ -73,11 +87,14 @@ class Worker:
         self._encode_result = item_format(format_name).encode
         self._loop = _running_loop()
         self._stopping = threading.Event()
+        self._stopped = threading.Event()  # It is set when `stop` no longer waits for the tasks.
         self._slots = threading.Semaphore(concurrency)
         self._threads = ThreadPoolExecutor(concurrency, "rayqueue-task")
 
-        self._changed = threading.Condition()  # It protects the next four attributes.
+        self._changed = threading.Condition()  # It protects the next six attributes.
         self._running: set[Task] = set()
+        self._in_handler: set[Task] = set()
+        self._owners: dict[TaskId, Task] = {}  # The delivery of each task that decides its next status.
         self._coroutines: set[Future[Any]] = set()
         self._cancels_coroutines = False
         self._counts = Counter[str]()
@@ -95,6 +112,11 @@ class Worker:
         """Whether the worker still receives tasks."""
         return all(receiver.is_alive() for receiver in self._receivers)
 
+    def overdue_handlers(self) -> int:
+        """Returns the number of handlers that are still running after their time limit."""
+        with self._changed:
+            return sum(task.time_left == 0 for task in self._in_handler)
+
     def metrics(self) -> dict[str, int]:
         """Returns the number of running tasks, and the counters."""
         with self._changed:
@@ -111,12 +133,18 @@ class Worker:
         for receiver in self._receivers:
             receiver.join(started + max(timeout, RECEIVER_EXIT_S) - time.monotonic())
         with self._changed:
-            self._changed.wait_for(lambda: not self._running, started + timeout - time.monotonic())
-            unfinished = list(self._running)
+            self._changed.wait_for(lambda: not self._unfinished(), started + timeout - time.monotonic())
+            unfinished = self._unfinished()
+            self._stopped.set()
+            self._changed.notify_all()
         for task in unfinished:
             self._give_back(task)
         self._cancel_coroutines()
         self._threads.shutdown(wait=False)
+
+    def _unfinished(self) -> list[Task]:
+        """Returns the running tasks, without those whose attempt has failed because their handler hangs."""
+        return [task for task in self._running if task not in self._in_handler or task.time_left != 0]
 
     def _cancel_coroutines(self) -> None:
         with self._changed:
@@ -149,8 +177,21 @@ class Worker:
     def _receive_dead_letters(self) -> None:
         dead_letters = self._queues.tasks.dead_letters
         while not self._stopping.is_set():
-            if (task := self._receive(dead_letters)) is not None:
-                self._process(task, self._record_dead_letter)
+            if (task := self._receive(dead_letters)) is None:
+                continue
+            record = partial(self._process, task, self._record_dead_letter)
+            if self._has_owner(task):  # The other dead letters must not wait for that handler.
+                threading.Thread(target=record, name="rayqueue-task-failure", daemon=True).start()
+            else:
+                record()
+
+    def _has_owner(self, task: Task) -> bool:
+        try:
+            task_id = decode_message(task.value).task_id
+        except ValueError:
+            return False
+        with self._changed:
+            return task_id in self._owners
 
     def _receive(self, queue: Queue) -> Task | None:
         """Returns the next task, or None if there is none yet or the worker is stopping."""
@@ -179,19 +220,22 @@ class Worker:
     def _process(self, task: Task, action: Callable[[Task, TaskMessage], None]) -> None:
         """Applies an action to an unfinished task, and acknowledges it unless the action has given it an outcome."""
         try:
-            with task:
-                try:
-                    self._apply(task, action)
-                except _Stopped:
-                    self._give_back(task)
-                except InvalidRecordState:
-                    log.warning("The lock of %r has ended, so the queue delivers the task again.", task)
-                except RayQueueError as error:  # The task is not at fault, so it keeps its attempt.
-                    log.warning("Failed to store the outcome of %r, so it returns to the queue: %s", task, error)
-                    self._stopping.wait(BACKOFF_S)
-                    self._give_back(task)
+            with task, self._logging_errors(task):
+                self._apply(task, action)
         except Exception:
             log.exception("Failed to finish %r, so the queue delivers the task again.", task)
+
+    @contextmanager
+    def _logging_errors(self, task: Task) -> Iterator[None]:
+        """Handles the errors that are not the fault of a task."""
+        try:
+            yield
+        except _Stopped:
+            self._give_back(task)
+        except InvalidRecordState:
+            log.warning("The lock of %r has ended, so the queue delivers the task again.", task)
+        except RayQueueError as error:  # Only an acknowledgement raises it, and the queue's client keeps sending that.
+            log.warning("The queue has not confirmed the outcome of %r: %s", task, error)
 
     def _apply(self, task: Task, action: Callable[[Task, TaskMessage], None]) -> None:
         try:
@@ -199,14 +243,54 @@ class Worker:
         except ValueError as error:
             self._fail(task.value, error_text(error), self._queues.unprocessable, "unprocessable")
             return
-        if self._store.state(message.task_id).status.is_final:
-            self._count("skipped")
-        else:
+        task_id = message.task_id
+        with self._changed:
+            self._changed.wait_for(lambda: task_id not in self._owners or self._stopped.is_set())
+            if task_id in self._owners:
+                raise _Stopped
+            self._owners[task_id] = task
+        try:
             action(task, message)
+        finally:
+            self._disown(task, task_id)
+
+    def _disown(self, task: Task, task_id: TaskId) -> None:
+        with self._changed:
+            if self._owners.get(task_id) is task:
+                del self._owners[task_id]
+            self._changed.notify_all()
+
+    def _persist(self, operation: Callable[..., T], *args: Any) -> T:
+        """Repeats an operation on the cluster until it succeeds, so that no fault of the cluster costs a result.
+
+        Raises:
+            RecordTooLarge: The operation can never succeed.
+        """
+        while True:
+            try:
+                return operation(*args)
+            except RecordTooLarge:
+                raise
+            except RayQueueError as error:
+                log.warning("Failed to update a task of %r. Retrying: %s", self._queues.tasks.name, error)
+            if self._stopped.wait(BACKOFF_S):
+                raise _Stopped
+
+    def _skips(self, message: TaskMessage, reopens: bool) -> bool:
+        """Returns whether a task has a final status. With `reopens`, a failure becomes pending instead."""
+        state = self._persist(self._store.state, message.task_id)
+        if reopens and state.status is TaskStatus.FAILURE:  # The client that has resent the task has not done this.
+            self._persist(self._store.reopen, message.task_id, state)
+        elif state.status.is_final:
+            self._count("skipped")
+            return True
+        return False
 
     # The outcomes
 
     def _attempt(self, task: Task, message: TaskMessage) -> None:
+        if self._skips(message, message.resent):
+            return
         try:
             if message.name not in self._handlers:
                 raise LookupError(f"No handler is named {message.name!r}. The handlers are {sorted(self._handlers)}.")
@@ -214,37 +298,85 @@ class Worker:
         except Exception as error:
             self._fail(message, error_text(error), self._queues.unprocessable, "unprocessable")
             return
-        self._store.write(message.task_id, TaskStatus.STARTED)
+        self._persist(self._store.write, message.task_id, TaskStatus.STARTED)
+        if task.time_left == 0:  # The time has passed while the worker waited for the cluster.
+            self._give_back(task)
+            return
         try:
-            result = self._handlers[message.name](*args, **kwargs)
-            if inspect.iscoroutine(result):
-                result = self._await(result)
+            with self._time_limit(task, message):
+                result = self._handlers[message.name](*args, **kwargs)
+                if inspect.iscoroutine(result):
+                    result = self._await(result, task.time_left)
+        except _Overdue:
+            return
         except _Stopped:
             raise
         except BaseException as error:  # No signal reaches this thread, so even `SystemExit` comes from the handler.
             log.warning("Attempt %d of the task %s failed.", task.delivery_count, message.id, exc_info=True)
-            self._store.write(message.task_id, TaskStatus.RETRY, error_text(error).encode())
-            self._count("failed_attempts")
+            self._record_failed_attempt(message, error)
             task.release(error)
             return
-        if self._store.state(message.task_id).status.is_final:  # The task was cancelled while it ran.
-            self._count("skipped")
+        if self._skips(message, message.resent):  # The task was cancelled while it ran.
             return
         try:
-            self._store.write(message.task_id, TaskStatus.SUCCESS, self._encode_result(result))
+            self._persist(self._store.write, message.task_id, TaskStatus.SUCCESS, self._encode_result(result))
         except (SerializationError, RecordTooLarge) as error:  # Another attempt would fail in the same way.
             task.reject(error)
         else:
             self._count("succeeded")
 
-    def _await(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    def _record_failed_attempt(self, message: TaskMessage, error: str | BaseException) -> None:
+        self._persist(self._store.write, message.task_id, TaskStatus.RETRY, error_text(error).encode())
+        self._count("failed_attempts")
+
+    @contextmanager
+    def _time_limit(self, task: Task, message: TaskMessage) -> Iterator[None]:
+        """Fails the attempt when its time is over, even if the block never ends.
+
+        Raises:
+            _Overdue: The block has ended too late. This replaces its own exception.
+        """
+        if (time_left := task.time_left) is None:
+            yield
+            return
+        expired = threading.Event()
+
+        def expire() -> None:
+            expired.set()
+            log.warning("Attempt %d of the task %s has exceeded the time limit.", task.delivery_count, message.id)
+            with self._logging_errors(task):
+                self._record_failed_attempt(message, TIME_LIMIT_ERROR)
+                self._disown(task, message.task_id)
+                with suppress(InvalidRecordState):  # The leader has usually failed the delivery already.
+                    task.release(TIME_LIMIT_ERROR)
+
+        timer = threading.Timer(time_left, expire)
+        timer.daemon = True
+        timer.start()
+        with self._changed:
+            self._in_handler.add(task)
+        try:
+            yield
+        finally:
+            is_late = task.time_left == 0
+            with self._changed:
+                self._in_handler.remove(task)
+            timer.cancel()
+            timer.join()
+            if is_late and not expired.is_set():  # The handler has held the GIL.
+                expire()
+            if expired.is_set():
+                raise _Overdue
+
+    def _await(self, coroutine: Coroutine[Any, Any, Any], time_left: float | None) -> Any:
+        timeout = None if time_left is None else time_left + CANCELLATION_DELAY_S
         if self._loop is None:
-            return asyncio.run(coroutine)
+            return asyncio.run(asyncio.wait_for(coroutine, timeout))
         with self._changed:
             if self._cancels_coroutines:
                 coroutine.close()
                 raise _Stopped
-            future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            future = asyncio.run_coroutine_threadsafe(asyncio.wait_for(coroutine, timeout), self._loop)
             self._coroutines.add(future)
         try:
             return future.result()
@@ -257,18 +389,25 @@ class Worker:
                 self._coroutines.remove(future)
 
     def _record_dead_letter(self, task: Task, message: TaskMessage) -> None:
-        self._fail(message, task.error or "", self._queues.failed, "failed")
+        if not self._skips(message, reopens=False):
+            self._fail(message, task.error or "", self._queues.failed, "failed")
 
-    def _fail(self, task: TaskMessage | bytes | None, error: str, queue: Queue | None, counter: str) -> None:
+    def _fail(self, task: TaskMessage | bytes | None, error: str, queue: QueueHandle | None, counter: str) -> None:
         """Gives up a task. The status comes last, because a final status makes the next delivery skip the task."""
         log.error("Giving up %s: %s", f"the task {task.id}" if isinstance(task, TaskMessage) else "an item", error)
-        if queue is not None:
-            try:
-                queue.put(failure_item(task, error))
-            except RecordTooLarge as too_large:
-                log.error("Failed to put the task into %r: %s", queue.name, too_large)
+        item = failure_item(task, error)
+        try:
+            if queue is not None:
+                origin = (TASK_QUEUE_HEADER, self._queues.tasks.name.encode())
+                self._persist(lambda: run(queue.put([item], True, None, headers=[origin])))
+            elif isinstance(task, TaskMessage):
+                self._persist(self._store.write_failure, task.task_id, error, item)
+                self._count(counter)
+                return
+        except RecordTooLarge as too_large:
+            log.error("Failed to keep the task, so it cannot be sent again: %s", too_large)
         if isinstance(task, TaskMessage):
-            self._store.write(task.task_id, TaskStatus.FAILURE, error.encode())
+            self._persist(self._store.write, task.task_id, TaskStatus.FAILURE, error.encode())
         self._count(counter)
 
     def _give_back(self, task: Task) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import pickle
 import subprocess
 import sys
@@ -13,13 +14,15 @@ from contextlib import ExitStack
 from fractions import Fraction
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
 from ray.serve.schema import TaskProcessorConfig
 from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
 from rayqueue import Queue, errors
-from rayqueue.serve import BacklogAutoscalingPolicy, QueueAdapter, QueueAdapterConfig
+from rayqueue.serve import BacklogAutoscalingPolicy, QueueAdapter, QueueAdapterConfig, worker
+from rayqueue.serve.result_store import ResultStore
 from rayqueue.testing import wait_until
 from tests.acceptance.support import unique_name
 
@@ -29,9 +32,9 @@ TIMEOUT_S = 30
 class Application:
     """The configuration of one queue, with its clients and its consumers."""
 
-    def __init__(self, servers, stack, max_retries=0, **options):
+    def __init__(self, servers, stack, max_retries=0, has_failure_queues=True, **options):
         self.name, self.servers, self._stack = unique_name("tasks"), servers, stack
-        self._max_retries, self._options = max_retries, options
+        self._max_retries, self._has_failure_queues, self._options = max_retries, has_failure_queues, options
         self.client = self.new_client()
 
     def config(self, **options):
@@ -41,8 +44,8 @@ class Application:
             adapter=QueueAdapter,
             adapter_config=QueueAdapterConfig(**{**self._options, **options, "settings": settings}),
             max_retries=self._max_retries,
-            failed_task_queue_name=f"{self.name}-failed",
-            unprocessable_task_queue_name=f"{self.name}-unprocessable",
+            failed_task_queue_name=f"{self.name}-failed" if self._has_failure_queues else None,
+            unprocessable_task_queue_name=f"{self.name}-unprocessable" if self._has_failure_queues else None,
         )
 
     def new_client(self, **options):
@@ -110,9 +113,12 @@ def test_result_is_readable_by_a_client_that_did_not_enqueue_the_task(applicatio
 
 def test_invalid_input_is_rejected(application):
     app = application()
-    with pytest.raises(errors.SerializationError):
-        app.enqueue(object())
-    for arguments in ({"countdown": 5}, {"args": "text"}):
+    for value in (object(), b"bytes"):
+        with pytest.raises(errors.SerializationError):
+            app.enqueue(value)
+    with pytest.raises(errors.ConfigError):
+        QueueAdapterConfig(time_limit=0)
+    for arguments in ({"priority": 5}, {"delay": -1}, {"delay": 1, "countdown": 1}, {"args": "text"}):
         with pytest.raises(errors.ConfigError):
             app.client.enqueue_task_sync("run", **arguments)
     for options in ({"format": "bytes"}, {"result_ttl": 0}, {"shutdown_timeout": None}, {"settings": {"typo": 1}}):
@@ -164,6 +170,178 @@ def test_reader_chooses_the_format_and_sets_unprocessable_tasks_aside(applicatio
     assert pickling.get_task_status_sync(task_id).result == Fraction(2, 3)
     with pytest.raises(errors.SerializationError):
         app.status(task_id)
+
+
+def test_wait_for_result_returns_a_final_status_or_times_out(application):
+    app = application()
+    task_id = app.enqueue(np.array([0.25, 0.5]))
+    with pytest.raises(errors.RequestTimeout):
+        app.client.wait_for_result(task_id, timeout=0)
+    with pytest.raises(errors.RequestTimeout):
+        asyncio.run(app.client.wait_for_result_async(task_id, timeout=0.01))
+    app.consume(lambda scores: {"score": np.max(scores)})
+    assert app.client.wait_for_result(task_id, TIMEOUT_S).result == {"score": 0.5}
+    assert asyncio.run(app.client.wait_for_result_async(app.enqueue([]), TIMEOUT_S)).status == "FAILURE"
+    assert app.client.wait_for_result("nonsense").status == "UNKNOWN"
+
+
+@pytest.mark.parametrize("has_failure_queues", [True, False])
+def test_failed_tasks_are_resent_with_their_ids(application, has_failure_queues):
+    app, divisors = application(has_failure_queues=has_failure_queues), [0]
+    consumer = app.consume(lambda number: number // divisors[0])
+    tasks = [app.enqueue(2), app.enqueue(4), app.client.enqueue_task_sync("missing").id]
+
+    def outcomes():
+        return [app.client.wait_for_result(task_id, TIMEOUT_S) for task_id in tasks]
+
+    assert {task.status for task in outcomes()} == {"FAILURE"}
+    assert app.client.resend_failed_tasks() == 3
+    assert {task.status for task in outcomes()} == {"FAILURE"}
+    divisors[0] = 2
+    consumer.register_task_handle(lambda: "found", "missing")
+    assert [app.client.resend_failed_tasks(1), asyncio.run(app.client.resend_failed_tasks_async())] == [1, 2]
+    assert [task.result for task in outcomes()] == [1, 2, "found"]
+    assert app.client.resend_failed_tasks() == 0
+
+
+@pytest.mark.slow
+def test_resending_leaves_foreign_items_and_survives_an_interruption(application, monkeypatch):
+    app, other, divisors = application(), application(), [0]
+    app.consume(lambda: 1 // divisors[0])
+    app.queue("-failed").put("not a task")
+    task_id = app.enqueue()
+    app.wait_for(task_id, "FAILURE")
+    shared = other.config().model_copy(update={"failed_task_queue_name": f"{app.name}-failed"})
+    assert instantiate_adapter_from_config(shared).resend_failed_tasks() == 0
+
+    divisors[0] = 1
+    monkeypatch.setattr(app.client._store, "reopen", lambda *_: sys.exit())
+    with pytest.raises(SystemExit):
+        app.client.resend_failed_tasks()
+    assert app.wait_for(task_id, "SUCCESS") == 1
+    assert app.client.resend_failed_tasks() == 0
+    assert app.queue("-failed").get_nowait() == "not a task" and app.queue("-failed").empty()
+
+
+def test_handler_that_hangs_fails_its_attempt_and_the_health_check_of_its_replica(application, gate):
+    app, checks = application(time_limit=0.5), []
+
+    @task_consumer(task_processor_config=app.config(time_limit=None, shutdown_timeout=0))
+    class Replica:
+        def check_health(self):
+            checks.append("own check")
+
+        @task_handler
+        def run(self):
+            return gate.wait()
+
+    replica = Replica()
+    replica.initialize_callable(1)
+    replica.check_health()
+    assert checks == ["own check"]
+    task_id = app.enqueue()
+    assert app.client.wait_for_result(task_id, TIMEOUT_S).status == "FAILURE"
+    wait_until(lambda: not replica._adapter.health_check_sync()[-1]["healthy"], timeout=TIMEOUT_S)
+    with pytest.raises(RuntimeError):
+        replica.check_health()
+
+    gate.set()
+    wait_until(lambda: not replica._adapter.get_metrics_sync()["running"], timeout=TIMEOUT_S)
+    replica.check_health()
+    assert (app.status(task_id), replica._adapter.get_metrics_sync()["succeeded"]) == ("FAILURE", 0)
+    replica.__del__()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["coroutine", "gil"])
+def test_attempt_that_ends_after_its_time_limit_is_discarded(application, kind):
+    app, calls = application(time_limit=1, max_retries=1, retry_delay=3600), []
+
+    async def wait_until_cancelled():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            calls.append("ended")
+
+    def hold_gil():
+        ctypes.PyDLL(None).usleep(1_100_000)
+        calls.append("ended")
+
+    consumer = app.consume(hold_gil if kind == "gil" else wait_until_cancelled)
+    task_id = app.enqueue()
+    wait_until(lambda: calls and not consumer.get_metrics_sync()["running"], timeout=TIMEOUT_S)
+    assert app.status(task_id) == "RETRY" and consumer.health_check_sync()[-1]["healthy"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("max_retries", [0, 3])
+def test_result_of_a_task_that_held_the_gil_counts(application, max_retries):
+    app = application(max_retries=max_retries, lock_timeout=0.5)
+    task_id = app.enqueue()
+    program = """
+import ctypes, pickle, sys, time
+from ray.serve.task_consumer import instantiate_adapter_from_config
+def run():
+    print("called")
+    ctypes.PyDLL(None).sleep(3)
+    time.sleep(1)  # The task returns to this replica in the meantime.
+    return "done"
+adapter = instantiate_adapter_from_config(pickle.load(sys.stdin.buffer))
+adapter.register_task_handle(run)
+adapter.start_consumer()
+adapter.wait_for_result(sys.argv[1])
+adapter.stop_consumer()
+"""
+    output = subprocess.check_output([sys.executable, "-c", program, task_id], input=pickle.dumps(app.config()))
+    assert (output.count(b"called"), app.status(task_id), app.queue("-failed").qsize()) == (1, "SUCCESS", 0)
+
+
+def test_handler_does_not_run_again_because_its_result_could_not_be_stored(application, monkeypatch):
+    app, calls, failures, write = application(), [], ["STARTED", "SUCCESS", "SUCCESS"], ResultStore.write
+
+    def fail_at_first(store, task_id, status, result=None):
+        if status in failures:
+            failures.remove(status)
+            raise errors.DeliveryTimeout("The cluster is down.")
+        write(store, task_id, status, result)
+
+    monkeypatch.setattr(ResultStore, "write", fail_at_first)
+    monkeypatch.setattr(worker, "BACKOFF_S", 0)
+    app.consume(calls.append)
+    app.wait_for(app.enqueue("task"), "SUCCESS")
+    assert (calls, failures) == (["task"], [])
+
+
+@pytest.mark.slow
+def test_replica_keeps_its_tasks_through_an_outage_that_outlasts_its_timeouts(single, application, gate, caplog):
+    settings = {"request.timeout.ms": 1000}
+    app, calls = application(single.cluster.bootstrap_servers, lock_timeout=2, settings=settings), []
+    tasks = [app.enqueue(number) for number in range(3)]
+    app.consume(lambda number: calls.append(number) or gate.wait(), concurrency=3)
+    wait_until(lambda: len(calls) == 3, timeout=TIMEOUT_S)
+    single.cluster.stop_broker(0)
+    gate.set()
+    with pytest.raises(errors.RequestTimeout):
+        app.client.wait_for_result(tasks[0], timeout=3)
+    wait_until(lambda: caplog.text.count("Failed to update a task") >= 3, timeout=90)
+    single.cluster.start_broker(0)
+    assert [app.client.wait_for_result(task_id, TIMEOUT_S).status for task_id in tasks] == ["SUCCESS"] * 3
+    app.wait_until_idle()
+    assert sorted(calls) == [0, 1, 2]
+
+
+@pytest.mark.slow
+def test_delayed_task_keeps_its_status_and_needs_no_replica(start_cluster, application):
+    env = start_cluster(config={"log.retention.check.interval.ms": 20})
+    app, calls = application(env.servers, result_ttl=0.05), []
+    app.consume(calls.append)
+    delayed = app.client.enqueue_task_sync("run", ["delayed"], delay=3600).id
+    app.client.enqueue_task_sync("run", ["soon"], countdown=0.5)
+    wait_until(lambda: calls, timeout=TIMEOUT_S)
+    app.client._store.expire_statuses()
+    assert (app.status(delayed), calls) == ("PENDING", ["soon"])
+    policy = BacklogAutoscalingPolicy(app.name, 0.01, bootstrap_servers=env.servers)
+    wait_until(lambda: decide(policy)[1] == {"backlog": 0}, timeout=TIMEOUT_S)
 
 
 def test_first_of_cancellation_and_result_wins(application, gate):

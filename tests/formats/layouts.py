@@ -266,6 +266,8 @@ def _queues_and_tasks() -> Layouts:
     for name, value in failure.items():
         yield f"failed Serve task: {name}", json.dumps(value)
     yield "unprocessable Serve task", serve_messages.failure_item(b"?", "It is not a task.").decode()
+    yield from _constants("header", serve_messages, "TASK_QUEUE_HEADER")
+    yield from _constants("header", result_store, "FAILED_TASK_HEADER")
     yield "Serve status columns", describe.columns(result_store.STATUS_SCHEMA)
     yield "Serve status values", encoding(result_store.TaskStatus)
 

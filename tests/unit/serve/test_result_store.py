@@ -45,3 +45,16 @@ def test_working_through_a_backlog_reads_each_record_a_bounded_number_of_times(o
         assert store.state(task_id).status is TaskStatus.PENDING
         store.write(task_id, TaskStatus.SUCCESS)
     assert max(map(offsets.count, offsets)) == 2
+
+
+def test_reopening_ends_only_the_failure_that_it_names(open_store):
+    store = open_store()
+    task_id, _ = store.create()
+    store.write(task_id, TaskStatus.FAILURE, b"first")
+    first = store.state(task_id)
+    store.write(task_id, TaskStatus.SUCCESS, b"too late")
+    store.reopen(task_id, first)
+    assert store.state_with_result(task_id) == ((TaskStatus.PENDING, first.created_at, -1), None)
+    store.write(task_id, TaskStatus.FAILURE, b"second")
+    store.reopen(task_id, first)
+    assert store.state_with_result(task_id)[1] == b"second"
