@@ -28,7 +28,7 @@ from rayqueue.client.queue.core import RESPONSE_MARGIN_S
 from rayqueue.client.queue.handle import QueueHandle, item_count
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.config.clients import AdminConfig
-from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT, TIME_LIMIT_SETTING
+from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT
 from rayqueue.config.names import check_topic_name
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, RequestTimeout, SerializationError
 from rayqueue.queue import Queue
@@ -184,7 +184,8 @@ class QueueAdapter(TaskProcessorAdapter):
     def _has_time_limit(self) -> bool:
         if self._options.time_limit is None:
             with suppress(AuthorizationError):  # A replica does not need the permission to describe the settings.
-                return self._admin.describe_group_config(self._config.queue_name)[TIME_LIMIT_SETTING].value != "-1"
+                settings = self._admin.describe_group_config(self._config.queue_name)
+                return settings["share.record.time.limit.ms"].value != "-1"
         return self._options.time_limit is not None
 
     def _overdue_error(self) -> str | None:

@@ -20,7 +20,7 @@ def share_group(env: Env, dead_letter_topic: str = "") -> str:
     return group
 
 
-def reject(queue: Queue, count: int, error: str = "broken") -> None:
+def reject(queue: Queue, count: int, error: str | Exception = "broken") -> None:
     """Moves the next items of a queue to its dead letters, and waits until that has been stored."""
     for _ in range(count):
         queue.receive(timeout=TIMEOUT).reject(error)

@@ -215,7 +215,10 @@ def test_resending_leaves_foreign_items_and_survives_an_interruption(application
     assert instantiate_adapter_from_config(shared).resend_failed_tasks() == 0
 
     divisors[0] = 1
-    monkeypatch.setattr(app.client._store, "reopen", lambda *_: sys.exit())
+    interrupted, reopen = threading.current_thread(), ResultStore.reopen
+    monkeypatch.setattr(
+        ResultStore, "reopen", lambda *args: sys.exit() if threading.current_thread() is interrupted else reopen(*args)
+    )
     with pytest.raises(SystemExit):
         app.client.resend_failed_tasks()
     assert app.wait_for(task_id, "SUCCESS") == 1
@@ -226,30 +229,27 @@ def test_resending_leaves_foreign_items_and_survives_an_interruption(application
 def test_handler_that_hangs_fails_its_attempt_and_the_health_check_of_its_replica(application, gate):
     app, checks = application(time_limit=0.5), []
 
-    @task_consumer(task_processor_config=app.config(time_limit=None, shutdown_timeout=0))
     class Replica:
         def check_health(self):
             checks.append("own check")
 
-        @task_handler
         def run(self):
             return gate.wait()
 
     replica = Replica()
-    replica.initialize_callable(1)
+    consumer = app.consume(replica.run, time_limit=None)
     replica.check_health()
     assert checks == ["own check"]
     task_id = app.enqueue()
     assert app.client.wait_for_result(task_id, TIMEOUT_S).status == "FAILURE"
-    wait_until(lambda: not replica._adapter.health_check_sync()[-1]["healthy"], timeout=TIMEOUT_S)
+    wait_until(lambda: not consumer.health_check_sync()[-1]["healthy"], timeout=TIMEOUT_S)
     with pytest.raises(RuntimeError):
         replica.check_health()
 
     gate.set()
-    wait_until(lambda: not replica._adapter.get_metrics_sync()["running"], timeout=TIMEOUT_S)
+    wait_until(lambda: not consumer.get_metrics_sync()["running"], timeout=TIMEOUT_S)
     replica.check_health()
-    assert (app.status(task_id), replica._adapter.get_metrics_sync()["succeeded"]) == ("FAILURE", 0)
-    replica.__del__()
+    assert (app.status(task_id), consumer.get_metrics_sync()["succeeded"]) == ("FAILURE", 0)
 
 
 @pytest.mark.slow
@@ -338,7 +338,7 @@ def test_delayed_task_keeps_its_status_and_needs_no_replica(start_cluster, appli
     delayed = app.client.enqueue_task_sync("run", ["delayed"], delay=3600).id
     app.client.enqueue_task_sync("run", ["soon"], countdown=0.5)
     wait_until(lambda: calls, timeout=TIMEOUT_S)
-    app.client._store.expire_statuses()
+    ResultStore(app.name, None, env.admin, {"bootstrap_servers": env.servers}).expire_statuses()
     assert (app.status(delayed), calls) == ("PENDING", ["soon"])
     policy = BacklogAutoscalingPolicy(app.name, 0.01, bootstrap_servers=env.servers)
     wait_until(lambda: decide(policy)[1] == {"backlog": 0}, timeout=TIMEOUT_S)

@@ -579,11 +579,16 @@ def test_rejected_requests_are_shown(page, env):
 def test_dead_letters_of_a_queue_are_shown_and_resent(env, page):
     queue = rayqueue.Queue(name=unique_name("jobs"), bootstrap_servers=env.servers)
     queue.put_nowait_batch(["a", "b", "c"])
-    reject(queue, 2, HOSTILE)
+    reject(queue, 1, HOSTILE)
+    with pytest.raises(ValueError, match="attacked") as raised:
+        raise ValueError(HOSTILE)
+    reject(queue, 1, raised.value)
     page.goto("/queues")
     page.get_by_role("link", name=queue.name).click()
     expect(stat(page, "Dead letters")).to_have_text("2")
-    expect(page.get_by_text(HOSTILE)).to_have_count(2)
+    expect(page.get_by_text(HOSTILE)).to_have_count(3)
+    page.get_by_text("Traceback", exact=True).click()
+    expect(page.get_by_text("raise ValueError(HOSTILE)")).to_be_visible()
     assert page.evaluate("window.attacked") is None
 
     click(page, "Resend")

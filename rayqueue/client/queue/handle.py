@@ -35,7 +35,7 @@ from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT
 from rayqueue.errors import InvalidRecordState, QueueFull, RayQueueError, SerializationError
 from rayqueue.protocol.controller import OpenQueueRequest
-from rayqueue.protocol.dead_letters import error_report, error_text, read_error
+from rayqueue.protocol.dead_letters import Headers, error_report, error_text, read_error
 from rayqueue.protocol.share import (
     Acknowledgement,
     AcknowledgeType,
@@ -212,8 +212,10 @@ class QueueHandle:
         self.max_size = response.max_size
         return response
 
-    def put(self, items: Iterable[Any], block: bool, timeout: float | None) -> Steps[None]:
-        """Appends all items or none of them."""
+    def put(
+        self, items: Iterable[Any], block: bool, timeout: float | None, headers: Headers | None = None
+    ) -> Steps[None]:
+        """Appends all items or none of them. Each item gets the headers."""
         timeout = _checked_timeout(block, timeout)
         started = time.monotonic()
         session = yield from self.open(timeout)
@@ -221,8 +223,9 @@ class QueueHandle:
         values = [self._format.encode(item) for item in items]
         started += time.monotonic() - opened  # The timeout does not include the serialization.
         if values:
+            encoded = encode_items(values, headers=None if headers is None else [headers] * len(values))
             try:
-                yield session.driver, session.core.put(encode_items(values), block, _remaining(timeout, started))
+                yield session.driver, session.core.put(encoded, block, _remaining(timeout, started))
             except QueueFull as error:
                 raise Full(str(error)) from None
 
