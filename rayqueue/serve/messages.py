@@ -40,7 +40,7 @@ class TaskId(NamedTuple):
         return None if match is None else cls(int(match[1]), int(match[2], 16))
 
 
-class TaskMessage(msgspec.Struct, omit_defaults=True):
+class TaskMessage(msgspec.Struct):
     """A task in a queue. `args` and `kwargs` are the results of `ArgumentFormat.encode`.
 
     Attributes:
