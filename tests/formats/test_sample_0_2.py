@@ -158,6 +158,14 @@ class TestCluster:
         queue.join(TIMEOUT)
         queue.shutdown()
 
+    def test_new_queue_has_no_stored_format_before_the_upgrade_is_finalized(self, env):
+        queue = rayqueue.Queue(format="json", bootstrap_servers=env.servers)
+        queue.put([1])
+        assert (queue.get(), env.admin.describe_topic_config(queue.name)["queue.format"].is_default) == ([1], True)
+        with pytest.raises(rayqueue.errors.UnsupportedVersion):
+            env.admin.create_queue(queue.name, exist_ok=True, format="json")
+        queue.delete()
+
     def test_dead_letter_has_its_source_and_its_error(self, env):
         (letter,) = env.admin.list_dead_letters("jobs")
         assert (letter.source_topic, letter.source_offset, letter.delivery_count) == ("jobs", 2, 1)

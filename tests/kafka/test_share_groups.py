@@ -375,6 +375,13 @@ def test_settings_of_a_group_are_validated_described_and_listed(env, group):
     assert not is_listed()
 
 
+def test_group_with_dead_letters_reads_only_its_sources(env):
+    topic, dead_letters = env.topic(1), env.topic(1, config={"errors.deadletterqueue.group.enable": True})
+    group = Group(env, topic, errors_deadletterqueue_topic_name=dead_letters)
+    assert group.configure(errors_deadletterqueue_source_topics="another") == 0
+    assert partition_of(Member(group).call(apis.SHARE_FETCH))["error_code"] == errors.InvalidGroup.code
+
+
 # confluent-kafka
 
 

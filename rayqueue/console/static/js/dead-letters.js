@@ -27,8 +27,8 @@ const columns = (topic) => [
   { title: "Last error", cell: errorOf },
   {
     title: "Source",
-    cell: ({ source_topic, source_partition, source_offset }) =>
-      h("span.clip", source_topic ? `${source_topic}-${source_partition} at ${source_offset}` : format.UNKNOWN),
+    cell: ({ source_topic: source, source_partition, source_offset }) =>
+      h("span.clip", source ? `${source}-${source_partition} at ${source_offset ?? format.UNKNOWN}` : format.UNKNOWN),
   },
   { title: "Deliveries", numeric: true, cell: ({ delivery_count }) => format.number(delivery_count) },
   { title: "Time", cell: ({ timestamp }) => h("span.clip", format.timestamp(timestamp)) },
