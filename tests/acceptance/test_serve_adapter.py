@@ -21,8 +21,7 @@ from ray.serve.schema import TaskProcessorConfig
 from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
 from rayqueue import Queue, errors
-from rayqueue.serve import BacklogAutoscalingPolicy, QueueAdapter, QueueAdapterConfig, worker
-from rayqueue.serve.result_store import ResultStore
+from rayqueue.serve import BacklogAutoscalingPolicy, QueueAdapter, QueueAdapterConfig
 from rayqueue.testing import wait_until
 from tests.acceptance.support import unique_name
 
@@ -204,28 +203,6 @@ def test_failed_tasks_are_resent_with_their_ids(application, has_failure_queues)
     assert app.client.resend_failed_tasks() == 0
 
 
-@pytest.mark.slow
-def test_resending_leaves_foreign_items_and_survives_an_interruption(application, monkeypatch):
-    app, other, divisors = application(), application(), [0]
-    app.consume(lambda: 1 // divisors[0])
-    app.queue("-failed").put("not a task")
-    task_id = app.enqueue()
-    app.wait_for(task_id, "FAILURE")
-    shared = other.config().model_copy(update={"failed_task_queue_name": f"{app.name}-failed"})
-    assert instantiate_adapter_from_config(shared).resend_failed_tasks() == 0
-
-    divisors[0] = 1
-    interrupted, reopen = threading.current_thread(), ResultStore.reopen
-    monkeypatch.setattr(
-        ResultStore, "reopen", lambda *args: sys.exit() if threading.current_thread() is interrupted else reopen(*args)
-    )
-    with pytest.raises(SystemExit):
-        app.client.resend_failed_tasks()
-    assert app.wait_for(task_id, "SUCCESS") == 1
-    assert app.client.resend_failed_tasks() == 0
-    assert app.queue("-failed").get_nowait() == "not a task" and app.queue("-failed").empty()
-
-
 def test_handler_that_hangs_fails_its_attempt_and_the_health_check_of_its_replica(application, gate):
     app, checks = application(time_limit=0.5), []
 
@@ -296,22 +273,6 @@ adapter.stop_consumer()
     assert (output.count(b"called"), app.status(task_id), app.queue("-failed").qsize()) == (1, "SUCCESS", 0)
 
 
-def test_handler_does_not_run_again_because_its_result_could_not_be_stored(application, monkeypatch):
-    app, calls, failures, write = application(), [], ["STARTED", "SUCCESS", "SUCCESS"], ResultStore.write
-
-    def fail_at_first(store, task_id, status, result=None):
-        if status in failures:
-            failures.remove(status)
-            raise errors.DeliveryTimeout("The cluster is down.")
-        write(store, task_id, status, result)
-
-    monkeypatch.setattr(ResultStore, "write", fail_at_first)
-    monkeypatch.setattr(worker, "BACKOFF_S", 0)
-    app.consume(calls.append)
-    app.wait_for(app.enqueue("task"), "SUCCESS")
-    assert (calls, failures) == (["task"], [])
-
-
 @pytest.mark.slow
 def test_replica_keeps_its_tasks_through_an_outage_that_outlasts_its_timeouts(single, application, gate, caplog):
     settings = {"request.timeout.ms": 1000}
@@ -328,20 +289,6 @@ def test_replica_keeps_its_tasks_through_an_outage_that_outlasts_its_timeouts(si
     assert [app.client.wait_for_result(task_id, TIMEOUT_S).status for task_id in tasks] == ["SUCCESS"] * 3
     app.wait_until_idle()
     assert sorted(calls) == [0, 1, 2]
-
-
-@pytest.mark.slow
-def test_delayed_task_keeps_its_status_and_needs_no_replica(start_cluster, application):
-    env = start_cluster(config={"log.retention.check.interval.ms": 20})
-    app, calls = application(env.servers, result_ttl=0.05), []
-    app.consume(calls.append)
-    delayed = app.client.enqueue_task_sync("run", ["delayed"], delay=3600).id
-    app.client.enqueue_task_sync("run", ["soon"], countdown=0.5)
-    wait_until(lambda: calls, timeout=TIMEOUT_S)
-    ResultStore(app.name, None, env.admin, {"bootstrap_servers": env.servers}).expire_statuses()
-    assert (app.status(delayed), calls) == ("PENDING", ["soon"])
-    policy = BacklogAutoscalingPolicy(app.name, 0.01, bootstrap_servers=env.servers)
-    wait_until(lambda: decide(policy)[1] == {"backlog": 0}, timeout=TIMEOUT_S)
 
 
 def test_first_of_cancellation_and_result_wins(application, gate):

@@ -447,7 +447,8 @@ class AdminCore:
         if not isinstance(config, Mapping) or not config:
             raise ConfigError("config must be a dict of group settings. A value of None restores the default.")
         request = AlterGroupConfigRequest(check_text(group, "The group id"), GroupConfig.to_changes(config))
-        await self._change(ALTER_GROUP_CONFIG, request)
+        with queues.requiring_known_settings():
+            await self._change(ALTER_GROUP_CONFIG, request)
 
     async def describe_cluster_config(self) -> dict[str, ConfigEntry]:
         return settings.describe_cluster_config(await self._stored_settings())
@@ -754,7 +755,8 @@ class AdminCore:
     async def create_queue(self, request: OpenQueueRequest, exist_ok: bool) -> None:
         if not exist_ok and request.name in await self._all_topics():
             raise TopicAlreadyExists(f"A queue or a topic with the name {request.name!r} already exists.")
-        _check_results((await self._change(OPEN_QUEUE, request)).results, "create")
+        with queues.requiring_known_settings():
+            _check_results((await self._change(OPEN_QUEUE, request)).results, "create")
 
     async def delete_queue(self, name: str) -> None:
         (queue,), topics = await self._queues([name])

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from numbers import Real
 from typing import Any
@@ -21,7 +23,7 @@ from rayqueue.config.group import MAX_DELAY_MS, GroupConfig
 from rayqueue.config.names import check_topic_name, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, TopicConfig
-from rayqueue.errors import ConfigError
+from rayqueue.errors import ConfigError, UnsupportedVersion
 from rayqueue.format.json.json_columns import bytes_to_json
 from rayqueue.protocol.controller import DeleteTopicsRequest, OpenQueueRequest, TopicInfo
 from rayqueue.protocol.share import SharePartitionSummary
@@ -260,6 +262,20 @@ def open_queue_request(
     changes = {key: text for key, text in GroupConfig.to_changes(group).items() if text is not None}
     check_topic_name(name)
     return OpenQueueRequest(name, TopicConfig.to_texts(topic), changes)
+
+
+@contextmanager
+def requiring_known_settings() -> Iterator[None]:
+    """Raises `UnsupportedVersion` if the cluster does not know a setting that this client has validated."""
+    try:
+        yield
+    except ConfigError as error:
+        if not (unknown := re.match(r"Unknown (?:topic|group) setting ('[^']+')", str(error))):
+            raise
+        raise UnsupportedVersion(
+            f"The cluster's release does not have the setting {unknown[1]}. Upgrade the cluster, and run "
+            "'rayqueue upgrade --finalize'."
+        ) from None
 
 
 def delete_queue_request(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> DeleteTopicsRequest:

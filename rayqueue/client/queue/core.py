@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from rayqueue.client.admin.queues import delete_queue_request, is_queue
+from rayqueue.client.admin.queues import delete_queue_request, is_queue, requiring_known_settings
 from rayqueue.client.consumer.completed_fetch import Deserializers
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.conversion.tables import TopicLayout
@@ -189,7 +189,8 @@ class QueueCore:
         """
         await self._metadata.bootstrap()
         attempt = partial(self._open, request)
-        return await self._bounded(self._network.retry(attempt) if request is None else attempt(), timeout or None)
+        with requiring_known_settings():
+            return await self._bounded(self._network.retry(attempt) if request is None else attempt(), timeout or None)
 
     async def _open(self, request: OpenQueueRequest | None) -> TopicInfo:
         metadata, index = self._metadata, -1

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 
 import pyarrow as pa
@@ -123,12 +122,13 @@ def _build(
         keeps_source: Whether the records are dead letters that move to the end of their topic with their headers.
         wall_ms: The timestamp of the dead letters.
     """
-    contents: Sequence[RecordContent | str]
+    contents: list[RecordContent | str] = []
     if omission:
-        contents = [omission] * (stored.next_offset - stored.base_offset)
+        contents += [omission] * (stored.next_offset - stored.base_offset)
     else:
-        contents = _read_records(stored, partition.topic.schemas)
-    letters, topic, report = [], partition.topic.name, last_error(batch)
+        contents += _read_records(stored, partition.topic.schemas)
+    letters: list[RecordContent] = []
+    topic, report = partition.topic.name, last_error(batch)
     for offset, content in enumerate(contents, stored.base_offset):
         if keeps_source and not isinstance(content, str) and content.headers != original_headers(content.headers):
             letters.append(content)

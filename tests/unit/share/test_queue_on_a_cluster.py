@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from rayqueue import Empty, Full, Queue
+from rayqueue.errors import UnsupportedVersion
+from rayqueue.protocol.controller import OpenQueueRequest
 from rayqueue.protocol.share import SHARE_FETCH
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.share import share_partition
@@ -51,3 +53,10 @@ def test_item_of_a_lost_response_returns_without_using_an_attempt(cluster, monke
         pass
     wait_until(lambda: queue.qsize() == 1)
     assert queue.receive().delivery_count == 1
+
+
+def test_setting_that_the_cluster_does_not_know_is_an_unsupported_version(env, monkeypatch):
+    request = OpenQueueRequest("newer-queue", {"queue.setting.of.a.later.release": "1"})
+    monkeypatch.setattr("rayqueue.admin.open_queue_request", lambda *_, **__: request)
+    with pytest.raises(UnsupportedVersion):
+        env.admin.create_queue(request.name)
