@@ -13,7 +13,10 @@ from rayqueue import errors
 from rayqueue.serve import BacklogAutoscalingPolicy, worker
 from rayqueue.serve.result_store import ResultStore
 from rayqueue.testing import wait_until
+from tests.acceptance.conftest import env, shared_cluster
 from tests.acceptance.test_serve_adapter import TIMEOUT_S, Application, decide
+
+__all__ = ["env", "shared_cluster"]
 
 
 @pytest.fixture
