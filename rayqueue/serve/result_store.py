@@ -170,8 +170,12 @@ class ResultStore:
         ttl_ms = int(self._admin.describe_topic_config(self.result_topic)["retention.ms"].value)
         if ttl_ms < 0:
             return MAX_EXPIRATION_INTERVAL_S
-        if (oldest_age_s := self._admin.describe_queue(self._queue_name).oldest_age_s) is not None:
-            offset = self._statuses.offset_at(max(0, now_ms - round(1000 * oldest_age_s) - ttl_ms))
+        queue = self._admin.describe_queue(self._queue_name)
+        if queue.oldest_age_s is not None:
+            enqueued_ms = now_ms - round(1000 * queue.oldest_age_s)
+            if queue.delayed:  # That age omits the delayed tasks, but the log starts at or before the oldest of them.
+                enqueued_ms = min(enqueued_ms, self._statuses.first_timestamp(self._queue_name) or 0)
+            offset = self._statuses.offset_at(max(0, enqueued_ms - ttl_ms))
             if offset > self._statuses.watermarks().low:
                 self._admin.delete_records({partition: offset})
         return min(max(ttl_ms / 1000 / SEGMENTS_PER_TTL, MIN_EXPIRATION_INTERVAL_S), MAX_EXPIRATION_INTERVAL_S)
@@ -302,6 +306,12 @@ class _RangeReader:
         high = self.watermarks().high
         found = self._consumer.offsets_for_times({self._partition: timestamp_ms})[self._partition]
         return high if found is None else found.offset
+
+    def first_timestamp(self, topic: str) -> int | None:
+        """Returns the timestamp of the first record of any topic with one partition, or None if it is empty."""
+        partition = TopicPartition(topic, 0)
+        found = self._consumer.offsets_for_times({partition: 0})[partition]
+        return None if found is None else found.timestamp
 
     def read(self, start: int, end: int) -> list[Message]:
         """Returns the committed records from `start` to before `end` that retention has not deleted.
