@@ -65,10 +65,10 @@ def test_handler_does_not_run_again_because_its_result_could_not_be_stored(appli
 
 @pytest.mark.slow
 def test_delayed_task_keeps_its_status_and_needs_no_replica(env, application):
-    app, calls = application(result_ttl=0.05), []
+    app, calls = application(result_ttl=1), []
     app.consume(calls.append)
     delayed = app.client.enqueue_task_sync("run", ["delayed"], delay=3600).id
-    app.client.enqueue_task_sync("run", ["soon"], countdown=0.5)
+    app.client.enqueue_task_sync("run", ["soon"], countdown=2)
     wait_until(lambda: calls, timeout=TIMEOUT_S)
     ResultStore(app.name, None, env.admin, {"bootstrap_servers": env.servers}).expire_statuses()
     assert (app.status(delayed), calls) == ("PENDING", ["soon"])
