@@ -29,7 +29,7 @@ class Queue:
         retry_delay: float | None = None,
         lock_timeout: float | None = None,
         time_limit: float | None = None,
-        format: Literal["pickle", "json", "bytes"] = "pickle",
+        format: Literal["pickle", "json", "bytes"] | None = None,
         **settings: Any,
     ) -> None:
         self._handle = QueueHandle.create(

@@ -7,6 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from rayqueue import AdminClient, Empty, Full, Queue
+from rayqueue.errors import UnsupportedVersion
+from rayqueue.protocol.controller import OpenQueueRequest
 from rayqueue.protocol.share import SHARE_FETCH
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.share import monitor, share_partition
@@ -53,6 +55,13 @@ def test_item_of_a_lost_response_returns_without_using_an_attempt(cluster, monke
         pass
     wait_until(lambda: queue.qsize() == 1)
     assert queue.receive().delivery_count == 1
+
+
+def test_setting_that_the_cluster_does_not_know_is_an_unsupported_version(admin, monkeypatch):
+    request = OpenQueueRequest("newer-queue", {"queue.setting.of.a.later.release": "1"})
+    monkeypatch.setattr("rayqueue.admin.open_queue_request", lambda *_, **__: request)
+    with pytest.raises(UnsupportedVersion):
+        admin.create_queue(request.name)
 
 
 # Health

@@ -14,13 +14,21 @@ function valueOf({ value, omitted }) {
   return value?.format === "binary" ? h("span.null", "bytes") : bytesCell(value);
 }
 
+function errorOf({ error, traceback }) {
+  return h(
+    "div",
+    h("span.error-text", { title: error }, error || format.UNKNOWN),
+    traceback != null && h("details.traceback", h("summary", "Traceback"), h("pre", traceback)),
+  );
+}
+
 const columns = (topic) => [
   { title: "Offset", numeric: true, cell: ({ partition, offset }) => recordLink(topic, partition, offset, offset) },
-  { title: "Last error", cell: ({ error }) => h("span.error-text", { title: error }, error || format.UNKNOWN) },
+  { title: "Last error", cell: errorOf },
   {
     title: "Source",
-    cell: ({ source_topic, source_partition, source_offset }) =>
-      h("span.clip", source_topic ? `${source_topic}-${source_partition} at ${source_offset}` : format.UNKNOWN),
+    cell: ({ source_topic: source, source_partition, source_offset }) =>
+      h("span.clip", source ? `${source}-${source_partition} at ${source_offset ?? format.UNKNOWN}` : format.UNKNOWN),
   },
   { title: "Deliveries", numeric: true, cell: ({ delivery_count }) => format.number(delivery_count) },
   { title: "Time", cell: ({ timestamp }) => h("span.clip", format.timestamp(timestamp)) },
