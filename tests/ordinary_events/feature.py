@@ -170,7 +170,7 @@ class Feature(ABC):
             listed = [group for group in self.world.admin.list_groups() if group.group == GROUP]
             return [(group.state, group.members) for group in listed] == [("Stable", len(self._workers))]
 
-        if self.has_workers and self.has_group:
+        if self.has_workers:
             self.wait_for(is_stable, "all workers to join")
 
     def catch_up(self) -> None:

@@ -30,6 +30,7 @@ class QueueFeature(Feature):
         super().__init__(world, report)
         self.lock_timeout = IMPATIENT_LOCK_S if world.setup.is_impatient else None
         self.database: list[int] = []
+        self.started: set[Worker] = set()  # The workers that have opened the queue.
         world.patch.setattr(status, "STALLED_QUEUE_S", 1)
 
     def worker_settings(self, worker: Worker) -> dict[str, Any]:
@@ -43,6 +44,9 @@ class QueueFeature(Feature):
 
     def results(self) -> list[int]:
         return list(self.database)
+
+    def wait_for_members(self) -> None:
+        self.wait_for(lambda: self.started >= set(self._workers), "all workers to start")
 
     def status_text(self) -> str:
         """Includes the list of the queues, because dead letters and long tasks do not make the cluster unhealthy."""
@@ -96,6 +100,7 @@ class WorkQueue(QueueFeature):
 
     def work(self, worker: Worker) -> None:
         queue = rayqueue.Queue(name=QUEUE, **self.worker_settings(worker))
+        self.started.add(worker)
         while not worker.is_stopping:
             with suppress(rayqueue.Empty, ConnectionError), queue.receive(timeout=POLL_S) as task:
                 self.process(task.value["id"], queue)
@@ -122,6 +127,8 @@ class ServeAdapter(QueueFeature):
         super().__init__(world, report)
         self._client = self._open_adapter(world.superuser)
         self._task_ids: dict[int, str] = {}
+        # A producer's clock does not follow when an event lets a month pass.
+        world.admin.alter_topic_config(f"serve-results.{QUEUE}", {"message.timestamp.type": "LogAppendTime"})
 
     def _open_adapter(self, settings: dict[str, Any]) -> Any:
         from ray.serve.schema import TaskProcessorConfig  # It is slow to import.
@@ -156,6 +163,7 @@ class ServeAdapter(QueueFeature):
 
         adapter.register_task_handle(process)
         adapter.start_consumer()
+        self.started.add(worker)
         try:
             while not worker.is_stopping:
                 time.sleep(POLL_S)
@@ -168,7 +176,7 @@ class ServeAdapter(QueueFeature):
         while self._task_ids:
             number, task_id = self._task_ids.popitem()
             result = self._client.wait_for_result(task_id, TIMEOUT)
-            assert (result.status, result.result) == ("SUCCESS", number)
+            assert (result.status, result.result) == ("SUCCESS", number), result
 
     def follow_advice(self) -> None:
         def resend() -> bool:
