@@ -105,8 +105,8 @@ class BrokerConfig(Config, kind="broker"):
         256 << 20,
         byte_size(1 << 20),
         "Disk space that the records of user topics leave free, in bytes. Metadata, consumer groups and the deletion "
-        "of records use it when the disk is otherwise full. At most a tenth of the disk is reserved. A segment "
-        "has at most half of the reserve, so that a full disk has room for its copy.",
+        "of records use it when the disk is otherwise full, and dead letters may use half of it. At most a tenth of "
+        "the disk is reserved. A segment has at most half of the reserve, so that a full disk has room for its copy.",
     )
     num_replica_actors: int | None = setting(
         None,

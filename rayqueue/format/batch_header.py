@@ -59,6 +59,9 @@ CODEC_ATTRIBUTES = {
     "snappy": COMPRESSION_CODES["lz4"] | SUBSTITUTE_CODEC,
     "gzip": COMPRESSION_CODES["zstd"] | SUBSTITUTE_CODEC,
 }
+# The leader sets this bit for the dead letters that a broker has written. Every replica lets them use a part of its
+# disk's reserve. Release 0.2 ignores the bit.
+DEAD_LETTER_BATCH = 1 << 15
 
 MAX_BATCH_OFFSETS = 1 << 31  # The stored header has a 32-bit distance between the first and the last offset.
 

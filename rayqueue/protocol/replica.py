@@ -325,6 +325,8 @@ class ReplicatePart(ApiMessage, gc=False):
         tombstone_horizon: The leader's log may lack tombstones below this offset.
         entries: The index entries of the batches, or empty if the part has no batches.
         cost: The credit that the batches have used, in bytes.
+        finished: Ascending ranges of a queue's offsets whose items are all finished, so that the follower can free
+            the segments within them. Each end is exclusive. It is None if the ranges have not changed.
     """
 
     subscription: int
@@ -336,6 +338,7 @@ class ReplicatePart(ApiMessage, gc=False):
     divergence: Divergence | None = None
     error: int = 0
     message: str = ""
+    finished: Annotated[Sequence[tuple[int, int]] | None, Since(2, ignorable=True)] = None
 
 
 class ReplicateResponse(ApiMessage, gc=False):

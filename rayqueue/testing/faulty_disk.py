@@ -8,11 +8,16 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from rayqueue._internal.files import TEMPORARY_SUFFIX, AppendFile, OsFiles, Piece, Space
+from rayqueue._internal.files import MAX_RESERVE_SHARE, TEMPORARY_SUFFIX, AppendFile, OsFiles, Piece, Space
 from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.errors import CorruptRecord
+from rayqueue.format import ipc
+from rayqueue.format.batch_header import DEAD_LETTER_BATCH
+from rayqueue.format.log.segment import DATA_SUFFIX
 
-# The free space that a full disk reports. It is less than the default of `log.disk.reserved.bytes`.
-RESERVE_BYTES = 64 << 20
+# The free space that a full disk reports. It is three quarters of the default of `log.disk.reserved.bytes`.
+RESERVE_BYTES = 192 << 20
+_RESERVE_SHARE = MAX_RESERVE_SHARE * 3 / 4
 
 
 class FaultyDisk(OsFiles):
@@ -21,6 +26,7 @@ class FaultyDisk(OsFiles):
     def __init__(self) -> None:
         self._errno = 0
         self._writes_hang = False
+        self._dead_letter_logs: set[str] = set()  # The logs that have received dead letters while the disk was full.
         self._responsive = threading.Event()
         self._responsive.set()
 
@@ -28,7 +34,8 @@ class FaultyDisk(OsFiles):
     def failing(self, code: int) -> Iterator[None]:
         """Makes writes fail with the given errno. With EIO, fsync fails too.
 
-        With ENOSPC, the disk is full except for its reserve, which internal topics and temporary copies can use.
+        With ENOSPC, the disk is full except for its reserve, which internal topics, dead letters and temporary copies
+        can use.
         """
         self._errno = code
         try:
@@ -50,7 +57,7 @@ class FaultyDisk(OsFiles):
         if self._writes_hang:
             self._responsive.wait()
         code = self._errno
-        if code and not (code == errno.ENOSPC and _may_use_reserve(file.path)):
+        if code and not (code == errno.ENOSPC and self._may_use_reserve(file.path, pieces)):
             raise OSError(code, os.strerror(code), file.path)
         return super().write(file, pieces)
 
@@ -62,9 +69,22 @@ class FaultyDisk(OsFiles):
 
     def space(self, path: str) -> Space:
         free, total = super().space(path)
-        return Space(min(free, RESERVE_BYTES, total // 20) if self._errno == errno.ENOSPC else free, total)
+        return Space(min(free, RESERVE_BYTES, int(total * _RESERVE_SHARE)) if self._errno == errno.ENOSPC else free, total)
+
+    def _may_use_reserve(self, path: str, pieces: Sequence[Piece]) -> bool:
+        names = os.path.basename(path), os.path.basename(os.path.dirname(path))  # A marker is named like its log.
+        if path.endswith(TEMPORARY_SUFFIX) or any(name.startswith(tuple(INTERNAL_TOPICS)) for name in names):
+            return True
+        if not path.endswith(DATA_SUFFIX):
+            return not self._dead_letter_logs.isdisjoint(names)
+        if len(pieces) < 2 or not _has_dead_letters(metadata=pieces[-2]):
+            return False
+        self._dead_letter_logs.add(names[1])
+        return True
 
 
-def _may_use_reserve(path: str) -> bool:
-    names = os.path.basename(path), os.path.basename(os.path.dirname(path))  # A marker is named like its log.
-    return path.endswith(TEMPORARY_SUFFIX) or any(name.startswith(tuple(INTERNAL_TOPICS)) for name in names)
+def _has_dead_letters(metadata: Piece) -> bool:
+    try:
+        return bool(ipc.read_header(bytes(metadata)).attributes & DEAD_LETTER_BATCH)
+    except CorruptRecord:
+        return False  # The piece is not the metadata of a batch.

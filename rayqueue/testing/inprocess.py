@@ -320,8 +320,8 @@ class InProcessCluster:
     def full_disk(self, broker_id: int) -> AbstractContextManager[None]:
         """Makes a broker's disk full for the duration of a `with` block, so that appends to user topics fail.
 
-        As on a real disk, consumer groups, changes of the metadata and the deletion of records keep working. The disk
-        stays full until the block ends, even if you delete records.
+        As on a real disk, consumer groups, dead letters, changes of the metadata and the deletion of records keep
+        working. The disk stays full until the block ends, even if you delete records.
         """
         return self._disks[broker_id].failing(errno.ENOSPC)
 

@@ -44,6 +44,7 @@ from rayqueue.server.replication.isr import FollowerState
 from rayqueue.server.replication.leader import MAX_INLINE_BYTES, Leader
 from rayqueue.server.replication.partition import FetchIsolation, Partition, ReadBounds
 from rayqueue.server.replication.replica_manager import ReplicaManager
+from rayqueue.server.storage.finished_segments import FinishedRanges
 
 MAX_SUBSCRIPTIONS = 100_000
 MAX_PARTS_PER_RESPONSE = 1024
@@ -532,6 +533,7 @@ class ReplicaSubscription(PartitionSubscription):
         self.leader = leader  # It closes the subscription when its role ends.
         self.follower: FollowerState | None = None
         self.has_consumers = False
+        self._sent_finished: FinishedRanges = ()
 
     @property
     def last_request_s(self) -> float:
@@ -547,10 +549,13 @@ class ReplicaSubscription(PartitionSubscription):
         log = self.partition.unified_log.log
         assert log is not None
         state = self.partition.unified_log.high_watermark, log.start_offset
-        if batches is None and state == self.sent_state:
+        finished = self.leader.finished_ranges
+        if batches is None and state == self.sent_state and finished is self._sent_finished:
             return None
         self.sent_state = state
         part = ReplicatePart(self.id, state[0], state[1], log.tombstone_horizon)
+        if finished is not self._sent_finished:
+            part.finished = self._sent_finished = finished
         if batches is not None:
             part.entries, part.cost = batches.entries, batches.decompressed_size
         return part

@@ -42,6 +42,7 @@ from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.replication.unified_log import UnifiedLog, end_of_epoch, last_epoch, load_producers
+from rayqueue.server.storage.finished_segments import FinishedRanges
 from rayqueue.server.storage.log import Log
 
 logger = logging.getLogger(__name__)
@@ -85,6 +86,7 @@ class Follower:
         key: The topic id and the partition number.
         epoch: The leader epoch.
         leader_log_start: The leader has deleted the records below this offset.
+        finished_ranges: The offsets of a queue that the leader has reported as finished, after the logs had matched.
     """
 
     def __init__(
@@ -103,6 +105,7 @@ class Follower:
         self.key = partition.key
         self.epoch = partition.leader_epoch
         self.leader_log_start = 0
+        self.finished_ranges: FinishedRanges = ()
         self._context = context
         self._controller = controller
         self._fetcher = fetcher
@@ -229,6 +232,9 @@ class Follower:
         self._leader_high_watermark = max(self._leader_high_watermark, part.high_watermark)
         self.leader_log_start = max(self.leader_log_start, part.log_start)
         self.advance()
+        if part.finished is not None:
+            self.finished_ranges = part.finished
+            self._retention.schedule()
 
     def _append_replicated(self, log: Log, batches: list[LogBatch]) -> None:
         offset, epoch = log.end_offset, last_epoch(log)

@@ -30,6 +30,7 @@ from rayqueue.errors import (
     UnknownLeaderEpoch,
 )
 from rayqueue.format.batch_header import (
+    DEAD_LETTER_BATCH,
     LOG_APPEND_TIME,
     NO_PRODUCER,
     NO_TIMESTAMP,
@@ -50,6 +51,7 @@ from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
 from rayqueue.server.replication.pending_appends import ACKS_ALL, AppendOrigin, DelayedProduce, PendingBatch
 from rayqueue.server.replication.producer_state import BatchMetadata
 from rayqueue.server.replication.unified_log import UnifiedLog, end_of_epoch
+from rayqueue.server.storage.finished_segments import FinishedRanges
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +76,7 @@ class Leader:
     Attributes:
         epoch: The leader epoch.
         tracker: The followers and the ISR.
+        finished_ranges: The last argument of `free_finished`.
     """
 
     def __init__(
@@ -88,6 +91,7 @@ class Leader:
         assert unified.log is not None
         self.epoch = partition.leader_epoch
         self.tracker = IsrTracker(context.broker_id, unified.log.end_offset, context.config)
+        self.finished_ranges: FinishedRanges = ()
         self._context = context
         self._controller = controller
         self._partition = partition
@@ -156,6 +160,8 @@ class Leader:
                 )
             else:
                 header = self._new_header(batch, validated.layout, next_offset, wall_ms)
+                if pending.origin is AppendOrigin.MEMBER and self._partition.config.errors_deadletterqueue_group_enable:
+                    header.attributes |= DEAD_LETTER_BATCH
                 self._unified.producers.append(header, wall_ms, old_end)
                 if pending.transaction_number is not None:
                     transaction = self._unified.producers.transactions.open[batch.producer_id]
@@ -467,6 +473,12 @@ class Leader:
         followers = self.tracker.followers.values()
         copying = [one.end_offset for one in followers if one.subscription and one.last_contact_s >= since_s]
         return min([self._unified.high_watermark, *copying])
+
+    def free_finished(self, ranges: FinishedRanges) -> None:
+        """Lets all replicas free the segments of a queue within ranges that its stored state shows as finished."""
+        self.finished_ranges = ranges
+        self._retention.schedule()
+        self.wake_followers()
 
     async def delete_records(self, offset: int, deadline_s: float) -> bool:
         """Deletes the records below `offset` on all in-sync replicas. Returns False if the role ends first.

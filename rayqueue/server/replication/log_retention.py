@@ -14,7 +14,9 @@ from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.disk_operations import DiskOperations
 from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.partition_state import PartitionState
+from rayqueue.server.replication.producer_state import RETAINED_BATCHES
 from rayqueue.server.replication.unified_log import UnifiedLog
+from rayqueue.server.storage.finished_segments import FinishedRanges, find_finished_segments, free_segments
 from rayqueue.server.storage.log import Log
 from rayqueue.server.storage.retention import find_expired
 
@@ -29,7 +31,7 @@ class Deletion(NamedTuple):
 
 
 class LogRetention:
-    """Deletes records from the start of a replica's log.
+    """Deletes records from the start of a replica's log, and frees the finished segments of a queue.
 
     Args:
         context: The services of the replica actor.
@@ -38,7 +40,8 @@ class LogRetention:
         unified: The replica's log.
         health: Handles the failures of the log.
         leader_log_start: Returns the start of the leader's log while this replica follows, or else 0.
-        on_deleted: Called when the start of the log has advanced.
+        finished_ranges: Returns the offsets of a queue that the current leader has found to be finished.
+        on_deleted: Called when the start of the log has advanced, or when segments were freed.
     """
 
     def __init__(
@@ -49,6 +52,7 @@ class LogRetention:
         unified: UnifiedLog,
         health: LogHealth,
         leader_log_start: Callable[[], int],
+        finished_ranges: Callable[[], FinishedRanges],
         on_deleted: Callable[[], None],
     ) -> None:
         self._context = context
@@ -57,6 +61,7 @@ class LogRetention:
         self._unified = unified
         self._health = health
         self._leader_log_start = leader_log_start
+        self._finished_ranges = finished_ranges
         self._on_deleted = on_deleted
         self._queued = False
 
@@ -79,6 +84,8 @@ class LogRetention:
                     await self._delete_before(log, leader_start, "the leader has deleted them")
                 else:
                     await self._delete_before(log, expiry.offset, expiry.reason)
+                if finished := self._finished_ranges():
+                    await self._free_finished_segments(log, finished)
                 if is_low and log.starts_within_segment and not self._health.suspect:
                     await self._trim_first_segment(log)
             except (CorruptRecord, CorruptLog) as error:
@@ -117,6 +124,19 @@ class LogRetention:
     ) -> Deletion:
         expiry = find_expired(log, self._context.wall_ms(), end_offset, by_batch, limits, is_uploaded)
         return Deletion(expiry.offset, f"they exceeded {' and '.join(expiry.limits)}")
+
+    async def _free_finished_segments(self, log: Log, finished: FinishedRanges) -> None:
+        """Frees some segments, and schedules the next step."""
+        unified = self._unified
+        segments = await self._disk.run(find_finished_segments, log, finished, unified.high_watermark)
+        if not segments:
+            return
+        await self._disk.run(free_segments, log, segments, frozenset(unified.producers.entries), RETAINED_BATCHES)
+        first, last = segments[0].base_offset, segments[-1].next_offset - 1
+        logger.debug("Freed the finished offsets %d to %d of partition %s", first, last, self._partition)
+        self._context.defer(self._context.cleanups, unified.after_sends)
+        self._on_deleted()
+        self.schedule()
 
     async def _trim_first_segment(self, log: Log) -> None:
         """Frees the space of deleted records whose segment also has later ones."""

@@ -8,7 +8,7 @@ The parts of a replica are listed from the bottom up. Each uses only earlier one
 * `DiskOperations` runs operations on the thread pools, and notices when they hang.
 * `UnifiedLog` appends and flushes, and has the producer states and the high watermark.
 * `LogHealth` opens and closes the log, and handles full disks, suspect logs and the quarantine.
-* `LogRetention` deletes records from the start of the log.
+* `LogRetention` deletes records from the start of the log, and frees the finished segments of a queue.
 * `RemoteLog` reads the records that a tiered topic has in the object store.
 * `Leader` and `Follower` are the roles. Each object lives for one leader epoch, so no state leaks into the next.
 
@@ -60,6 +60,7 @@ from rayqueue.server.replication.pending_appends import PendingBatch
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.replication.remote_log import RemoteCache, RemoteLog
 from rayqueue.server.replication.unified_log import UnifiedLog, end_of_epoch
+from rayqueue.server.storage.finished_segments import FinishedRanges
 from rayqueue.server.storage.log import Log
 
 logger = logging.getLogger(__name__)
@@ -197,6 +198,7 @@ class Partition:
             self.unified_log,
             self.health,
             leader_log_start=lambda: 0 if self.follower is None else self.follower.leader_log_start,
+            finished_ranges=self._finished_ranges,
             on_deleted=self._records_deleted,
         )
 
@@ -487,6 +489,13 @@ class Partition:
         self.unified_log.after_sends()
         if self.follower is not None:
             self.follower.advance()
+        if self._finished_ranges():
+            self.retention.schedule()  # A follower may have caught up with them, or an attempt may have failed.
+
+    def _finished_ranges(self) -> FinishedRanges:
+        """Returns the finished offsets of a queue. They end with the role, because a truncation can reuse offsets."""
+        role = self.leader or self.follower
+        return () if role is None else role.finished_ranges
 
     def tombstone_limit(self) -> int:
         """Returns the offset from which compaction must keep tombstones, because a follower is still copying them."""

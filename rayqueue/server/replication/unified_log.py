@@ -11,7 +11,7 @@ from typing import Any
 
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import CorruptRecord, RayQueueError, StorageError
-from rayqueue.format.batch_header import CONTROL_BATCH, TRANSACTIONAL, parse_entries
+from rayqueue.format.batch_header import CONTROL_BATCH, DEAD_LETTER_BATCH, TRANSACTIONAL, parse_entries
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log.segment import NEVER_MS, LogSlice
 from rayqueue.server.replication import durability
@@ -143,7 +143,10 @@ class UnifiedLog:
                 size += len(batch.metadata) + len(batch.body)
         try:
             if size and self._partition.topic.name not in INTERNAL_TOPICS:
-                context.disk_space.claim(size)
+                if attributes & DEAD_LETTER_BATCH and all(map(_has_dead_letters, batches)):
+                    context.disk_space.claim_for_dead_letters(size)
+                else:
+                    context.disk_space.claim(size)
             entries = log.append(batches, wall_ms)
         except StorageError as error:
             self.producers.truncate(log.end_offset)
@@ -256,6 +259,10 @@ class UnifiedLog:
             self._context.counters.flushes.observe(time.perf_counter() - started_s)
             self.update_durable_offset(log)
             self._on_flushed()
+
+
+def _has_dead_letters(batch: LogBatch) -> bool:
+    return bool(batch.header.attributes & DEAD_LETTER_BATCH)
 
 
 def last_epoch(log: Log) -> int:

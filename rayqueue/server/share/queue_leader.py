@@ -1,6 +1,10 @@
 """The duties that the leader of a queue has in addition to serving the queue's share group.
 
 The leader enforces `queue.max.size`, deletes the finished records, and deletes a queue that has expired.
+
+The records before the oldest unfinished item are deleted by advancing the start of the log. After that item, each
+replica frees the segments that contain only finished items (see `storage.finished_segments`). Both happen only after
+the share coordinator has stored that the items are finished, because the next leader would otherwise deliver them.
 """
 
 from __future__ import annotations
@@ -102,6 +106,24 @@ class QueueLeader:
             raise
         self._context.spawn(hand_over(log_end() if share.is_serving else 0))
 
+    async def _free_finished_segments(self) -> None:
+        """Passes the finished ranges that contain a whole segment to the replicas, once they have been stored.
+
+        The ranges extend as far as possible, because the segments of a follower can start at other offsets.
+        """
+        machine, leader = self.share.serving_machine(), self._partition.leader
+        assert leader is not None
+        ranges: list[tuple[int, int]] = []
+        for segment in self._partition.leader_log().segments[:-1]:
+            if segment.base_offset >= machine.next_offset:
+                break
+            first, end = machine.finished_range(segment.base_offset)
+            if machine.start_offset < first and segment.next_offset <= end and (first, end) not in ranges[-1:]:
+                ranges.append((first, end))
+        if ranges != list(leader.finished_ranges):
+            await self.share.store()
+            leader.free_finished(ranges)
+
     async def _clean_up(self) -> None:
         loop, partition, share = self._context.loop, self._partition, self.share
         while True:
@@ -110,6 +132,7 @@ class QueueLeader:
                 continue
             finished = min(share.stored_start_offset, share.readable_end)
             try:
+                await self._free_finished_segments()
                 if finished > partition.read_bounds(FetchIsolation.LOG_END).log_start:
                     await partition.delete_records(finished, loop.time() + DELETION_TIMEOUT_S)
                 if 0 <= partition.config.queue_expiration_ms <= (loop.time() - self._used_at_s) * 1000:

@@ -191,6 +191,13 @@ class SharePartition:
         new_count = max(0, high_watermark - self.next_offset) if self._room() > 0 else 0
         return self._deliverable_count + new_count
 
+    def finished_range(self, offset: int) -> tuple[int, int]:
+        """Returns the largest range of finished offsets around `offset`. It is empty if that record is unfinished."""
+        position = bisect_right(self._offsets, offset)
+        first = self._batches[self._offsets[position - 1]].end_offset if position else 0
+        end = self._offsets[position] if position < len(self._offsets) else self.next_offset
+        return (first, end) if first <= offset < end else (offset, offset)
+
     def holds_locks(self, member_id: str) -> bool:
         """Returns whether a member has locked any record."""
         return member_id in self._locked

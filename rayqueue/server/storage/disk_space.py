@@ -2,7 +2,8 @@
 
 The *reserve* is the space that they leave free. The metadata log, the internal topics and the checkpoints use it, so
 they keep working when the disk is full for producers. Deleting records uses it too. A segment that is only partly
-deleted frees its space when the rest has been copied to a new file.
+deleted frees its space when the rest has been copied to a new file. Dead letters may use half of the reserve, because a
+failed item keeps its space until its dead letter has been written.
 """
 
 from __future__ import annotations
@@ -63,6 +64,15 @@ class DiskSpace:
         if self._allowance < 0:
             self._allowance, self._rejected_bytes = 0, size
             self._allowance, self._rejected_bytes = self.check_room(size), 0
+
+    def claim_for_dead_letters(self, size: int) -> None:
+        """Works like `claim`, but the append may use half of the reserve."""
+        self._allowance = 0
+        if self._measure().free - size < self._reserve() // 2:
+            raise StorageError(
+                f"No space left on the disk of {self._directory}. Dead letters may use only half of the reserve "
+                f"(log.disk.reserved.bytes). {FULL_DISK_ADVICE}."
+            )
 
     def check_room(self, size: int) -> int:
         """Raises `StorageError` unless `size` bytes fit. Returns how many more may follow without another check."""

@@ -60,7 +60,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.files import RESOURCE_ERRORS, FileSystem, Piece, storage_errors
+from rayqueue._internal.files import RESOURCE_ERRORS, FileSystem, Piece, replace_file, storage_errors
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.format import ipc
@@ -141,7 +141,7 @@ class Log:
         high_watermark: Assigned by the owner and saved with each checkpoint. It is -1 if it is unknown.
         loss_epoch: Assigned by the owner and saved by the next flush. See `Checkpoint`.
         generation: Changes when the log is truncated, after which offsets can refer to other records.
-        compaction_count: The number of times that compaction has replaced segments since the log was opened.
+        compaction_count: The number of times that segments were replaced by sparse ones since the log was opened.
         leader_epochs: The (epoch, first offset) pairs in ascending order. The list is replaced and never modified.
         compacted_offset: The log has been compacted below this offset.
         tombstone_horizon: One more than the highest offset of a tombstone that compaction has removed.
@@ -1148,14 +1148,53 @@ class Log:
             for temporary, path in writer.paths:
                 self.files.replace(temporary, path)
                 self.files.sync_directory(self.directory)
-            for segment in reversed(old[1:]):
-                segment.delete()
-            if len(old) > 1:
+            self._finish_replacement(old, writer.segment)
+
+    def _finish_replacement(self, old: Sequence[Segment], new: Segment) -> None:
+        """Removes the other old segments, after the data file of `new` has durably replaced that of the first one."""
+        for segment in reversed(old[1:]):
+            segment.delete()
+        if len(old) > 1:
+            self.files.sync_directory(self.directory)
+        with self._append_lock:
+            first = self.segments.index(old[0])
+            self.segments = (*self.segments[:first], new, *self.segments[first + len(old) :])
+            self.compaction_count += 1
+
+    def replace_with_gaps(self, old: Sequence[Segment], batches: Sequence[LogBatch]) -> None:
+        """Replaces adjacent closed segments by a few sparse batches without rows, which cover the same offsets.
+
+        The steps are those of `replace_segments`, in an order that needs no free space. Removing the old index makes
+        room for the new data file, and replacing the old data file makes room for the new index.
+
+        Raises:
+            StorageError: If `failed` is not set, the disk is full and the log still has all its records.
+        """
+        new = Segment(self.files, self.directory, old[0].base_offset, batches[0].header.layout)
+        data, entries = bytearray(serialize_schema(self.schemas.stored(new.layout))), bytearray()
+        for batch in batches:
+            entries += pack_entry(batch.header, len(data), len(batch.metadata) + len(batch.body), len(batch.metadata))
+            data += b"".join((batch.metadata, batch.body))
+        new.size = new.synced_size = len(data)
+        new.next_offset, new.created_ms = batches[-1].header.last_offset + 1, old[-1].created_ms
+        new.replace_index(bytes(entries))
+        with self.lock:
+            self.check_open()
+            if new.next_offset > self.flushed_offset:
+                self._flush(force_checkpoint=False)
+            with self._changing_files():
+                old[0].drop_files()
+                self.files.remove(old[0].index_path)
                 self.files.sync_directory(self.directory)
-            with self._append_lock:
-                first = self.segments.index(old[0])
-                self.segments = (*self.segments[:first], writer.segment, *self.segments[first + len(old) :])
-                self.compaction_count += 1
+                try:
+                    replace_file(self.files, new.data_path, bytes(data + ipc.END_OF_STREAM))
+                except OSError as error:
+                    raise self._write_error(error) from error  # The next reader rebuilds the index.
+                self.files.sync_directory(self.directory)
+                self._finish_replacement(old, new)
+                self._write_index(new)
+                new.drop_files()
+            self.rolled = True  # The flush that follows makes the index durable.
 
     def mark_compacted(self, offset: int) -> None:
         """Durably records that the log has been compacted below `offset`. The caller holds `lock`."""
