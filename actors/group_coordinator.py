@@ -24,7 +24,7 @@ from rayqueue.errors import (
     ProtocolError,
     RayQueueError,
 )
-from rayqueue.metadata.records import PartitionRecord, Record, RemoveTopicRecord, SettingsRecord, TopicRecord
+from rayqueue.metadata.records import PartitionRecord, Record, RemoveTopicRecord, TopicRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol import groups as rpc
@@ -36,6 +36,7 @@ from rayqueue.protocol.controller import (
     AlterGroupConfigRequest,
     RegisterGroupActor,
 )
+from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.tiering import PREPARE_SHUTDOWN, PrepareShutdownRequest, PrepareShutdownResponse
@@ -65,17 +66,20 @@ MAX_UNREAD_PUSHES = 64
 MAX_CONCURRENT_DESCRIBES = 32
 
 
-def coordinator_config(config: BrokerConfig, max_message_bytes: int) -> GroupCoordinatorConfig:
+def coordinator_config(config: BrokerConfig, max_message_bytes: int, feature_level: int) -> GroupCoordinatorConfig:
     """Returns the configuration of the shards, for the cluster's settings and the record limit of the offsets topic."""
+    retention_ms = config.offsets_retention_minutes * 60_000
     return GroupCoordinatorConfig(
         disconnect_grace_ms=config.group_disconnect_grace_ms,
         initial_rebalance_delay_ms=config.group_initial_rebalance_delay_ms,
         kafka_session_timeout_ms=config.group_consumer_session_timeout_ms,
         kafka_heartbeat_interval_ms=config.group_consumer_heartbeat_interval_ms,
-        offsets_retention_ms=config.offsets_retention_minutes * 60_000,
+        offsets_retention_ms=retention_ms,
+        retention_check_interval_ms=min(GroupCoordinatorConfig.retention_check_interval_ms, retention_ms // 10),
         max_group_size=config.group_max_size,
         max_metadata_bytes=config.offset_metadata_max_bytes,
         max_write_bytes=max_write_bytes(max_message_bytes),
+        expires_share_groups=feature_level >= LEVEL_OF_0_3,
     )
 
 
@@ -103,6 +107,7 @@ class GroupCoordinator(BrokerActor):
         self._streams: dict[int, HeartbeatStream] = {}  # By connection number.
         self._topics: Topics = {}
         self._rejects_commits_until_s = 0.0
+        self._expiring_groups: set[str] = set()
         self.server.register_callback(rpc.GROUP_HEARTBEAT, self._handle_heartbeat)
         self.server.register(rpc.OFFSET_COMMIT, self._handle_commit)
         self.server.register(rpc.OFFSET_FETCH, self._handle_group_request)
@@ -193,8 +198,11 @@ class GroupCoordinator(BrokerActor):
         offsets_topic = state.topics.get(GROUPS_TOPIC)
         if offsets_topic is None:
             return
-        if not self._groups.shards or is_snapshot or any(isinstance(record, SettingsRecord) for record in records):
-            self._group_config = coordinator_config(self.config, state.topic_config(offsets_topic).max_message_bytes)
+        config = coordinator_config(
+            self.config, state.topic_config(offsets_topic).max_message_bytes, state.feature_level
+        )
+        if config != self._group_config:
+            self._group_config = config
             for shard in self._groups.shards:
                 shard.step(groups.ConfigChanged(self._group_config))
         self._groups.on_metadata(state)
@@ -226,7 +234,7 @@ class GroupCoordinator(BrokerActor):
         for topic_id in touched:
             if (topic := state.topics_by_id.get(topic_id)) is not None:
                 replicas = tuple(tuple(partition.replicas) for partition in topic.partitions)
-                topics[topic.name] = SubscribedTopic(topic_id, replicas)
+                topics[topic.name] = SubscribedTopic(topic_id, replicas, state.is_queue(topic.name))
         return self._topics if topics == self._topics else topics
 
     # Requests
@@ -250,6 +258,8 @@ class GroupCoordinator(BrokerActor):
         return self._shares.shard_for(request.group_id).call(request)
 
     def _handle_share_heartbeat(self, request: share.ShareHeartbeatRequest) -> asyncio.Future[Any]:
+        if request.group_id in self._expiring_groups:
+            raise GroupCoordinatorNotAvailable(f"The progress of group {request.group_id!r} is expiring. Retry later.")
         config = self.metadata.state.group_config(request.group_id)
         heartbeat = groups.ShareHeartbeat(request, config.share_session_timeout_ms, config.share_heartbeat_interval_ms)
         return self._groups.shard_for(request.group_id).call(heartbeat)
@@ -308,11 +318,29 @@ class GroupCoordinator(BrokerActor):
 
     # Effects of the groups' shards
 
-    def _perform(self, effect: groups.Push | groups.VerifyTransaction) -> None:
+    def _perform(self, effect: groups.Push | groups.VerifyTransaction | groups.ExpireShareGroups) -> None:
         if isinstance(effect, groups.VerifyTransaction):
             self.spawn(self._verify_transaction(effect))
+        elif isinstance(effect, groups.ExpireShareGroups):
+            self.spawn(self._expire_share_groups(effect.group_ids))
         elif (stream := self._streams.get(effect.stream)) is not None:
             stream.push(effect.response)
+
+    async def _expire_share_groups(self, group_ids: list[str]) -> None:
+        """Deletes abandoned share groups with their progress. Their settings remain, in case a member returns."""
+        for group_id in group_ids:
+            if group_id in self._expiring_groups:
+                return  # The task of the previous check is still running.
+            self._expiring_groups.add(group_id)
+            try:
+                if await self._handle_group_request(groups.ConfirmExpiration(group_id)):
+                    await self._alter_share_offsets(share.AlterShareOffsetsRequest(group_id, deleted_topics=None))
+                    await self._handle_group_request(rpc.DeleteGroupRequest(group_id))
+                    log.info("Deleted share group %r, which has had no members for offsets.retention.minutes", group_id)
+            except RayQueueError as error:
+                log.warning("Failed to delete the expired share group %r. Retrying later: %s", group_id, error)
+            finally:
+                self._expiring_groups.remove(group_id)
 
     async def _verify_transaction(self, effect: groups.VerifyTransaction) -> None:
         result: int | RayQueueError

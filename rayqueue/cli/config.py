@@ -52,7 +52,7 @@ def list_settings(changed: bool, as_json: bool, connection: ConnectionOptions) -
 @json_option
 @connection_options
 def set_settings(settings: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
-    """Change broker settings or the defaults of topic settings.
+    """Change broker settings, or the defaults of topics and share groups.
 
     A topic default applies to every topic that does not have its own value. If the change deletes records, the command
     shows the affected topics and asks for confirmation. The cluster keeps its settings across restarts.
@@ -62,6 +62,7 @@ def set_settings(settings: tuple[str, ...], yes: bool, as_json: bool, connection
     \b
         rayqueue config set retention.ms=180d
         rayqueue config set auto.create.topics.enable=true num.partitions=6
+        rayqueue config set group.share.delivery.count.limit=10
     """
     _alter(unique(map(parse_setting, settings)), yes, as_json, connection)
 

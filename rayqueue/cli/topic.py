@@ -25,8 +25,14 @@ from rayqueue.cli.options import (
 from rayqueue.cli.produce import produce
 from rayqueue.cli.restore import list_stored, rebuild_manifests, restore
 from rayqueue.cli.schema import alter_schema, print_columns, propose_schema, read_schema_options, show_schema
+from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import INT64_MAX
-from rayqueue.errors import InvalidReplicaAssignment, TopicAlreadyExists, TopicAuthorizationFailed
+from rayqueue.errors import (
+    InvalidReplicaAssignment,
+    TopicAlreadyExists,
+    TopicAuthorizationFailed,
+    UnknownTopicOrPartition,
+)
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient, PartitionDescription, PartitionReassignment, TopicDescription
@@ -305,7 +311,7 @@ def _ids(broker_ids: Iterable[int]) -> str:
 def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """Permanently delete topics and all their records.
 
-    If one of the topics does not exist, nothing is deleted.
+    If one of the topics does not exist, nothing is deleted. A queue is deleted together with its dead letters.
 
     Examples:
 
@@ -315,15 +321,20 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
     """
     names = tuple(dict.fromkeys(names))
     with connection.admin() as admin:
-        for name in names:
-            admin.describe_topic_config(name)  # Raises if the topic does not exist.
+        # This raises if a topic does not exist.
+        queues = [name for name in names if admin.describe_topic_config(name)["queue.enable"].value == "true"]
+        dead_letter_queues = set(map(dead_letter_queue_name, queues)).intersection(queues)
         if not yes:
             confirm(
-                f"Permanently delete {', '.join(names)} and all records?",
+                f"Permanently delete {', '.join(names)} and all records{' and dead letters' if queues else ''}?",
                 "Nothing was deleted. Pass --yes to delete without confirmation.",
             )
         for name in names:
-            admin.delete_topic(name)
+            try:
+                admin.delete_topic(name)
+            except UnknownTopicOrPartition:
+                if name not in dead_letter_queues:  # Otherwise it was deleted with its queue.
+                    raise
             if not as_json:
                 output.write(f"Deleted topic {name}.")
     if as_json:

@@ -1,4 +1,4 @@
-"""The settings of a cluster. They include the defaults of all topic settings."""
+"""The settings of a cluster. They include the defaults of all topic settings and of the settings of share groups."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from rayqueue.config.group import DEAD_LETTER_SETTING, DEFAULT_PREFIX, GroupConfig, default_settings
 from rayqueue.config.listeners import CLIENT_AUTH_MODES, TlsSettings, host_per_node, port_per_node
 from rayqueue.config.settings import (
     INT32_MAX,
@@ -87,6 +88,7 @@ class BrokerConfig(Config, kind="broker"):
 
     Attributes:
         topic_defaults: The topic settings that were given, as text by dotted name. They are the defaults of all topics.
+        group_defaults: The defaults of share groups that were given, as text by the name of the group setting.
     """
 
     auto_create_topics_enable: bool = setting(
@@ -387,7 +389,8 @@ class BrokerConfig(Config, kind="broker"):
         7 * 24 * 60,
         integer(1),
         "Time that the offsets of a group without members are kept, in minutes. The offsets of a stream, a stage or a "
-        "loop of `transaction()` blocks never expire.",
+        "loop of `transaction()` blocks never expire. It also applies to the progress of a share group, but not to a "
+        "queue.",
     )
     offset_metadata_max_bytes: int = setting(
         4096,
@@ -460,6 +463,7 @@ class BrokerConfig(Config, kind="broker"):
         "Namespace of the Iceberg tables in their catalog. It consists of lowercase letters, digits and underscores.",
     )
     topic_defaults: dict[str, str] = field(default_factory=dict)
+    group_defaults: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.broker_session_timeout_ms < 2 * self.broker_heartbeat_interval_ms:
@@ -541,14 +545,15 @@ class BrokerConfig(Config, kind="broker"):
 
     @classmethod
     def parse(cls, given: Any = None) -> BrokerConfig:
-        """Validates a dict or a pydantic model of broker settings and topic defaults, and adds the defaults.
+        """Validates a dict or a pydantic model of broker settings and topic or group defaults, and adds the defaults.
 
         Raises:
             ConfigError: A name is unknown, a value is invalid, or two settings contradict each other.
         """
         mapping = as_mapping(given)
         topic = {key: value for key, value in mapping.items() if TopicConfig.find(str(key))}
-        broker = {key: value for key, value in mapping.items() if key not in topic}
+        group = {key: value for key, value in mapping.items() if str(key).replace("_", ".") in default_settings()}
+        broker = {key: value for key, value in mapping.items() if key not in topic and key not in group}
         TopicConfig.parse(topic)
         defaults = TopicConfig.to_texts(topic)
         for name in sorted(QUEUE_SETTINGS & defaults.keys()):
@@ -556,20 +561,21 @@ class BrokerConfig(Config, kind="broker"):
         for name in ("remote.storage.enable", "iceberg.enable"):
             if defaults.get(name) == "true":
                 raise ConfigError(f"{name} cannot be a default for all topics. Set it on each topic instead.")
-        return cls(**cls.defaults() | cls.normalize(broker), topic_defaults=defaults)
+        return cls(
+            **cls.defaults() | cls.normalize(broker), topic_defaults=defaults, group_defaults=_group_defaults(group)
+        )
 
     @classmethod
     def all_settings(cls) -> dict[str, Setting]:
-        """Returns the declarations of the broker settings and the topic defaults, by dotted name."""
-        return cls.settings() | {
-            name: one for name, one in TopicConfig.settings().items() if name not in QUEUE_SETTINGS
-        }
+        """Returns the declarations of the broker settings and of the topic and group defaults, by dotted name."""
+        topic = {name: declared for name, declared in TopicConfig.settings().items() if name not in QUEUE_SETTINGS}
+        return cls.settings() | topic | default_settings()
 
     @classmethod
     def find_any(cls, key: str) -> Setting | None:
-        """Returns the broker setting or the topic default with this name, or with this name in Kafka, or `None`."""
+        """Returns the broker setting or the default with this name, or with this name in Kafka, or `None`."""
         name = key.replace("_", ".")
-        return TopicConfig.find(KAFKA_TOPIC_DEFAULTS.get(name, name)) or cls.find(name)
+        return TopicConfig.find(KAFKA_TOPIC_DEFAULTS.get(name, name)) or cls.find(name) or default_settings().get(name)
 
     @classmethod
     def parse_changes(cls, given: Any) -> dict[str, str | None]:
@@ -583,7 +589,9 @@ class BrokerConfig(Config, kind="broker"):
         changes: dict[str, str | None] = {}
         for key, value in as_mapping(given).items():
             declared = cls.find_any(str(key)) or cls.lookup(key)
-            if value is not None:
+            if value is not None and declared.name in default_settings():
+                (value,) = _group_defaults({declared.name: value}).values()
+            elif value is not None:
                 owner = cls if declared.name in cls.settings() else TopicConfig
                 value = to_text(owner.normalize({declared.name: value})[declared.attribute])
             value = None if value == "" and declared.default is None else value
@@ -605,6 +613,20 @@ class BrokerConfig(Config, kind="broker"):
     def _accepted_names(cls) -> list[str]:
         return list(cls.all_settings())
 
+    @classmethod
+    def _advice(cls, name: str) -> str:
+        if name == DEFAULT_PREFIX + DEAD_LETTER_SETTING:
+            return f"The dead-letter topic has no default. Set {DEAD_LETTER_SETTING} on each group."
+        if DEFAULT_PREFIX + name in default_settings():
+            return f"It is a group setting. Its default for all share groups is {DEFAULT_PREFIX + name!r}."
+        return super()._advice(name)
+
+
+def _group_defaults(given: Mapping[str, Any]) -> dict[str, str]:
+    """Validates settings of `default_settings`, and returns canonical text by the name of the group setting."""
+    values = GroupConfig.normalize({key[len(DEFAULT_PREFIX) :]: value for key, value in given.items()})
+    return {attribute.replace("_", "."): to_text(value) for attribute, value in values.items()}
+
 
 class LiveConfig(BrokerConfig, kind="broker"):
     """The settings of one running process, which follow the metadata log.
@@ -616,9 +638,9 @@ class LiveConfig(BrokerConfig, kind="broker"):
         vars(self).update(vars(config))
 
     def update(self, config: BrokerConfig, scopes: Collection[Scope]) -> None:
-        """Takes the topic defaults and the settings in `scopes` from `config`."""
+        """Takes the topic and group defaults and the settings in `scopes` from `config`."""
         attributes = [declared.attribute for declared in self.settings().values() if declared.scope in scopes]
-        vars(self).update({name: getattr(config, name) for name in (*attributes, "topic_defaults")})
+        vars(self).update({name: getattr(config, name) for name in (*attributes, "topic_defaults", "group_defaults")})
 
 
 def default_data_dir(cluster: str, environment: Mapping[str, str]) -> str:

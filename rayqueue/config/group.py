@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from rayqueue.config.clients import offset_reset
 from rayqueue.config.names import is_topic_name
-from rayqueue.config.settings import INT32_MAX, Config, boolean, integer, milliseconds, one_of, setting, text, to_text
+from rayqueue.config.settings import (
+    INT32_MAX,
+    Config,
+    Setting,
+    boolean,
+    integer,
+    milliseconds,
+    one_of,
+    setting,
+    text,
+    to_text,
+)
 from rayqueue.errors import ConfigError
 
 # The highest value of `share.partition.max.record.locks`.
@@ -16,6 +28,14 @@ MAX_RECORD_LOCKS = 10_000
 # Kafka's protocol has 16 bits for a delivery count.
 MAX_DELIVERY_COUNT = 2**15 - 1
 DEAD_LETTER_SETTING = "errors.deadletterqueue.topic.name"
+# The cluster-wide default of a setting has this prefix before the setting's name, as in Kafka.
+DEFAULT_PREFIX = "group."
+_LEVEL_OF_DEFAULTS = 2
+# A queue needs the built-in values of these settings. It would otherwise skip items, lose the locks of running tasks,
+# or delete an item after a dead letter without its content.
+_NOT_INHERITED_BY_QUEUES = frozenset(
+    {"share.auto.offset.reset", "share.renew.acknowledge.enable", "errors.deadletterqueue.copy.record.enable"}
+)
 
 
 def _start_position(value: Any) -> str:
@@ -122,3 +142,31 @@ class GroupConfig(Config, kind="group"):
             raise ConfigError("A setting is given twice, with different spellings. Remove one of them.")
         values = cls.normalize({key: value for key, value in given.items() if value is not None})
         return changes | {attribute.replace("_", "."): to_text(value) for attribute, value in values.items()}
+
+
+@functools.cache
+def default_settings() -> dict[str, Setting]:
+    """Returns the declarations of the cluster's settings that are the defaults of group settings, by dotted name.
+
+    The dead-letter topic has no default, because the permission to write to it is checked for one group and its user.
+    """
+    declarations = {}
+    for name, declared in GroupConfig.settings().items():
+        if name != DEAD_LETTER_SETTING:
+            doc = f"Default of `{name}` for all share groups. {declared.doc}"
+            if name in _NOT_INHERITED_BY_QUEUES:
+                doc += " The default does not apply to queues."
+            level = max(declared.level, _LEVEL_OF_DEFAULTS)
+            declarations[DEFAULT_PREFIX + name] = replace(declared, name=DEFAULT_PREFIX + name, doc=doc, level=level)
+    return declarations
+
+
+def queue_defaults(defaults: Mapping[str, str], queue: str, overrides: Mapping[str, str]) -> dict[str, str]:
+    """Returns those of the cluster's group defaults that apply to a queue with the given group settings.
+
+    Only a queue that moves its failed items to another topic inherits any. Without such a topic, a lower limit would
+    delete items. A dead-letter queue is its own target, and its items must stay available for resending.
+    """
+    if overrides.get(DEAD_LETTER_SETTING, "") in ("", queue):
+        return {}
+    return {name: value for name, value in defaults.items() if name not in _NOT_INHERITED_BY_QUEUES}

@@ -17,6 +17,8 @@ SHARE_STATE_TOPIC = "__share_group_state"
 TRANSACTION_STATE_TOPIC = "__transaction_state"
 # Only the cluster's own processes may create these topics or write to them.
 INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC})
+# The share groups with this prefix remember which dead letters in an ordinary topic were resent.
+RESEND_GROUP_PREFIX = "resend."
 
 _NAME = re.compile(rf"[a-zA-Z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
 

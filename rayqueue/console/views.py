@@ -499,7 +499,8 @@ async def describe_queue(request: web.Request) -> web.Response:
     name, sampler = request.match_info["queue"], request.app[SAMPLER]
     if (queue := (await visible_sample(request)).queues.get(name)) is None:
         raise UnknownTopicOrPartition(f"Queue {name!r} does not exist.")
-    settings = describe_group_config(request.app[CONTEXT].state.group_overrides.get(name, {}))
+    state = request.app[CONTEXT].state
+    settings = describe_group_config(state.group_overrides.get(name, {}), state.group_defaults(name))
     visitor, history = VISITOR.get(), sampler.history.queue(name)
     sees_dead_letters = visitor.may(Operation.DESCRIBE, TOPIC, dead_letter_queue_name(name))
     return json_response(

@@ -14,7 +14,8 @@ from typing import Any
 import msgspec
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.group import GroupConfig
+from rayqueue.config.group import GroupConfig, queue_defaults
+from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import to_text
 from rayqueue.config.topic import BY_HASH, TopicConfig
 from rayqueue.errors import CorruptRecord, UnknownTopicOrPartition
@@ -501,7 +502,15 @@ class ClusterState:
 
     def group_config(self, group_id: str) -> GroupConfig:
         """Returns the parsed effective settings of a share group."""
-        return _parse_group_config(tuple(self.group_overrides.get(group_id, {}).items()))
+        texts = self.group_defaults(group_id) | self.group_overrides.get(group_id, {})
+        return _parse_group_config(tuple(texts.items()))
+
+    def group_defaults(self, group_id: str) -> dict[str, str]:
+        """Returns the cluster's defaults that apply to a share group, as text by the name of the group setting."""
+        defaults = self.config.group_defaults
+        if defaults and self.is_queue(group_id):
+            return queue_defaults(defaults, group_id, self.group_overrides.get(group_id, {}))
+        return defaults
 
     def topic_name(self, topic_id: bytes) -> str | None:
         """Returns the name of the topic with an id, or None if there is no such topic."""
@@ -530,6 +539,11 @@ class ClusterState:
     def is_queue(self, name: str) -> bool:
         """Returns whether a topic with this name exists and is a queue. Its share group has the same name."""
         return name in self.topics and self.topics[name].overrides.get("queue.enable") == "true"
+
+    def dead_letter_queue(self, name: str) -> str | None:
+        """Returns the name of the queue that was created for the dead letters of a queue, if both exist."""
+        letters = dead_letter_queue_name(name)
+        return letters if self.is_queue(name) and self.is_queue(letters) else None
 
     def min_insync_replicas(self, topic_id: bytes) -> int:
         """Returns the effective `min.insync.replicas` of a topic."""

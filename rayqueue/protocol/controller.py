@@ -302,9 +302,10 @@ class AlterGroupConfigRequest(ApiMessage):
 
 
 class GroupConfigResponse(ChangeResponse):
-    """The settings that have been set for a group, as text by dotted name."""
+    """The settings that have been set for a group, and the cluster's defaults that apply to it, by dotted name."""
 
     overrides: dict[str, str]
+    defaults: Annotated[dict[str, str], Since(2, ignorable=True)] = {}
 
 
 MAX_QUEUE_ITEM_BYTES = 64 << 20

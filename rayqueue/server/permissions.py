@@ -175,6 +175,18 @@ def _open_queue(request: controller.OpenQueueRequest, state: ClusterState) -> It
         yield from configure_group(name, request.group_configs)
 
 
+def delete_topic(state: ClusterState, name: str) -> Iterator[Action]:
+    """Yields the actions for the deletion of a topic. A queue is deleted together with its dead letters."""
+    yield Action(DELETE, TOPIC, name)
+    if (letters := state.dead_letter_queue(name)) is not None:
+        yield Action(DELETE, TOPIC, letters)
+
+
+def _delete_topics(request: controller.DeleteTopicsRequest, state: ClusterState) -> Iterator[Action]:
+    for name in request.names:
+        yield from delete_topic(state, name)
+
+
 def _restore_topic(request: tiering.RestoreTopicRequest, state: ClusterState) -> Iterator[Action]:
     yield Action(ALTER)  # The brokers read any location with their own credentials.
     yield Action(CREATE, TOPIC, request.name)
@@ -340,7 +352,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
         _create_topics,
         audit=lambda request: f"names={[topic.name for topic in request.topics]} validate_only={request.validate_only}",
     ),
-    controller.DELETE_TOPICS: Permission(lambda request, _: _topics(DELETE, request.names), audit=_fields("names")),
+    controller.DELETE_TOPICS: Permission(_delete_topics, audit=_fields("names")),
     controller.CREATE_PARTITIONS: Permission(_named_topic(ALTER), audit=_fields("name", "partitions", "validate_only")),
     controller.ALTER_SCHEMA: Permission(_named_topic(ALTER), audit=_fields("name", "base_version", "validate_only")),
     controller.ALTER_CONFIG: Permission(_named_topic(ALTER_CONFIGS), audit=_setting_names("name")),

@@ -69,7 +69,9 @@ class FaultyDisk(OsFiles):
 
     def space(self, path: str) -> Space:
         free, total = super().space(path)
-        return Space(min(free, RESERVE_BYTES, int(total * _RESERVE_SHARE)) if self._errno == errno.ENOSPC else free, total)
+        if self._errno == errno.ENOSPC:
+            free = min(free, RESERVE_BYTES, int(total * _RESERVE_SHARE))
+        return Space(free, total)
 
     def _may_use_reserve(self, path: str, pieces: Sequence[Piece]) -> bool:
         names = os.path.basename(path), os.path.basename(os.path.dirname(path))  # A marker is named like its log.

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pyarrow as pa
 import pytest
 
 from rayqueue import Queue, ShareConsumer, aio, errors
+from rayqueue.actors import group_coordinator
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import FAILURE, USAGE_ERROR, Cli
 from tests.acceptance.queue_support import malicious_pickle, reject, share_group
@@ -202,3 +204,94 @@ def test_ctrl_c_ends_a_resend_that_waits_for_room(env, queue):
         _, messages = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 130 and "Traceback" not in messages
     assert (queue.get(), queue.dead_letters.get(timeout=TIMEOUT)) == (b"a", b"b")
+
+
+def test_deleting_the_topic_of_a_queue_leaves_nothing_behind(env):
+    name = unique_name("jobs")
+    queue = Queue(name=name, format="bytes", max_deliveries=1, bootstrap_servers=env.servers)
+    queue.put_nowait_batch([b"broken", b"read"])
+    reject(queue, 1)
+    with ShareConsumer(name, group_id=name, bootstrap_servers=env.servers) as consumer:
+        consumer.acknowledge(consumer.poll(TIMEOUT))
+    env.admin.delete_topic(name)
+    assert not {name, f"dlq.{name}"} & set(env.admin.list_topics())
+    for group in (name, f"dlq.{name}"):
+        assert all(entry.is_default for entry in env.admin.describe_group_config(group).values())
+    wait_until(lambda: name not in [summary.group for summary in env.admin.list_groups()])
+    Queue(name=name, bootstrap_servers=env.servers)
+    described = env.admin.describe_queue(name)
+    assert (described.waiting, described.dead, described.dead_letters) == (0, 0, 0)
+    Cli(env.servers)("topic", "delete", name, f"dlq.{name}", "--yes")
+    assert f"dlq.{name}" not in env.admin.list_topics()
+
+
+def test_dead_letter_queue_remains_while_another_queue_uses_it(env, queue):
+    other = Queue(name=unique_name("jobs"), bootstrap_servers=env.servers)
+    env.admin.alter_group_config(other.name, {"errors.deadletterqueue.topic.name": f"dlq.{queue.name}"})
+    env.admin.delete_topic(queue.name)
+    assert f"dlq.{queue.name}" in env.admin.list_topics()
+
+
+def test_cluster_defaults_apply_to_running_groups_and_cannot_harm_a_queue(single):
+    env, admin = single, single.admin
+    queue = Queue(name="jobs", format="bytes", retry_delay=0, bootstrap_servers=env.servers)
+    queue.put(b"item")
+    task = queue.receive(timeout=TIMEOUT)
+    limit, copies = "share.delivery.count.limit", "errors.deadletterqueue.copy.record.enable"
+    Cli(env.servers)("config", "set", f"group.{limit}=1", f"group.{copies}=false", "group.share.retry.backoff.ms=1h")
+    task.release()
+    wait_until(lambda: admin.describe_queue("jobs").dead_letters == 1)
+    assert [letter.value for letter in admin.list_dead_letters("jobs")] == [b"item"]
+
+    def sources(group):
+        entries = admin.describe_group_config(group)
+        return [entries[name].source for name in (limit, copies, "share.retry.backoff.ms")]
+
+    assert sources("workers") == ["cluster", "cluster", "cluster"]
+    assert sources("jobs") == ["cluster", "default", "group"]
+    assert sources("dlq.jobs") == ["group", "default", "default"]
+    assert admin.describe_cluster_config()[f"group.{limit}"].value == "1"
+    admin.alter_cluster_config({f"group.{limit}": None})
+    assert admin.describe_group_config("workers")[limit].value == "5"
+    for invalid in ({f"group.{limit}": 0}, {"group.errors.deadletterqueue.topic.name": "dlq.jobs"}):
+        with pytest.raises(errors.ConfigError):
+            admin.alter_cluster_config(invalid)
+
+
+def test_abandoned_share_group_loses_its_progress_but_a_queue_does_not(start_cluster, monkeypatch):
+    coordinator_config = group_coordinator.coordinator_config
+
+    def short_retention(*arguments):
+        return replace(coordinator_config(*arguments), offsets_retention_ms=50, retention_check_interval_ms=20)
+
+    monkeypatch.setattr(group_coordinator, "coordinator_config", short_retention)
+    env = start_cluster()
+    topic, group = env.topic(), share_group(env)
+    env.fill(topic, 1)
+    queue = Queue(name="jobs", format="bytes", bootstrap_servers=env.servers)
+    queue.put_nowait_batch([b"first", b"second"])
+    for name, group_id in (("jobs", "jobs"), (topic, group)):
+        with ShareConsumer(name, group_id=group_id, bootstrap_servers=env.servers) as consumer:
+            consumer.acknowledge(consumer.poll(TIMEOUT))
+    wait_until(lambda: [summary.group for summary in env.admin.list_groups()] == ["jobs"])
+    assert queue.get(timeout=TIMEOUT) == b"second"
+    with ShareConsumer(topic, group_id=group, bootstrap_servers=env.servers) as consumer:
+        assert consumer.poll(TIMEOUT).offset == 0  # The group has kept its setting to start at the beginning.
+
+
+@pytest.mark.slow
+def test_first_queue_and_group_calls_work_while_a_broker_is_down(replicated):
+    env = replicated
+    topic = env.topic()
+    env.fill(topic, 1)
+    queue = Queue(name="jobs", format="bytes", bootstrap_servers=env.servers)
+    queue.put_nowait_batch([b"broken", b"waiting"])
+    env.cluster.stop_broker(2)
+    wait_until(lambda: 2 not in env.partition(topic).isr)
+    reject(Queue(name="jobs", format="bytes", bootstrap_servers=env.servers), 1)
+    assert [(found.name, found.waiting) for found in env.admin.describe_queues()] == [("jobs", 1)]
+    assert [letter.value for letter in env.admin.list_dead_letters("jobs")] == [b"broken"]
+    with ShareConsumer(topic, group_id=share_group(env), bootstrap_servers=env.servers) as consumer:
+        assert consumer.poll(TIMEOUT).offset == 0
+    env.cluster.start_broker(2)
+    env.wait_for_isr("__consumer_offsets")

@@ -441,7 +441,8 @@ class AdminCore:
 
     async def describe_group_config(self, group: str) -> dict[str, ConfigEntry]:
         request = DescribeGroupConfigRequest(check_text(group, "The group id"))
-        return settings.describe_group_config((await self._ask_coordinator(DESCRIBE_GROUP_CONFIG, request)).overrides)
+        response = await self._ask_coordinator(DESCRIBE_GROUP_CONFIG, request)
+        return settings.describe_group_config(response.overrides, response.defaults)
 
     async def alter_group_config(self, group: str, config: Mapping[str, Any]) -> None:
         if not isinstance(config, Mapping) or not config:

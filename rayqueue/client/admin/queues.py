@@ -17,7 +17,7 @@ from rayqueue.client.admin.descriptions import (
     start_offsets,
 )
 from rayqueue.config.group import GroupConfig
-from rayqueue.config.names import check_topic_name, dead_letter_queue_name
+from rayqueue.config.names import RESEND_GROUP_PREFIX, check_topic_name, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import ConfigError
@@ -156,7 +156,7 @@ class DeadLetterBacklog:
 
 def resend_group_name(group: str) -> str:
     """Returns the share group that remembers which of a group's dead letters in an ordinary topic were resent."""
-    return f"resend.{group}"
+    return RESEND_GROUP_PREFIX + group
 
 
 def is_queue(topic: TopicInfo) -> bool:

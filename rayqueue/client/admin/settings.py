@@ -79,18 +79,18 @@ class AffectedTopic:
         return asdict(self)
 
 
-def describe_group_config(overrides: Mapping[str, str]) -> dict[str, ConfigEntry]:
-    """Returns the effective settings of a share group, sorted by dotted name."""
-    return {
-        name: ConfigEntry(
-            name,
-            overrides.get(name, to_text(declared.default)),
-            name not in overrides,
-            "group" if name in overrides else "default",
-            declared.doc,
-        )
-        for name, declared in sorted(GroupConfig.settings().items())
-    }
+def describe_group_config(overrides: Mapping[str, str], defaults: Mapping[str, str]) -> dict[str, ConfigEntry]:
+    """Returns the effective settings of a share group, sorted by dotted name. `defaults` are those of the cluster."""
+    entries = {}
+    for name, declared in sorted(GroupConfig.settings().items()):
+        if name in overrides:
+            value, source = overrides[name], "group"
+        elif name in defaults:
+            value, source = defaults[name], "cluster"
+        else:
+            value, source = to_text(declared.default), "default"
+        entries[name] = ConfigEntry(name, value, source == "default", source, declared.doc)
+    return entries
 
 
 def describe_topic_config(topic: TopicInfo) -> dict[str, ConfigEntry]:
@@ -109,7 +109,7 @@ def describe_topic_config(topic: TopicInfo) -> dict[str, ConfigEntry]:
 
 
 def describe_cluster_config(stored: ClusterConfigResponse) -> dict[str, ConfigEntry]:
-    """Returns all broker settings and topic defaults, sorted by dotted name."""
+    """Returns all broker settings and the defaults of topics and groups, sorted by dotted name."""
     values = stored.values | ({} if stored.token is TokenSource.NONE else {"token": f"<{stored.token.value}>"})
     # A newer cluster can have settings that this client does not know.
     entries = {name: ConfigEntry(name, value, False, "cluster") for name, value in values.items()}

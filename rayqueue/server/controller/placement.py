@@ -56,15 +56,21 @@ class ReplicaPlacer:
     balances the leaders, and secondly the replicas, among the replica actors of those brokers.
 
     A broker that is being removed gets no replicas. One on a draining node gets them only if there is no other.
+
+    Args:
+        state: The metadata.
+        fill_up_to: A replication factor for which fenced brokers may provide up to half of the replicas, if there are
+            too few unfenced ones.
     """
 
-    def __init__(self, state: ClusterState) -> None:
+    def __init__(self, state: ClusterState, fill_up_to: int = 0) -> None:
         self._state = state
-        self._brokers = {
-            broker_id: broker
-            for broker_id, broker in sorted(state.brokers.items())
-            if broker_id not in state.fenced_brokers and state.drain_reason(broker_id) is not DrainReason.REMOVAL
-        }
+        staying = [number for number in sorted(state.brokers) if state.drain_reason(number) is not DrainReason.REMOVAL]
+        usable = [number for number in staying if number not in state.fenced_brokers]
+        if len(usable) < fill_up_to <= min(2 * len(usable), len(staying)):
+            fenced = [number for number in staying if number in state.fenced_brokers]
+            usable += fenced[: fill_up_to - len(usable)]
+        self._brokers = {number: state.brokers[number] for number in sorted(usable)}
         self._locations = {broker_id: Location(one.zone, one.node_id) for broker_id, one in state.brokers.items()}
         # A broker is fenced later than its replica actors.
         self._without_actors = {

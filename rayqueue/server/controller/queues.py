@@ -48,8 +48,9 @@ _QUEUE_GROUP_SETTINGS = {
 
 
 def describe_group_config(state: ClusterState, request: DescribeGroupConfigRequest) -> ControllerResult:
-    """Returns the overrides of a group, which need not exist."""
-    return ControllerResult([], GroupConfigResponse(-1, dict(state.group_overrides.get(request.group_id, {}))))
+    """Returns the overrides and the defaults of a group, which need not exist."""
+    overrides = dict(state.group_overrides.get(request.group_id, {}))
+    return ControllerResult([], GroupConfigResponse(-1, overrides, state.group_defaults(request.group_id)))
 
 
 def alter_group_config(state: ClusterState, request: AlterGroupConfigRequest) -> ControllerResult:

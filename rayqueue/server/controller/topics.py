@@ -174,15 +174,20 @@ def create_topics(state: ClusterState, request: CreateTopicsRequest, context: Co
 def create_internal_topic(
     state: ClusterState, request: CreateInternalTopic, context: ControllerContext
 ) -> ControllerResult:
-    """Creates the topic of a coordinator unless it exists. The response waits until its leaders are serving."""
+    """Creates the topic of a coordinator unless it exists. The response waits until its leaders are serving.
+
+    The first group, queue or transaction can come while a minority of the brokers is down. The topic then gets replicas
+    on those brokers too, which join the ISR when they return.
+    """
     if topic := state.topics.get(request.name):
         return _unchanged(state, topic, request.timeout_ms)
     config = state.config
     factor = config.offsets_topic_replication_factor or -1
     settings = {**INTERNAL_TOPIC_SETTINGS, "max.message.bytes": str(INTERNAL_RECORD_BYTES_MAX)}
-    creator = TopicCreator(state, context)
+    spec = TopicSpec(request.name, config.offsets_topic_num_partitions, factor, settings, b"", "")
+    creator = TopicCreator(state, context, ReplicaPlacer(state, fill_up_to=topic_size(state, spec)[1]))
     try:
-        creator.create(TopicSpec(request.name, config.offsets_topic_num_partitions, factor, settings, b"", ""))
+        creator.create(spec)
     except RayQueueError as error:
         return _failed(request.name, error)
     return await_leaders(creator.records, [NamedError(request.name)], creator.waits, request.timeout_ms)
@@ -191,12 +196,12 @@ def create_internal_topic(
 class TopicCreator:
     """Builds the records for the topics of one request. Each topic sees the names and the load of the earlier ones."""
 
-    def __init__(self, state: ClusterState, context: ControllerContext) -> None:
+    def __init__(self, state: ClusterState, context: ControllerContext, placer: ReplicaPlacer | None = None) -> None:
         self.records: list[Record] = []
         self.waits: dict[str, Callable[[], frozenset[ActorKey]]] = {}
         self._state = state
         self._context = context
-        self._placer = ReplicaPlacer(state)
+        self._placer = placer or ReplicaPlacer(state)
         self._names = set(state.topics)
         self._ids = set(state.topics_by_id)
         self._partition_count = state.partition_count
@@ -386,11 +391,16 @@ def added_partitions(
 
 
 def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> ControllerResult:
-    """Deletes topics. The response waits until the connected replica actors have removed their replicas."""
+    """Deletes topics. The response waits until the connected replica actors have removed their replicas.
+
+    A queue loses its group settings and its dead-letter queue too, unless another queue writes its dead letters there.
+    """
     records: list[Record] = []
     results = []
     waits: dict[str, Callable[[], frozenset[ActorKey]]] = {}
-    dependent_queues = _queues_by_dead_letter_topic(state, set(request.names))
+    named = set(request.names)
+    implied = set(filter(None, map(state.dead_letter_queue, named))) - named
+    dependent_queues = _queues_by_dead_letter_topic(state, named | implied)
     for name in request.names:
         try:
             topic = _find_topic(state, name)
@@ -408,15 +418,24 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
         except RayQueueError as error:
             results.append(NamedError(name, error.code, str(error)))
             continue
-        waits[name] = _hosting_actors(state, topic).copy
-        records.append(RemoveTopicRecord(topic.topic_id))
-        if (remote := state.remote_logs.get(topic.topic_id)) is not None and not remote.is_read_only:
-            records.append(RemoteDeletionRecord(remote.uri, remote.generation))
-        if state.is_queue(name):
-            records.append(GroupConfigRecord(name, {}))
+        actors = _hosting_actors(state, topic)
+        records += _removal_records(state, topic)
+        if (letters := state.dead_letter_queue(name)) in implied and letters not in dependent_queues:
+            actors |= _hosting_actors(state, state.topics[letters])
+            records += _removal_records(state, state.topics[letters])
+        waits[name] = actors.copy
         results.append(NamedError(name))
     progress = "The topic was deleted from the metadata, but its replicas have not all been removed yet."
     return _await_actors(records, results, waits, request.timeout_ms, progress, await_disconnected=False)
+
+
+def _removal_records(state: ClusterState, topic: Topic) -> list[Record]:
+    records: list[Record] = [RemoveTopicRecord(topic.topic_id)]
+    if (remote := state.remote_logs.get(topic.topic_id)) is not None and not remote.is_read_only:
+        records.append(RemoteDeletionRecord(remote.uri, remote.generation))
+    if state.is_queue(topic.name):
+        records.append(GroupConfigRecord(topic.name, {}))
+    return records
 
 
 def _queues_by_dead_letter_topic(state: ClusterState, deleted: set[str]) -> dict[str, str]:

@@ -16,10 +16,11 @@ Replicas = tuple[int, ...]  # Broker ids.
 
 
 class SubscribedTopic(NamedTuple):
-    """The id of a topic, and the replicas of each of its partitions."""
+    """The id of a topic, the replicas of each of its partitions, and whether it is a queue."""
 
     topic_id: bytes
     replicas: tuple[Replicas, ...]
+    is_queue: bool = False
 
 
 class MemberSubscription(NamedTuple):

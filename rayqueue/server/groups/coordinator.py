@@ -21,6 +21,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
+from rayqueue.config.names import RESEND_GROUP_PREFIX
 from rayqueue.errors import (
     GroupNotEmpty,
     GroupNotFound,
@@ -121,6 +122,7 @@ class GroupCoordinatorConfig:
         max_metadata_bytes: The maximum size of the metadata of a committed offset.
         max_write_bytes: The maximum size of the records of one request. The log would reject a much larger append,
             and that would unload the shard for all of its groups.
+        expires_share_groups: Whether the cluster's feature level allows the record that starts their retention.
     """
 
     heartbeat_interval_ms: int = 5_000
@@ -139,6 +141,7 @@ class GroupCoordinatorConfig:
     max_group_size: int = 2**31 - 1
     max_metadata_bytes: int = 4096
     max_write_bytes: int = 5 << 20
+    expires_share_groups: bool = True
 
 
 # Events in addition to those of the runtime
@@ -200,6 +203,13 @@ class ShareHeartbeat:
     heartbeat_interval_ms: int
 
 
+@dataclass(frozen=True, slots=True)
+class ConfirmExpiration:
+    """The message of a `Request` whose response is whether a share group has still exceeded its retention."""
+
+    group_id: str
+
+
 # Effects in addition to those of the runtime
 
 
@@ -218,6 +228,16 @@ class VerifyTransaction:
     verification: int
     group_id: str
     request: AddToTransactionRequest
+
+
+@dataclass(frozen=True, slots=True)
+class ExpireShareGroups:
+    """Deletes abandoned share groups with their progress. The next check repeats the effect for those that remain.
+
+    The driver must reject a group's heartbeats, and then send `ConfirmExpiration`, before it deletes anything.
+    """
+
+    group_ids: list[str]
 
 
 @dataclass(slots=True)
@@ -397,6 +417,10 @@ class GroupCoordinatorShard(CoordinatorShard):
         for topic_id in sorted(previous_ids - self._topic_names.keys()):
             self._timers.set(("deleted topic", topic_id), self._now_ms)
         changed = {name for name in previous.keys() | topics.keys() if previous.get(name) != topics.get(name)}
+        for name in sorted(changed & previous.keys() & self.state.share_groups.keys()):
+            is_deleted_queue = previous[name].is_queue and previous[name].topic_id not in self._topic_names
+            if is_deleted_queue and not self.state.share_groups[name].members:
+                self._write([(ShareGroupKey(name), None)])
         for group in self.state.groups.values():
             if not changed.isdisjoint(group.subscribed_topics()):
                 self._refresh_target(group)
@@ -448,6 +472,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         match message := request.message:
             case ShareHeartbeat():
                 self._respond(request.call, self._share_heartbeat(message))
+            case ConfirmExpiration():
+                self._respond(request.call, share_group is not None and self._has_expired(share_group))
             case AlterShareOffsetsRequest():
                 self._respond(request.call, self._prepare_share_offsets(message))
             case WriteGroupMarkerRequest():
@@ -577,11 +603,29 @@ class GroupCoordinatorShard(CoordinatorShard):
         """Checks that a share group has no members. New offsets create a group that does not exist."""
         group = self._share_group_or_empty(request.group_id)
         _check_empty(group)
-        if group.metadata is None:
-            if not request.offsets:
-                raise GroupNotFound(f"Share group {group.group_id!r} does not exist. Run `rayqueue group list`.")
-            self._write([group.bump_epoch()])
+        if group.metadata is None and not request.offsets:
+            raise GroupNotFound(f"Share group {group.group_id!r} does not exist. Run `rayqueue group list`.")
+        if request.offsets and (group.metadata is None or group.idle_since_ms is not None):
+            self._write([group.bump_epoch()])  # This also starts the retention again.
         return Empty()
+
+    def _can_expire(self, group: ShareGroup) -> bool:
+        """A queue would lose its progress, and a group that resends dead letters would send them again."""
+        topic = self._topics.get(group.group_id)
+        is_queue = topic is not None and topic.is_queue
+        return not (group.members or is_queue or group.group_id.startswith(RESEND_GROUP_PREFIX))
+
+    def _has_expired(self, group: ShareGroup) -> bool:
+        since_ms, cutoff_ms = group.idle_since_ms, self._wall_ms - self._config.offsets_retention_ms
+        return since_ms is not None and since_ms <= cutoff_ms and self._can_expire(group)
+
+    def _expire_share_groups(self) -> None:
+        """Starts the retention of the share groups without members, and expires those whose retention has passed."""
+        empty = [group for group in self.state.share_groups.values() if self._can_expire(group)]
+        unmarked = [group for group in empty if group.idle_since_ms is None]
+        if expired := [group.group_id for group in empty if self._has_expired(group)]:
+            self._defer(ExpireShareGroups(expired))
+        self._write([group.mark_idle(self._wall_ms) for group in unmarked[:MAX_EXPIRED_RECORDS_PER_STEP]])
 
     def _dispatch_to_share_group(self, group: ShareGroup, request: Any) -> Any:
         """Handles a request of the consumer group protocols whose group id belongs to a share group."""
@@ -1029,6 +1073,8 @@ class GroupCoordinatorShard(CoordinatorShard):
             case _:
                 assert key == ("retention",)
                 self._expire_offsets()
+                if self._config.expires_share_groups:
+                    self._expire_share_groups()
 
     def _rebalance_timed_out(self, member: GroupMember) -> None:
         group_id, member_id = member

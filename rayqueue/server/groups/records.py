@@ -14,7 +14,7 @@
     ["classic", group id]                        ClassicGroupMetadata
     ["classic member", group id, member id]      ClassicMember
     ["classic assignment", group id, member id]  ClassicAssignment
-    ["share", group id]                          ShareGroupMetadata
+    ["share", group id]                          ShareGroupMetadata or IdleShareGroup
     ["share member", group id, member id]        ShareMember
 
 The topic is compacted, so the state is the last value of each key. The order of different keys does not matter.
@@ -283,6 +283,17 @@ class ShareGroupMetadata(StoredStruct, tag=VERSION, frozen=True):
     epoch: int
 
 
+class IdleShareGroup(StoredStruct, tag=VERSION + 1, frozen=True):
+    """Replaces the `ShareGroupMetadata` of a group without members until its next epoch. It needs feature level 2.
+
+    Attributes:
+        since_ms: The wall-clock time at which the coordinator first found the group without members.
+    """
+
+    epoch: int
+    since_ms: int
+
+
 class ShareMember(StoredStruct, tag=VERSION, frozen=True):
     """A member of a share group.
 
@@ -327,6 +338,7 @@ Value = (
     | ClassicMember
     | ClassicAssignment
     | ShareGroupMetadata
+    | IdleShareGroup
     | ShareMember
 )
 Record = tuple[Key, Value | None]
@@ -346,7 +358,7 @@ _CODEC = RecordCodec(
         ClassicGroupKey: ClassicGroupMetadata,
         ClassicMemberKey: ClassicMember,
         ClassicAssignmentKey: ClassicAssignment,
-        ShareGroupKey: ShareGroupMetadata,
+        ShareGroupKey: ShareGroupMetadata | IdleShareGroup,
         ShareMemberKey: ShareMember,
     },
 )

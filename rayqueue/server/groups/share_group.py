@@ -14,7 +14,14 @@ from rayqueue.errors import GroupMaxSizeReached, InvalidGroup, StaleMemberEpoch,
 from rayqueue.protocol.groups import JOIN_EPOCH, AssignedTopic
 from rayqueue.protocol.share import ShareHeartbeatRequest
 from rayqueue.server.groups.assignors import Topics
-from rayqueue.server.groups.records import Record, ShareGroupKey, ShareGroupMetadata, ShareMember, ShareMemberKey
+from rayqueue.server.groups.records import (
+    IdleShareGroup,
+    Record,
+    ShareGroupKey,
+    ShareGroupMetadata,
+    ShareMember,
+    ShareMemberKey,
+)
 
 
 class ShareGroup:
@@ -26,7 +33,7 @@ class ShareGroup:
 
     def __init__(self, group_id: str) -> None:
         self.group_id = group_id
-        self.metadata: ShareGroupMetadata | None = None
+        self.metadata: ShareGroupMetadata | IdleShareGroup | None = None
         self.members: dict[str, ShareMember] = {}
 
     @property
@@ -38,6 +45,15 @@ class ShareGroup:
     def state(self) -> str:
         """The group state, which is "Empty" or "Stable"."""
         return "Stable" if self.members else "Empty"
+
+    @property
+    def idle_since_ms(self) -> int | None:
+        """The wall-clock time since which the group is known to have had no members and no reset, or None."""
+        return self.metadata.since_ms if isinstance(self.metadata, IdleShareGroup) else None
+
+    def mark_idle(self, wall_ms: int) -> Record:
+        """Returns the record that starts the retention of a group without members. The next epoch ends it."""
+        return ShareGroupKey(self.group_id), IdleShareGroup(self.epoch, wall_ms)
 
     def heartbeat(
         self, request: ShareHeartbeatRequest, session_timeout_ms: int, topics: Topics, max_size: int

@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from rayqueue.config.broker import KAFKA_TOPIC_DEFAULTS, BrokerConfig
-from rayqueue.config.group import GroupConfig
+from rayqueue.config.group import GroupConfig, default_settings
 from rayqueue.config.names import check_topic_name
 from rayqueue.config.settings import Setting, to_text
 from rayqueue.config.topic import MAX_RECORD_BYTES, NATIVE_SETTINGS, TopicConfig, split_list
@@ -64,6 +64,7 @@ from rayqueue.server.kafka.metadata_apis import (
 from rayqueue.server.kafka.permissions import authorized_operations
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.network.listener import Listener
+from rayqueue.server.permissions import delete_topic
 
 Change = TypeVar("Change", bound=rpc.ChangeResponse | rpc.MetadataResponse)
 Key = TypeVar("Key", bound=Hashable)
@@ -250,7 +251,12 @@ class AdminApis:
                 elif name is None and topic_id not in state.topics_by_id:
                     results[key] = _failure(apis.UnknownTopicId("No topic has this id."))
                 else:
-                    names[key] = state.topics_by_id[topic_id].name if name is None else name
+                    name = state.topics_by_id[topic_id].name if name is None else name
+                    caller = request.connection.peer.caller
+                    if caller is not None and (denial := caller.find_denial(delete_topic(state, name))):
+                        results[key] = _failure(denial)
+                    else:
+                        names[key] = name
             ids = {name: topic_id for (_, topic_id), name in names.items() if topic_id != NO_TOPIC_ID}
             native = rpc.DeleteTopicsRequest(list(dict.fromkeys(names.values())), calls.wait_ms, ids)
             deleted = {
@@ -363,7 +369,7 @@ class AdminApis:
             topic = _find_topic(state, name)
             return _topic_settings(state, topic.overrides, topic.smallest_factor)
         if kind == ConfigResource.GROUP:
-            return _group_settings(_group_overrides(state, name))
+            return _group_settings(_group_overrides(state, name), state.group_defaults(name))
         if kind != ConfigResource.BROKER:
             raise ProtocolError(f"Only topics, brokers and groups have settings, not resources of type {kind}.")
         if not name:  # This stands for the dynamic defaults of all brokers.
@@ -702,14 +708,16 @@ def _topic_settings(state: ClusterState, overrides: Mapping[str, str], factor: i
 
 def _group_overrides(state: ClusterState, group_id: str) -> Mapping[str, str]:
     if not group_id:
-        raise ProtocolError("The group id is empty. Groups have no defaults that can be changed.")
+        raise ProtocolError("The group id is empty. The defaults of groups are the cluster's group.share.* settings.")
     return state.group_overrides.get(group_id, {})
 
 
-def _group_settings(overrides: Mapping[str, str]) -> list[Message]:
+def _group_settings(overrides: Mapping[str, str], defaults: Mapping[str, str]) -> list[Message]:
     entries = []
     for name, setting in GroupConfig.settings().items():
         values = {Source.GROUP: overrides[name]} if name in overrides else {}
+        if name in defaults:
+            values[Source.DYNAMIC_DEFAULT_BROKER] = defaults[name]
         values[Source.DEFAULT] = to_text(setting.default)
         entries.append(_entry(name, _value_type(name, setting.default), values, setting.doc))
     return entries
@@ -724,7 +732,7 @@ def _cluster_settings(state: ClusterState) -> list[Message]:
     factor = topic_size(state, rpc.TopicSpec("", -1, -1, {}, b"", ""))[1]
     defaults = {entry["name"]: entry for entry in _topic_settings(state, {}, factor)}
     renamed = [defaults[name] | {"name": kafka_name} for kafka_name, name in KAFKA_TOPIC_DEFAULTS.items()]
-    own = [_broker_setting(state, setting) for setting in BrokerConfig.settings().values()]
+    own = [_broker_setting(state, setting) for setting in (BrokerConfig.settings() | default_settings()).values()]
     return [*own, *defaults.values(), *renamed]
 
 
@@ -735,6 +743,5 @@ def _broker_setting(state: ClusterState, setting: Setting) -> Message:
     if setting.name in state.settings.values:
         values[Source.DYNAMIC_DEFAULT_BROKER] = state.settings.values[setting.name]
     values[Source.DEFAULT] = None if setting.default is None else to_text(setting.default)
-    return _entry(
-        setting.name, _value_type(setting.name, getattr(state.config, setting.attribute)), values, setting.doc
-    )
+    typed_value = getattr(state.config, setting.attribute, setting.default)  # A group default is not an attribute.
+    return _entry(setting.name, _value_type(setting.name, typed_value), values, setting.doc)

@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from rayqueue.config.group import MAX_RECORD_LOCKS
-from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.errors import (
     InvalidGroup,
     InvalidTopic,
@@ -26,7 +25,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.format.log.segment import LogSlice
-from rayqueue.metadata.records import GroupConfigRecord, Record
+from rayqueue.metadata.records import GroupConfigRecord, Record, SettingsRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import DeleteTopicsRequest
 from rayqueue.protocol.groups import GroupPartition
@@ -259,10 +258,14 @@ class SharePartitionManager:
     def apply_metadata(self, state: ClusterState, records: Iterable[Record], is_snapshot: bool) -> None:
         """Adopts the settings of the groups. The arguments are those of `ReplicaManager.apply_metadata`."""
         self._state = state
-        changed = {record.group_id for record in records if isinstance(record, GroupConfigRecord)}
-        if changed or is_snapshot:
+        changed, affects_all = set[str](), is_snapshot
+        for record in records:
+            affects_all |= isinstance(record, SettingsRecord)
+            if isinstance(record, GroupConfigRecord):
+                changed.add(record.group_id)
+        if changed or affects_all:
             for share in list(self._shares.values()):
-                if is_snapshot or share.group_id in changed:
+                if affects_all or share.group_id in changed:
                     share.set_config(state.group_config(share.group_id))
 
     def lock_duration_ms(self, group_id: str) -> int:
@@ -413,7 +416,7 @@ class SharePartitionManager:
     async def _delete_queue(self, topic_id: bytes) -> None:
         state = self._state
         if (topic := state.topics_by_id.get(topic_id)) is not None:
-            names = [name for name in (topic.name, dead_letter_queue_name(topic.name)) if state.is_queue(name)]
+            names = [name for name in (topic.name, state.dead_letter_queue(topic.name)) if name]
             ids = {name: state.topics[name].topic_id for name in names}
             await self._delete_topics(DeleteTopicsRequest(names, topic_ids=ids))
 

@@ -124,23 +124,25 @@ class QueueLeader:
             await self.share.store()
             leader.free_finished(ranges)
 
+    async def _delete_finished_prefix(self) -> None:
+        finished = min(self.share.stored_start_offset, self.share.readable_end)
+        if finished > self._partition.read_bounds(FetchIsolation.LOG_END).log_start:
+            await self._partition.delete_records(finished, self._context.loop.time() + DELETION_TIMEOUT_S)
+
+    async def _delete_if_expired(self) -> None:
+        unused_ms = (self._context.loop.time() - self._used_at_s) * 1000
+        if 0 <= self._partition.config.queue_expiration_ms <= unused_ms:
+            await self.share.store()  # A leader that has been replaced does not know whether the queue is in use.
+            log.info("Deleting the queue %r, which has been unused for queue.expiration.ms", self._partition.topic.name)
+            await self._delete_queue()
+
     async def _clean_up(self) -> None:
-        loop, partition, share = self._context.loop, self._partition, self.share
         while True:
             await asyncio.sleep(CLEANUP_INTERVAL_S)
-            if not share.is_serving:
-                continue
-            finished = min(share.stored_start_offset, share.readable_end)
-            try:
-                await self._free_finished_segments()
-                if finished > partition.read_bounds(FetchIsolation.LOG_END).log_start:
-                    await partition.delete_records(finished, loop.time() + DELETION_TIMEOUT_S)
-                if 0 <= partition.config.queue_expiration_ms <= (loop.time() - self._used_at_s) * 1000:
-                    await share.store()  # A leader that has been replaced does not know whether the queue is in use.
-                    log.info(
-                        "Deleting the queue %r, which has been unused for queue.expiration.ms", partition.topic.name
-                    )
-                    await self._delete_queue()
-            except RayQueueError as error:
-                level = logging.DEBUG if error.retriable else logging.WARNING
-                log.log(level, "Failed to clean up the queue %r. Retrying: %s", partition.topic.name, error)
+            for duty in (self._delete_finished_prefix, self._free_finished_segments, self._delete_if_expired):
+                try:
+                    if self.share.is_serving:
+                        await duty()
+                except RayQueueError as error:
+                    level = logging.DEBUG if error.retriable else logging.WARNING
+                    log.log(level, "Failed to clean up the queue %r. Retrying: %s", self._partition.topic.name, error)

@@ -57,6 +57,7 @@ class Shard(ShardDriver[GroupCoordinatorShard]):
         super().__init__(GroupCoordinatorShard(1, GroupCoordinatorConfig(**{"assignment_interval_ms": 0, **config})))
         self.pushes: list[groups.Push] = []
         self.verifications: list[groups.VerifyTransaction] = []
+        self.expired: list[str] = []
         self.streams = count(1)
         self.set_topics(topics)
         self.load()
@@ -67,6 +68,8 @@ class Shard(ShardDriver[GroupCoordinatorShard]):
                 self.pushes.append(effect)
             case groups.VerifyTransaction():
                 self.verifications.append(effect)
+            case groups.ExpireShareGroups():
+                self.expired += effect.group_ids
 
     def check_log(self) -> None:
         assert replay(self.log) == self.machine.state == replay(compact(self.log))

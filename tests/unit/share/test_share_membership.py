@@ -7,8 +7,8 @@ import pytest
 from rayqueue import errors
 from rayqueue.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, DeleteGroupRequest, ListGroupsRequest
 from rayqueue.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse, StartOffset
-from rayqueue.server.groups.coordinator import ShareHeartbeat
-from tests.unit.groups.harness import Member, Shard
+from rayqueue.server.groups.coordinator import ConfirmExpiration, ShareHeartbeat, TopicsChanged
+from tests.unit.groups.harness import Member, Shard, topic
 from tests.unit.share.harness import KEY
 
 SESSION_MS = 60_000
@@ -92,3 +92,52 @@ def test_share_consumer_cannot_join_a_consumer_group(shard):
     Member(shard, "a", "t").join()
     with pytest.raises(errors.GroupNotFound):
         join(shard, "b")
+
+
+RETENTION_MS = 10_000
+CHECK_MS = 1_000
+
+
+def abandoned_group(**config: int) -> Shard:
+    shard = Shard({"t": 1}, offsets_retention_ms=RETENTION_MS, retention_check_interval_ms=CHECK_MS, **config)
+    join(shard, "a")
+    heartbeat(shard, "a", LEAVE_EPOCH)
+    return shard
+
+
+def test_retention_starts_at_the_first_check_and_survives_a_failover():
+    shard = abandoned_group()
+    shard.advance(RETENTION_MS)
+    assert not shard.expired
+    shard.load()
+    shard.advance(2 * CHECK_MS)
+    assert "g" in shard.expired and shard.call(ConfirmExpiration("g"))
+
+
+@pytest.mark.parametrize("use", ["member", "short visit", "reset"])
+def test_use_of_a_group_cancels_its_expiration(use):
+    shard = abandoned_group()
+    shard.advance(RETENTION_MS + 2 * CHECK_MS)
+    shard.expired.clear()
+    if use == "reset":
+        shard.call(AlterShareOffsetsRequest("g", [StartOffset(KEY, 0)]))
+    else:
+        join(shard, "b")
+    if use == "short visit":
+        heartbeat(shard, "b", LEAVE_EPOCH)
+    shard.advance(2 * RETENTION_MS if use == "member" else RETENTION_MS)
+    assert not shard.expired and not shard.call(ConfirmExpiration("g"))
+
+
+def test_group_of_a_queue_never_expires():
+    shard = abandoned_group()
+    shard.step(TopicsChanged({"g": topic("g", [1])._replace(is_queue=True)}))
+    shard.advance(3 * RETENTION_MS)
+    assert not shard.expired
+
+
+def test_nothing_is_written_or_expired_at_the_first_feature_level():
+    shard = abandoned_group(expires_share_groups=False)
+    written = len(shard.log)
+    shard.advance(3 * RETENTION_MS)
+    assert not shard.expired and len(shard.log) == written

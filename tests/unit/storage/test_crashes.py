@@ -14,6 +14,7 @@ from rayqueue.format.batch_header import parse_valid_entries
 from rayqueue.format.log.checkpoint import read_checkpoint
 from rayqueue.server.storage import inspection
 from rayqueue.server.storage.cleaner import LogCleaner
+from rayqueue.server.storage.finished_segments import find_finished_segments, free_segments
 from rayqueue.server.storage.log import Log
 from tests.simulation.framework import soak_but
 from tests.unit.storage.harness import Crash, PowerLoss, Record, batch_of, log_directory, open_log, read_all
@@ -37,6 +38,7 @@ class History:
         records: Every record that may be in the log, including those that compaction has removed.
         durable: The log must reach this offset after a power loss.
         written: The log must reach this offset after a process kill.
+        finished: The offsets whose records the log may have freed.
         starts: The start offsets that the log may have.
     """
 
@@ -49,12 +51,14 @@ class History:
         self.epochs: dict[int, int] = {}
         self.durable = self.written = self.committed = self.epoch = self.now = 0
         self.starts = {0}
+        self.finished: set[int] = set()
         self.compacts = seed % 2
         self.events: Counter[str] = Counter()
 
     def run(self, steps: int) -> None:
         operations = [self.append] * 8 + [self.flush, self.truncate, self.snapshot, self.roll, self.restart]
         operations += [self.compact] * 3 if self.compacts else [self.delete, self.delete, self.trim, self.reset]
+        operations += [] if self.compacts else [self.free] * 2
         try:
             for _ in range(steps):
                 self.now += 1
@@ -133,7 +137,17 @@ class History:
         cleaner = LogCleaner(self.rng.choice([200, 1 << 20]), None, (1, 2))
         self.events["compactions"] += cleaner.clean(self.log, self.now, self.committed, ())
 
+    def free(self) -> None:
+        log = self.log
+        first = self.rng.randint(log.start_offset, (log.start_offset + log.end_offset) // 2)
+        self.committed = log.end_offset
+        self.finished.update(range(first, log.end_offset))
+        if segments := find_finished_segments(log, [(first, log.end_offset)], log.end_offset):
+            free_segments(log, segments, (), 1)
+            self.events["freed segments"] += 1
+
     def forget_from(self, end: int) -> None:
+        self.finished = {offset for offset in self.finished if offset < end}
         self.records = {offset: record for offset, record in self.records.items() if offset < end}
         self.committed = min(self.committed, end)
 
@@ -177,7 +191,7 @@ class History:
             last_offsets = {key: offset for offset, (key, _) in model.items()}
             assert all(offset < log.tombstone_horizon for offset in last_offsets.values() if offset not in found)
         else:
-            assert found == model
+            assert found.items() <= model.items() and model.keys() - found.keys() <= self.finished
         for header in (
             parse_valid_entries(entry.tobytes())[0].header() for entries in log.entries_from(0) for entry in entries
         ):
@@ -203,9 +217,9 @@ def test_log_keeps_its_promises_across_crashes(broker: Path, block: int, soak: i
         events += history.events
         if history.log.segments:
             assert not [problem for report in inspection.verify(history.log.directory) for problem in report.problems]
-    for name in ("append", "flush", "truncate", "delete", "trim", "reset", "compact"):
+    for name in ("append", "flush", "truncate", "delete", "trim", "reset", "compact", "free"):
         assert events[f"crash in {name}"]
-    assert events["lost records"] and events["compactions"]
+    assert events["lost records"] and events["compactions"] and events["freed segments"]
 
 
 class SkipsFileSync(PowerLoss):

@@ -71,3 +71,14 @@ def test_copy_of_the_largest_segment_fits_on_a_full_disk(total: int, reserved: i
     space = DiskSpace(disk, "/", lambda: reserved)
     disk.free = min(reserved, total // 10) * 3 // 4  # The internal topics have taken a quarter of the reserve.
     assert 0 < space.max_segment_bytes() <= space.room_for_copy()
+
+
+def test_dead_letters_use_half_of_the_reserve() -> None:
+    disk = SizedDisk(4000 * MIB)
+    space = DiskSpace(disk, "/", lambda: 256 * MIB)
+    disk.free = 129 * MIB
+    space.claim_for_dead_letters(MIB)
+    with pytest.raises(StorageError):
+        space.claim(1)
+    with pytest.raises(StorageError):
+        space.claim_for_dead_letters(MIB + 1)
