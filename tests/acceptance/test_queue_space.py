@@ -68,7 +68,7 @@ def test_all_replicas_free_the_finished_items_behind_a_running_task(env: Env, ma
         finish_items(queue)
         queue.put(b"last")
         wait_until_small(env, queue.name)
-        values = [message.value for message in env.read(queue.name, enable_mapped_reads=mapped_reads)]
+        values = [message.value for message in env.read(queue.name, mapped_reads=mapped_reads)]
         assert (values[0], values[-1]) == (b"long", b"last") and len(values) < ITEMS / 2
         described = env.admin.describe_queue(queue.name)
         assert (described.waiting, described.in_flight) == (1, 1)

@@ -375,6 +375,25 @@ def test_settings_of_a_group_are_validated_described_and_listed(env, group):
     assert not is_listed()
 
 
+def test_cluster_default_is_set_and_described_under_its_name_in_kafka(env, group):
+    connection, name = env.connect_to_leader(group.topic), "share.heartbeat.interval.ms"
+    cluster = {"resource_type": 4, "resource_name": ""}
+
+    def describe(resource, key):
+        request = {"resources": [{**resource, "configuration_keys": [key]}]}
+        (result,) = connection.call(apis.DESCRIBE_CONFIGS, request)["results"]
+        return [(entry["value"], entry["config_source"]) for entry in result["configs"]]
+
+    change = {"name": f"group.{name}", "config_operation": 0, "value": "4000"}
+    connection.call(apis.INCREMENTAL_ALTER_CONFIGS, {"resources": [{**cluster, "configs": [change]}]})
+    try:
+        dynamic_default = [("4000", 3)]
+        assert describe({"resource_type": GROUP_RESOURCE, "resource_name": "unused"}, name) == dynamic_default
+        assert describe(cluster, f"group.{name}") == dynamic_default
+    finally:
+        env.admin.alter_cluster_config({f"group.{name}": None})
+
+
 # confluent-kafka
 
 

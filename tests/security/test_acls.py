@@ -268,6 +268,20 @@ def test_dead_letters_need_the_permissions_of_the_user_who_configured_them(env: 
     wait_until(lambda: env.admin.describe_topic(target).records == 1, TIMEOUT)
 
 
+def test_deleting_the_topic_of_a_queue_needs_the_permission_for_its_dead_letters(env: SecureEnv):
+    name = unique_name("jobs")
+    env.admin.create_queue(name)
+    user = env.user(f"delete topic {name}")
+    kafka = kafka_admin.AdminClient(env.kafka_login(user))
+    with pytest.raises(errors.TopicAuthorizationFailed):
+        env.open(rayqueue.AdminClient(**env.login(user))).delete_topic(name)
+    with pytest.raises(confluent_kafka.KafkaException, match="TOPIC_AUTHORIZATION_FAILED"):
+        kafka.delete_topics([name])[name].result(TIMEOUT)
+    env.allow(user, f"delete topic dlq.{name}")
+    kafka.delete_topics([name])[name].result(TIMEOUT)
+    wait_until(lambda: not {name, f"dlq.{name}"} & set(env.admin.list_topics()), TIMEOUT)
+
+
 def test_dead_letter_topic_is_checked_in_either_spelling(env: SecureEnv):
     group, target = unique_name("g"), env.topic(config={"errors.deadletterqueue.group.enable": True})
     request = controller.AlterGroupConfigRequest(group, {"errors_deadletterqueue_topic_name": target})
