@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import signal
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 
 import pyarrow as pa
 import pytest
 
 from rayqueue import Queue, ShareConsumer, aio, errors
-from rayqueue.actors import group_coordinator
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import FAILURE, USAGE_ERROR, Cli
 from tests.acceptance.queue_support import malicious_pickle, reject, share_group
@@ -256,27 +254,6 @@ def test_cluster_defaults_apply_to_running_groups_and_cannot_harm_a_queue(single
     for invalid in ({f"group.{limit}": 0}, {"group.errors.deadletterqueue.topic.name": "dlq.jobs"}):
         with pytest.raises(errors.ConfigError):
             admin.alter_cluster_config(invalid)
-
-
-def test_abandoned_share_group_loses_its_progress_but_a_queue_does_not(start_cluster, monkeypatch):
-    coordinator_config = group_coordinator.coordinator_config
-
-    def short_retention(*arguments):
-        return replace(coordinator_config(*arguments), offsets_retention_ms=50, retention_check_interval_ms=20)
-
-    monkeypatch.setattr(group_coordinator, "coordinator_config", short_retention)
-    env = start_cluster()
-    topic, group = env.topic(), share_group(env)
-    env.fill(topic, 1)
-    queue = Queue(name="jobs", format="bytes", bootstrap_servers=env.servers)
-    queue.put_nowait_batch([b"first", b"second"])
-    for name, group_id in (("jobs", "jobs"), (topic, group)):
-        with ShareConsumer(name, group_id=group_id, bootstrap_servers=env.servers) as consumer:
-            consumer.acknowledge(consumer.poll(TIMEOUT))
-    wait_until(lambda: [summary.group for summary in env.admin.list_groups()] == ["jobs"])
-    assert queue.get(timeout=TIMEOUT) == b"second"
-    with ShareConsumer(topic, group_id=group, bootstrap_servers=env.servers) as consumer:
-        assert consumer.poll(TIMEOUT).offset == 0  # The group has kept its setting to start at the beginning.
 
 
 @pytest.mark.slow

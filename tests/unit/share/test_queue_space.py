@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from pathlib import Path
 
 import pytest
 
@@ -21,9 +22,16 @@ ITEMS = 80
 
 
 @pytest.fixture(scope="module")
-def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessCluster]:
-    with InProcessCluster(tmp_path_factory.mktemp("cluster"), brokers=3) as cluster:
-        yield cluster
+def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
+    with InProcessCluster(tmp_path_factory.mktemp("cluster"), brokers=3) as cluster, closing(Env(cluster)) as env:
+        yield env
+
+
+@pytest.fixture
+def replicated(tmp_path: Path) -> Iterator[Env]:
+    """A cluster for a test that injects faults."""
+    with InProcessCluster(tmp_path, brokers=3) as cluster, closing(Env(cluster)) as env:
+        yield env
 
 
 @pytest.fixture(autouse=True)
@@ -60,6 +68,7 @@ def wait_until_small(env: Env, name: str, brokers: tuple[int, ...] = (0, 1, 2)) 
     wait_until(lambda: all(is_small(env, broker, name) for broker in brokers))
 
 
+@pytest.mark.parametrize("mapped_reads", [True, False])
 def test_all_replicas_free_the_finished_items_behind_a_running_task(env: Env, mapped_reads: bool) -> None:
     queue = small_queue(env)
     queue.put(b"long")
