@@ -52,6 +52,7 @@ from rayqueue.server.share.active_partition import ShareServices
 from rayqueue.server.share.apis import ShareApis
 from rayqueue.server.share.dead_letters import DeadLetterWriter
 from rayqueue.server.share.manager import SharePartitionManager
+from rayqueue.server.share.monitor import ShareMonitor
 from rayqueue.server.share.reader import ShareReader
 from rayqueue.server.transactions.hanging import HangingTransactionDetector
 from rayqueue.server.transactions.participants import LeaderTransactions
@@ -123,6 +124,7 @@ class PartitionReplica(BrokerActor):
         self.slot = -1
         self.manager: ReplicaManager | None = None
         self.share_manager: SharePartitionManager | None = None
+        self._share_monitor: ShareMonitor | None = None
         self._hanging: HangingTransactionDetector | None = None
         self._number = number
         self._files = files or OsFiles()
@@ -151,7 +153,8 @@ class PartitionReplica(BrokerActor):
             on_write_failure=self.disk_probe.write_failed,
             verify_transaction=TransactionVerifier(self.metadata, transaction_coordinators).queue,
             # The manager of the share groups needs the context, so it is created below. No request arrives before that.
-            check_queue_room=lambda topic_id, offset, count: shares.queue(topic_id).check_room(offset, count),
+            check_queue_room=lambda batch, offset: shares.check_put(batch, offset),
+            on_delayed_batch=lambda topic_id, header: shares.queue(topic_id).add_delayed_batch(header),
             on_queue_leadership=lambda topic_id: shares.schedule_queue(topic_id),
         )
         manager = self.manager = ReplicaManager(
@@ -163,6 +166,8 @@ class PartitionReplica(BrokerActor):
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
         UploadApis(manager).register(self.server)
         shares = self.share_manager = self._serve_share_groups(manager, cluster, peers)
+        self._share_monitor = ShareMonitor(shares)
+        self.spawn(self._share_monitor.run())
         hanging = HangingTransactionDetector(LeaderTransactions(manager), self.metadata, transaction_coordinators)
         self._hanging = hanging
         self.server.register(LIST_HANGING, hanging.list_hanging)
@@ -242,6 +247,8 @@ class PartitionReplica(BrokerActor):
         report.slot = self.slot
         if self._hanging is not None:
             report.hanging_transactions = self._hanging.reported
+        if self._share_monitor is not None:
+            report.share_problems, report.queues = self._share_monitor.problems, self._share_monitor.queues
         if report.state == "running" and self.manager is not None and (problems := self.manager.problems()):
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem = problems[0] + others

@@ -59,6 +59,8 @@ CODEC_ATTRIBUTES = {
     "snappy": COMPRESSION_CODES["lz4"] | SUBSTITUTE_CODEC,
     "gzip": COMPRESSION_CODES["zstd"] | SUBSTITUTE_CODEC,
 }
+# The batch was put into a queue with a delay. min_timestamp holds the time, by the leader's clock, at which it ends.
+DELAYED_BATCH = 1 << 14
 # The leader sets this bit for the dead letters that a broker has written. Every replica lets them use a part of its
 # disk's reserve. Release 0.2 ignores the bit.
 DEAD_LETTER_BATCH = 1 << 15

@@ -7,6 +7,8 @@ from dataclasses import asdict, dataclass, field
 from numbers import Real
 from typing import Any
 
+import msgspec
+
 from rayqueue.client.admin.descriptions import (
     GroupOffset,
     Logs,
@@ -16,7 +18,8 @@ from rayqueue.client.admin.descriptions import (
     first_unconsumed,
     start_offsets,
 )
-from rayqueue.config.group import GroupConfig
+from rayqueue.client.arguments import duration_ms
+from rayqueue.config.group import MAX_DELAY_MS, GroupConfig
 from rayqueue.config.names import RESEND_GROUP_PREFIX, check_topic_name, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import TopicConfig
@@ -36,12 +39,14 @@ class QueueDescription:
     Attributes:
         name: The name of the queue.
         max_size: The number of waiting items at which the queue rejects further ones, or 0 if there is no limit.
-        waiting: The number of items that wait for a consumer or for the end of a retry delay.
+        waiting: The number of items that wait for a consumer or for the end of a delay.
         in_flight: The number of items that consumers have received and have not finished.
         dead: The number of items that the queue has ever given up.
         dead_letters: The number of items that are in its dead-letter queue now. It is `None` without such a queue.
-        oldest_age_s: The time since the oldest unfinished item was put, in seconds, or 0 if there is no such item.
+        oldest_age_s: The time since the oldest item that is neither finished nor delayed was put, in seconds, or 0 if
+            there is no such item.
         error: The reason why the queue's own figures are missing, or `""`.
+        delayed: The part of `waiting` that waits for the end of a delay.
     """
 
     name: str
@@ -52,10 +57,16 @@ class QueueDescription:
     dead_letters: int | None = None
     oldest_age_s: float | None = None
     error: str = ""
+    delayed: int | None = None
+
+    @property
+    def ready(self) -> int | None:
+        """The part of `waiting` that a worker can receive now."""
+        return None if self.waiting is None else self.waiting - (self.delayed or 0)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
-        return asdict(self)
+        return {**asdict(self), "ready": self.ready}
 
 
 @dataclass(frozen=True)
@@ -177,9 +188,15 @@ def dead_letter_queue(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> Topi
 
 
 def oldest_items(queues: Sequence[TopicInfo], progress: ShareProgress, logs: Logs) -> dict[tuple[str, int], RecordKey]:
-    """Returns the position of the oldest unfinished item of each queue that has one."""
+    """Returns the position of the oldest item that is neither finished nor delayed, for each queue that has one."""
     known = [queue for queue in queues if queue.name in progress]
-    return first_unconsumed(start_offsets([one for queue in known for one in progress[queue.name]]), known, logs)
+    shares = [_without_delayed(share) for queue in known for share in progress[queue.name]]
+    return first_unconsumed(start_offsets(shares), known, logs)
+
+
+def _without_delayed(share: SharePartitionSummary) -> SharePartitionSummary:
+    """Starts a summary at its oldest item that is not delayed, so that a long delay does not look like a backlog."""
+    return msgspec.structs.replace(share, start_offset=max(share.start_offset, share.oldest_due_offset))
 
 
 def describe_queue(
@@ -199,7 +216,7 @@ def describe_queue(
         if topic is None or (shares := progress.get(topic.name)) is None:
             return None
         # A queue rejects transactional writes, so it has no skipped offsets.
-        return describe_share_offsets(shares, [topic], logs, timestamps, {}, now_ms)[0]
+        return describe_share_offsets(list(map(_without_delayed, shares)), [topic], logs, timestamps, {}, now_ms)[0]
 
     max_size = int(queue.configs["queue.max.size"])
     own, letters = describe(queue), describe(dead_letter_queue(queue, topics))
@@ -209,7 +226,7 @@ def describe_queue(
             queue.name, max_size, dead_letters=letter_count, error="The share coordinator did not respond."
         )
     return QueueDescription(
-        queue.name, max_size, own.waiting, own.in_flight, own.dead, letter_count, own.lag_s, own.error
+        queue.name, max_size, own.waiting, own.in_flight, own.dead, letter_count, own.lag_s, own.error, own.delayed
     )
 
 
@@ -220,6 +237,7 @@ def open_queue_request(
     retry_delay: float | None,
     lock_timeout: float | None,
     expiration_ms: int | None = None,
+    time_limit: float | None = None,
 ) -> OpenQueueRequest:
     """Validates the arguments of `rayqueue.Queue`, and returns the request that creates or changes the queue."""
     topic: dict[str, Any] = {} if expiration_ms is None else {"queue.expiration.ms": expiration_ms}
@@ -231,6 +249,7 @@ def open_queue_request(
         "share.delivery.count.limit": max_deliveries,
         "share.retry.backoff.ms": _milliseconds(retry_delay, "retry_delay"),
         "share.record.lock.duration.ms": _milliseconds(lock_timeout, "lock_timeout"),
+        "share.record.time.limit.ms": _time_limit_ms(time_limit),
     }
     changes = {key: text for key, text in GroupConfig.to_changes(group).items() if text is not None}
     check_topic_name(name)
@@ -244,8 +263,14 @@ def delete_queue_request(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> D
 
 
 def _milliseconds(seconds: float | None, name: str) -> int | None:
-    if seconds is None:
-        return None
-    if isinstance(seconds, bool) or not isinstance(seconds, Real) or not 0 <= seconds <= INT32_MAX / 1000:
-        raise ConfigError(f"{name} must be a non-negative number of seconds, not {seconds!r}.")
-    return round(seconds * 1000)
+    return None if seconds is None else duration_ms(seconds, name, INT32_MAX)
+
+
+def _time_limit_ms(seconds: float | None) -> int | None:
+    limit_ms = None if seconds is None else duration_ms(seconds, "time_limit", MAX_DELAY_MS)
+    if limit_ms == 0:
+        raise ConfigError(
+            f"time_limit must be at least a millisecond, not {seconds!r}. To remove the limit of a queue, set "
+            "share.record.time.limit.ms=-1 for the group with the queue's name."
+        )
+    return limit_ms

@@ -85,6 +85,15 @@ def test_all_replicas_free_the_finished_items_behind_a_running_task(env: Env, ma
     wait_until(lambda: env.partition(queue.name).start_offset == ITEMS + 2)
 
 
+def test_delayed_item_keeps_only_its_segment(env: Env) -> None:
+    queue = small_queue(env)
+    queue.put(b"later", delay=3600)
+    put_items(queue)
+    finish_items(queue)
+    wait_until_small(env, queue.name)
+    assert env.read(queue.name)[0].value == b"later" and queue.purge() == 1
+
+
 def test_nothing_is_freed_until_the_share_coordinator_has_stored_it(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     store, attempts = ActiveSharePartition.store, []
 
