@@ -83,7 +83,7 @@ def test_retention_keeps_records_while_tiering_is_being_enabled(
     log.config = TopicConfig.parse({"remote.storage.enable": True, "local.retention.ms": 100})
     partition: Any = SimpleNamespace(remote=remote, config=log.config if has_new_settings else TopicConfig.parse({}))
     context, unified = Mock(wall_ms=lambda: 1000), Mock(high_watermark=6)
-    retention = LogRetention(context, partition, Mock(), unified, Mock(), lambda: 0, lambda: None)
+    retention = LogRetention(context, partition, Mock(), unified, Mock(), lambda: 0, tuple, lambda: None)
     assert retention.find_deletion(log, is_disk_low=False).offset == 0
     log.abort()
 

@@ -2,6 +2,10 @@
 
 The leader enforces `queue.max.size`, reports the size, purges the queue on request, deletes the finished records, and
 deletes a queue that has expired.
+
+The records before the oldest unfinished item are deleted by advancing the start of the log. After that item, each
+replica frees the segments that contain only finished items (see `storage.finished_segments`). Both happen only after
+the share coordinator has stored that the items are finished, because the next leader would otherwise deliver them.
 """
 
 from __future__ import annotations
@@ -159,22 +163,43 @@ class QueueLeader:
             raise
         self._context.spawn(hand_over(log_end() if share.is_serving else 0))
 
+    async def _free_finished_segments(self) -> None:
+        """Passes the finished ranges that contain a whole segment to the replicas, once they have been stored.
+
+        The ranges extend as far as possible, because the segments of a follower can start at other offsets.
+        """
+        machine, leader = self.share.serving_machine(), self._partition.leader
+        assert leader is not None
+        ranges: list[tuple[int, int]] = []
+        for segment in self._partition.leader_log().segments[:-1]:
+            if segment.base_offset >= machine.next_offset:
+                break
+            first, end = machine.finished_range(segment.base_offset)
+            if machine.start_offset < first and segment.next_offset <= end and (first, end) not in ranges[-1:]:
+                ranges.append((first, end))
+        if ranges != list(leader.finished_ranges):
+            await self.share.store()
+            leader.free_finished(ranges)
+
+    async def _delete_finished_prefix(self) -> None:
+        finished = min(self.share.stored_start_offset, self.share.readable_end)
+        if finished > self._partition.read_bounds(FetchIsolation.LOG_END).log_start:
+            await self._partition.delete_records(finished, self._context.loop.time() + DELETION_TIMEOUT_S)
+
+    async def _delete_if_expired(self) -> None:
+        unused_ms = (self._context.loop.time() - self._used_at_s) * 1000
+        if 0 <= self._partition.config.queue_expiration_ms <= unused_ms:
+            await self.share.store()  # A leader that has been replaced does not know whether the queue is in use.
+            log.info("Deleting the queue %r, which has been unused for queue.expiration.ms", self._partition.topic.name)
+            await self._delete_queue()
+
     async def _clean_up(self) -> None:
-        loop, partition, share = self._context.loop, self._partition, self.share
         while True:
             await asyncio.sleep(CLEANUP_INTERVAL_S)
-            if not share.is_serving:
-                continue
-            finished = min(share.stored_start_offset, share.readable_end)
-            try:
-                if finished > partition.read_bounds(FetchIsolation.LOG_END).log_start:
-                    await partition.delete_records(finished, loop.time() + DELETION_TIMEOUT_S)
-                if 0 <= partition.config.queue_expiration_ms <= (loop.time() - self._used_at_s) * 1000:
-                    await share.store()  # A leader that has been replaced does not know whether the queue is in use.
-                    log.info(
-                        "Deleting the queue %r, which has been unused for queue.expiration.ms", partition.topic.name
-                    )
-                    await self._delete_queue()
-            except RayQueueError as error:
-                level = logging.DEBUG if error.retriable else logging.WARNING
-                log.log(level, "Failed to clean up the queue %r. Retrying: %s", partition.topic.name, error)
+            for duty in (self._delete_finished_prefix, self._free_finished_segments, self._delete_if_expired):
+                try:
+                    if self.share.is_serving:
+                        await duty()
+                except RayQueueError as error:
+                    level = logging.DEBUG if error.retriable else logging.WARNING
+                    log.log(level, "Failed to clean up the queue %r. Retrying: %s", self._partition.topic.name, error)

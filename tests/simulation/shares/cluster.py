@@ -51,6 +51,7 @@ T = TypeVar("T")
 GROUP = TOPIC = "tasks"  # The group of a queue has the name of its topic.
 TOPIC_ID = TOPIC.encode().ljust(16, b".")
 BROKER_IDS = [1, 2, 3]
+SEGMENT_OFFSETS = 3
 WALL_CLOCK_START_MS = 1_700_000_000_000
 BROKER_CONFIG = BrokerConfig.parse({"group.disconnect.grace.ms": 500})
 
@@ -79,6 +80,7 @@ class TaskLog:
         gaps: The offsets that have no record.
         delayed: The headers of the batches that were put with a delay.
         start_offset: The offset below which a queue has deleted its records.
+        freed: The later offsets whose records it has freed.
         read_us: The maximum duration of a read.
     """
 
@@ -89,6 +91,7 @@ class TaskLog:
     gaps: set[int] = field(default_factory=set)
     delayed: list[BatchHeader] = field(default_factory=list)
     start_offset: int = 0
+    freed: set[int] = field(default_factory=set)
     read_us: int = 2_000
 
     @property
@@ -220,6 +223,19 @@ def group_shard(process: CoordinatorProcess) -> Any:
     return process.runtimes[SHARE_STATE_TOPIC].shard_for(GROUP)
 
 
+class ModelLeader:
+    """The role of a leader in one epoch. Freeing a range removes its records from every replica."""
+
+    def __init__(self, log: TaskLog) -> None:
+        self.finished_ranges: list[tuple[int, int]] = []
+        self._log = log
+
+    def free_finished(self, ranges: list[tuple[int, int]]) -> None:
+        self.finished_ranges = ranges
+        for first, end in ranges:
+            self._log.freed.update(range(first, end))
+
+
 class ModelPartition:
     """Has the attributes of a `Partition` that a share partition uses."""
 
@@ -227,7 +243,7 @@ class ModelPartition:
         self.config = config
         self.index, self.key, self.log = index, (TOPIC_ID, index), log
         self.topic = SimpleNamespace(name=TOPIC, traffic=SimpleNamespace(records_out=0, bytes_out=0))
-        self.leader: object | None = None
+        self.leader: ModelLeader | None = None
         self.leader_epoch, self.log_start_offset, self.end_offset = -1, 0, 0
         self._consumers: list[Any] = []
 
@@ -241,7 +257,7 @@ class ModelPartition:
             return
         self.log_start_offset = log.start_offset
         if self.leader_epoch != log.leader_epoch:
-            self.leader = object() if log.leaders[-1] == broker_id else None
+            self.leader = ModelLeader(log) if log.leaders[-1] == broker_id else None
         self.leader_epoch, self.end_offset = log.leader_epoch, log.end_offset
         for consumer in self._consumers:
             consumer.wake()
@@ -262,6 +278,11 @@ class ModelPartition:
 
     def read_bounds(self, isolation: FetchIsolation) -> ReadBounds:
         return ReadBounds(self.log_start_offset, self.end_offset, self.end_offset)
+
+    @property
+    def segments(self) -> list[SimpleNamespace]:
+        starts = range(self.log_start_offset, self.end_offset, SEGMENT_OFFSETS)
+        return [SimpleNamespace(base_offset=start, next_offset=start + SEGMENT_OFFSETS) for start in starts]
 
     async def read_log(self, read: Callable[[Any], T]) -> T:
         await asyncio.sleep(0.001)
@@ -358,7 +379,7 @@ class LeaderProcess:
         log, epoch, read_us = partition.log, partition.leader_epoch, self._scheduler.now_us
         if self._random.random() < 0.5:
             await asyncio.sleep(self._random.random() * log.read_us / 1e6)
-        if first in log.gaps or first < log.start_offset:
+        if first in log.gaps or first in log.freed or first < log.start_offset:
             return Piece(first, first + 1, None)
         end = min(end, first + max(1, max_bytes), first + self._random.randint(1, 8))
         end = next((offset for offset in range(first, end) if offset in log.gaps), end)
