@@ -9,13 +9,13 @@ import click
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option
-from rayqueue.protocol.share import MAX_ERROR_CHARACTERS
 
 if TYPE_CHECKING:
     from rayqueue.admin import DeadLetter
 
 PREVIEW_CHARACTERS = 60
 ERROR_CHARACTERS = 120
+TRACEBACK_LINE_CHARACTERS = 1_000
 
 
 @click.command("dead-letters")
@@ -70,7 +70,7 @@ def _print_tracebacks(letters: list[DeadLetter]) -> None:
             source = _printable(f"{letter.source_topic}-{letter.source_partition}", ERROR_CHARACTERS)
             output.write(f"\n{source} at offset {letter.source_offset}:")
             for line in letter.traceback.split("\n"):
-                output.write(_printable(line, MAX_ERROR_CHARACTERS))
+                output.write(_printable(line, TRACEBACK_LINE_CHARACTERS))
 
 
 def _letter_row(letter: DeadLetter) -> tuple[Any, ...]:

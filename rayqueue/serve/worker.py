@@ -234,8 +234,10 @@ class Worker:
             self._give_back(task)
         except InvalidRecordState:
             log.warning("The lock of %r has ended, so the queue delivers the task again.", task)
-        except RayQueueError as error:  # Only an acknowledgement raises it, and the queue's client keeps sending that.
-            log.warning("The queue has not confirmed the outcome of %r: %s", task, error)
+        except RayQueueError as error:  # If an acknowledgement has timed out, it still comes first and takes effect.
+            log.warning("Failed to store the outcome of %r: %s", task, error)
+            self._stopping.wait(BACKOFF_S)
+            self._give_back(task)
 
     def _apply(self, task: Task, action: Callable[[Task, TaskMessage], None]) -> None:
         try:
@@ -265,16 +267,17 @@ class Worker:
 
         Raises:
             RecordTooLarge: The operation can never succeed.
+            _Stopped: The worker has stopped, and its tasks return to the queue.
         """
-        while True:
+        while not self._stopped.is_set():
             try:
                 return operation(*args)
             except RecordTooLarge:
                 raise
             except RayQueueError as error:
                 log.warning("Failed to update a task of %r. Retrying: %s", self._queues.tasks.name, error)
-            if self._stopped.wait(BACKOFF_S):
-                raise _Stopped
+            self._stopped.wait(BACKOFF_S)
+        raise _Stopped
 
     def _skips(self, message: TaskMessage, reopens: bool) -> bool:
         """Returns whether a task has a final status. With `reopens`, a failure becomes pending instead."""
