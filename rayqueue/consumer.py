@@ -405,8 +405,7 @@ class Consumer:
                     if interrupted := scheduler.busy:
                         continue  # The I/O thread recovers before it runs the next operation.
                     scheduler.busy = True
-                    for key, _ in events:
-                        key.data.read()
+                    driver.read_foreground(events)
                     result = None if core.closing else take()
                     scheduler.busy = False
                 if core.closing:

@@ -73,7 +73,7 @@ class SocketTransport:
 
     Attributes:
         sock: The current socket, or None before connecting and after closing.
-        in_foreground: Whether the thread in `Consumer.poll` reads the socket.
+        in_foreground: Whether the caller's thread reads the socket.
     """
 
     def __init__(self, driver: Driver, connection: NodeConnection) -> None:
@@ -240,6 +240,12 @@ class SocketTransport:
         self.in_foreground = self._driver.add_foreground(self)
         self._flush()
 
+    def read_in_background(self) -> None:
+        if self.in_foreground:
+            self.in_foreground = False
+            self._driver.remove_foreground(self)
+            self._flush()
+
     # Closing
 
     def _lost(self, error: OSError) -> None:
@@ -260,7 +266,8 @@ class SocketTransport:
         self._unsent.clear()
         self.unsent_bytes = 0
         self._connecting.cancel()
-        self._driver.remove(self)
+        self.read_in_background()
+        self._driver.transports.discard(self)
         self._close_socket()
 
     def _close_socket(self) -> None:
@@ -351,6 +358,10 @@ class Driver(ABC):
         """Returns whether the caller's thread now reads the transport."""
         return False
 
+    def remove_foreground(self, transport: SocketTransport) -> None:
+        """Undoes an `add_foreground` that has returned True."""
+        raise NotImplementedError
+
     def add(self, transport: SocketTransport) -> None:
         """Registers a new transport."""
         self.transports.add(transport)
@@ -360,10 +371,6 @@ class Driver(ABC):
             self._has_connected = True
             atexit.unregister(_flush_all)
             atexit.register(_flush_all)
-
-    def remove(self, transport: SocketTransport) -> None:
-        """Forgets a transport that is closing."""
-        self.transports.discard(transport)
 
     def run_blocking(self, function: Callable[[], T]) -> Future[T]:
         """Runs a blocking function, such as a DNS lookup, on another thread."""
@@ -739,7 +746,7 @@ class BlockingDriver(Driver):
         """Waits at most `timeout` seconds for `notify_foreground` or for data on a foreground transport.
 
         Only one thread at a time may call this method, and it must not hold the lock. It must then take the lock and
-        call `key.data.read()` for each returned key.
+        pass the result to `read_foreground`.
         """
         transports = self._foreground
         with self._foreground_lock:
@@ -757,6 +764,12 @@ class BlockingDriver(Driver):
             finally:
                 if self.scheduler.stopped:
                     self._close_foreground()
+
+    def read_foreground(self, events: Iterable[tuple[selectors.SelectorKey, int]]) -> None:
+        """Reads the sockets that `wait_foreground` has reported, unless the I/O thread has taken them back since."""
+        for key, _ in events:
+            if key.data is self._foreground_waker or key.data.in_foreground:
+                key.data.read()
 
     def notify_foreground(self) -> None:
         """Ends the current or the next `wait_foreground`. It is safe in any thread and in signal handlers."""
@@ -849,11 +862,9 @@ class BlockingDriver(Driver):
         self.notify_foreground()
         return True
 
-    def remove(self, transport: SocketTransport) -> None:
-        super().remove(transport)
-        if transport.in_foreground:
-            self._foreground = [other for other in self._foreground if other is not transport]
-            self.notify_foreground()
+    def remove_foreground(self, transport: SocketTransport) -> None:
+        self._foreground = [other for other in self._foreground if other is not transport]
+        self.notify_foreground()
 
     def after_fork(self) -> None:
         super().after_fork()

@@ -20,7 +20,7 @@ from functools import partial
 from typing import NamedTuple
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches
-from rayqueue.client.network.client import Channel, NodeConnection, copy_error
+from rayqueue.client.network.client import Channel, DirectCall, NodeConnection, copy_error
 from rayqueue.client.network.scheduler import Future, ScheduledTask, Semaphore
 from rayqueue.client.share.acknowledgements import AcknowledgementSender
 from rayqueue.client.share.leaders import LeaderClient, deleted_error, no_leader_error
@@ -78,6 +78,7 @@ class Demand:
         values: The same records with decoded values, or None if `value.format` does not apply.
         time_limit_ms: The time for which the member may process the records, or -1 if there is no limit.
         feature_level: The level of the cluster when the records were acquired.
+        direct_request: The request of a direct call, until `fetch` continues with it.
     """
 
     max_records: int
@@ -88,20 +89,27 @@ class Demand:
     values: list[DecodedBatches] | None = None
     time_limit_ms: int = -1
     feature_level: int = FIRST_LEVEL
+    direct_request: _Request | None = None
 
 
 @dataclass(eq=False)
 class _Request:
-    """A fetch request in flight. `demand` is None if it acquires nothing, or if its caller has stopped waiting."""
+    """A fetch request in flight.
+
+    Attributes:
+        demand: None if the request acquires nothing, or if its caller has stopped waiting.
+        failures: The entries of `ShareFetcher._failures` after which the request has reported the member's locks.
+    """
 
     connection: NodeConnection
     message: ShareFetchRequest
     demand: Demand | None
     done: Future[None] = field(default_factory=Future)
+    failures: dict[GroupPartition, tuple[int, float]] = field(default_factory=dict)
 
 
 class ShareFetcher:
-    """The fetches and the locks of one member. Call its methods only on the scheduler.
+    """The fetches and the locks of one member. Call its methods under the driver's lock.
 
     Args:
         leaders: The topics and the connections.
@@ -141,7 +149,10 @@ class ShareFetcher:
         while True:
             partitions, retry_at = self._fetchable()
             wait = max(0.0, min(MAX_WAIT_S, min(deadline, retry_at) - scheduler.now()))
-            if not partitions:
+            if (request := demand.direct_request) is not None:
+                demand.direct_request = None
+                await self._wait_for_response(request)
+            elif not partitions:
                 scheduler.record_error(self._last_error or no_leader_error())
                 await scheduler.sleep(retry_at - scheduler.now() if demand.needs_response else wait)
             elif len(partitions) == 1:
@@ -151,6 +162,41 @@ class ShareFetcher:
             has_responded = bool(partitions) and not self._failures
             if demand.acquired or (scheduler.now() >= deadline and (has_responded or not demand.needs_response)):
                 return
+
+    def direct_call(self, partition: GroupPartition, demand: Demand, timeout: float | None) -> DirectCall | None:
+        """Returns the call that sends the first request of `fetch` from the caller's thread, or None.
+
+        An interrupt can close the connection, so the member must hold no lock.
+        """
+        connection, locks = self._leaders.idle_connection(partition), self.acknowledgements
+        if connection is None or connection not in self._connections or self._failures or self._returns:
+            return None
+        if locks.holds_locks(partition) or locks.has_missed_renewals:
+            return None
+        wait = MAX_WAIT_S if timeout is None else min(MAX_WAIT_S, timeout)
+        request = _Request(connection, self._message([partition], demand, wait), demand)
+
+        def begin() -> None:
+            demand.direct_request = request
+
+        def finish(response: ShareFetchResponse, buffers: Sequence[Buffer]) -> bool:
+            if response.errors or not response.parts:
+                return False
+            self._on_response(request, response, buffers)  # After an interrupt, `hand_over` repeats this.
+            return True
+
+        def hand_over() -> None:
+            self._leaders.take_over(call, partition, partial(self._on_response, request), wait)
+
+        limit = self._leaders.request_timeout(wait)
+        call = DirectCall(connection, SHARE_FETCH, request.message, limit, (), begin, finish, hand_over)
+        return call
+
+    def abandon(self, demand: Demand) -> None:
+        """Returns the records of a call that has failed, including those that its direct request may still acquire."""
+        if demand.direct_request is not None:
+            self._stop_waiting(demand.direct_request)
+        self.give_back(demand.acquired)
 
     async def open_partitions(self) -> None:
         """Makes the leaders load all partitions, which sets the start offsets of a new group."""
@@ -267,12 +313,18 @@ class ShareFetcher:
         request.done.add_done_callback(self._slots.release)
         if wait:
             request.done.add_done_callback(self._waiting_slots.release)
+        await self._wait_for_response(request)
+
+    async def _wait_for_response(self, request: _Request) -> None:
         try:
             await request.done
         finally:
-            if not request.done.done:
-                self._cancel(request)
-                self.hold_fetches_until(request.done)
+            self._stop_waiting(request)
+
+    def _stop_waiting(self, request: _Request) -> None:
+        if not request.done.done:
+            self._cancel(request)
+            self.hold_fetches_until(request.done)
 
     async def _acquire_from_any(self, partitions: Partitions, demand: Demand, wait: float) -> None:
         if not self._ready_leaders or self._scheduler.now() - self._watched_at >= WATCH_INTERVAL_S:
@@ -307,17 +359,24 @@ class ShareFetcher:
             for request in requests:
                 self._cancel(request)
 
-    def _send(self, leader: Endpoint, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> _Request:
+    def _message(self, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> ShareFetchRequest:
         self._request_number += 1
         message = ShareFetchRequest(self._group_id, self.member_id, self._request_number, partitions, 0)
         message.max_bytes, message.max_wait_ms = self._max_bytes, math.ceil(wait * 1000)
         if demand is not None:
             message.max_records, message.min_records = demand.max_records, demand.min_records
             message.provisional = demand.provisional
+        return message
+
+    def _send(self, leader: Endpoint, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> _Request:
+        message = self._message(partitions, demand, wait)
+        request = _Request(self._metadata.network.connection(leader, Channel.SHARE), message, demand)
         # A response with records may have been lost, or the member would receive a record that it is still processing.
         if not self._failures.keys().isdisjoint(partitions) or self.acknowledgements.has_missed_renewals:
+            # The leader takes back what the report omits, so no former leader may deliver those records afterwards.
+            self._leaders.disconnect_former_leaders(partitions, request.connection)
             message.held = [self.acknowledgements.held(partition) for partition in partitions]
-        request = _Request(self._metadata.network.connection(leader, Channel.SHARE), message, demand)
+            request.failures = {key: self._failures[key] for key in partitions if key in self._failures}
         on_response = partial(self._on_response, request)
         self._leaders.send(request.connection, partitions, SHARE_FETCH, message, on_response, wait)
         return request
@@ -364,8 +423,8 @@ class ShareFetcher:
         for partition in partitions:
             if partition in errors:
                 self._failed(partition, errors[partition])
-            elif request.message.held is not None:
-                self._failures.pop(partition, None)
+            elif partition in request.failures and self._failures.get(partition) is request.failures[partition]:
+                del self._failures[partition]
         if request.demand is None:
             self.give_back(acquired)
         else:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from rayqueue.client.network.client import Channel, NodeConnection, ResponseHandler, copy_error
+from rayqueue.client.network.client import Channel, DirectCall, NodeConnection, ResponseHandler, copy_error
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Timer
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
@@ -29,7 +29,7 @@ class _Pending(NamedTuple):
 
 
 class LeaderClient:
-    """The connections of a share consumer or a queue to its leaders. Call its methods only on the scheduler.
+    """The connections of a share consumer or a queue to its leaders. Call its methods under the driver's lock.
 
     Attributes:
         topics: The topics that are in use, by topic id.
@@ -86,6 +86,18 @@ class LeaderClient:
             raise copy_error(connection.error)
         return connection
 
+    def idle_connection(self, partition: GroupPartition, channel: Channel = Channel.SHARE) -> NodeConnection | None:
+        """Returns the connection to the leader of a partition if it is open and has no request in flight."""
+        leader = self.leader_of(partition)
+        if leader is None or self.metadata.error is not None:
+            return None
+        connection = self.metadata.network.connections.get((leader, channel))
+        return connection if connection is not None and connection.ready and not connection.pending else None
+
+    def request_timeout(self, wait_s: float = 0.0) -> float:
+        """Returns the seconds that a leader has to respond to a request which may itself wait for `wait_s`."""
+        return self.metadata.network.request_timeout + MAX_LEADER_DELAY_S + wait_s
+
     def send(
         self,
         connection: NodeConnection,
@@ -97,14 +109,31 @@ class LeaderClient:
         buffers: Sequence[Buffer] = (),
     ) -> None:
         """Works like `NodeConnection.send`. `wait_s` is the time for which the request itself may wait."""
+        connection.transport.read_in_background()  # A direct call may have left the socket to its caller.
+        receive = self._watched_handler(connection, partitions, on_response, wait_s)
+        connection.send(api, request, receive, self.request_timeout(wait_s), buffers)
+
+    def take_over(
+        self, call: DirectCall, partition: GroupPartition, on_response: ResponseHandler, wait_s: float = 0.0
+    ) -> None:
+        """Continues a direct call as if `send` had sent its request. `on_response` may run immediately."""
+        receive = self._watched_handler(call.connection, [partition], on_response, wait_s)
+        call.response.add_done_callback(lambda: receive(*call.response.result()))
+
+    def _watched_handler(
+        self,
+        connection: NodeConnection,
+        partitions: Sequence[GroupPartition],
+        on_response: ResponseHandler,
+        wait_s: float,
+    ) -> ResponseHandler:
         token = self._watch(connection, partitions, wait_s)
 
         def receive(response: Any, received: Sequence[Buffer]) -> None:
             del self._pending[token]
             on_response(self.as_retriable(response) if isinstance(response, RayQueueError) else response, received)
 
-        timeout = self.metadata.network.request_timeout + MAX_LEADER_DELAY_S + wait_s
-        connection.send(api, request, receive, timeout, buffers)
+        return receive
 
     async def call(
         self,
@@ -118,10 +147,16 @@ class LeaderClient:
         """Works like `send`, but returns the response or raises the error."""
         outcome: Future[Any] = Future()
         self.send(connection, [partition], api, request, lambda one, _: outcome.set_result(one), wait_s, buffers)
-        response = await outcome
-        if isinstance(response, RayQueueError):
-            raise copy_error(response)
+        response: Response = await response_of(outcome)
         return response
+
+    def disconnect_former_leaders(self, partitions: Sequence[GroupPartition], current: NodeConnection) -> None:
+        """Fails the requests for some partitions that are in flight on other connections than the current one."""
+        moved = set(partitions)
+        for connection, requested, _ in list(self._pending.values()):
+            is_former = connection.channel is current.channel and connection is not current
+            if is_former and not moved.isdisjoint(requested):
+                connection.close(NotLeaderOrFollower("Another replica has become the leader."))
 
     def as_retriable(self, error: RayQueueError) -> RayQueueError:
         """Refreshes the metadata if an error may stem from it. Only the metadata can show that a topic was deleted."""
@@ -146,6 +181,14 @@ class LeaderClient:
                 if all(self.leader_of(partition) != connection.endpoint for partition in partitions):
                     connection.close(NotLeaderOrFollower("Another replica has become the leader."))
         self._timer = self._scheduler.call_later(CHECK_INTERVAL_S, self._check_overdue) if self._pending else None
+
+
+async def response_of(outcome: Future[Any]) -> Any:
+    """Waits for what a `ResponseHandler` has received, and raises it if it is an error."""
+    response = await outcome
+    if isinstance(response, RayQueueError):
+        raise copy_error(response)
+    return response
 
 
 def no_leader_error() -> NotLeaderOrFollower:
