@@ -48,6 +48,7 @@ WORKLOADS: list[Workload] = [
     decoding.AVRO,
     decoding.PROTOBUF,
     queues.THROUGHPUT,
+    queues.DELAYED,
     queues.WAIT,
     share_groups.WORKLOAD,
     transactions.THROUGHPUT,

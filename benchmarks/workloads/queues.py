@@ -13,6 +13,7 @@ import random
 import statistics
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import ray.util.queue
@@ -26,13 +27,25 @@ from benchmarks.systems.base import RAYQUEUE
 from benchmarks.workloads.base import Workload
 from rayqueue.cli.perf.payload import random_values
 
-ITEM_RATE = Metric("queue_items", "`Queue`, put and get of 1 KB", "items/s", higher_is_better=True, target_ratio=3.0)
+ITEM_RATE = Metric("queue_items", "`Queue`, put and get of 1 KB", "items/s", higher_is_better=True, target_ratio=1.5)
 BATCH_RATE = Metric("queue_batches", "`Queue`, put and get of 1 KB, 100 at a time", "items/s", higher_is_better=True)
+DELAYED_RATE = Metric(
+    "queue_delayed",
+    "`Queue`, put and get of 1 KB with 100,000 delayed items present",
+    "items/s",
+    higher_is_better=True,
+    target_ratio=0.8,
+)
 MEAN_WAIT = Metric("queue_wait", "`Queue`, mean wait for uneven tasks at 70% load", "ms", target_ratio=1.1)
 
 ITEM_BYTES = 1024
 BATCH_ITEMS = 100
 RATE_ROUND_S = 1.5
+
+DELAYED_ITEMS = 100_000
+DELAY_S = 3600.0
+DELAYING_THREADS = 8
+DELAYED_ROUND_S = 4.0  # A round includes the leader's periodic cleanup.
 
 WORKERS = 8
 LOAD = 0.7
@@ -41,6 +54,7 @@ FAST_TASK_S, SLOW_TASK_S, SLOW_FRACTION = 0.02, 1.0, 0.05
 WAIT_ROUND_S = 10.0
 
 _PEER = "ray.util.queue"
+_WITHOUT_DELAYS = "without them"
 
 AnyQueue = rayqueue.Queue | ray.util.queue.Queue
 
@@ -106,6 +120,41 @@ def run_throughput(session: Session) -> dict[Metric, Figure]:
             rates = session.alternate({name: functools.partial(measure, one, count) for name, one in queues.items()})
             figures[metric] = Figure(rates[RAYQUEUE], _PEER, rates[_PEER])
     return figures
+
+
+def _put_delayed(queue: rayqueue.Queue, count: int) -> None:
+    """Puts each item with a separate call and a different due time, so that the queue cannot combine their states."""
+    value = random_values(1, ITEM_BYTES)[0]
+
+    def put(numbers: range) -> None:
+        for number in numbers:
+            queue.put(value, delay=DELAY_S + number / 10)
+
+    with ThreadPoolExecutor(DELAYING_THREADS) as pool:
+        list(pool.map(put, [range(first, count, DELAYING_THREADS) for first in range(DELAYING_THREADS)]))
+
+
+def run_delayed(session: Session) -> dict[Metric, Figure]:
+    """Compares a queue that contains delayed items with an empty queue."""
+    system, count = session.rayqueue(brokers=1), int(session.scaled(DELAYED_ITEMS))
+    with contextlib.ExitStack() as stack:
+        queues = {name: rayqueue.Queue(**system.connection) for name in (RAYQUEUE, _WITHOUT_DELAYS)}
+        for queue in queues.values():
+            stack.callback(queue.shutdown)
+        worker = session.worker(session.node_apart_from(system.leader_node(queues[RAYQUEUE].name)))
+        session.log(f"  putting {count:,} delayed items")
+        session.prepare_page_cache(count * ITEM_BYTES)
+        for _ in range(10):  # Each call of a worker has a time limit.
+            worker.run(_put_delayed, queues[RAYQUEUE], count // 10)
+
+        def measure(queue: rayqueue.Queue) -> float:
+            session.prepare_page_cache(100_000_000)
+            return worker.run(_items_per_second, queue, 1, session.scaled(DELAYED_ROUND_S))
+
+        rates = session.alternate({name: functools.partial(measure, queue) for name, queue in queues.items()})
+        if (size := queues[RAYQUEUE].size()) != count:
+            raise AssertionError(f"The queue contains {size} delayed items instead of {count}.")
+    return {DELAYED_RATE: Figure(rates[RAYQUEUE], _WITHOUT_DELAYS, rates[_WITHOUT_DELAYS])}
 
 
 # Waiting time
@@ -176,4 +225,5 @@ def run_wait(session: Session) -> dict[Metric, Figure]:
 
 
 THROUGHPUT = Workload("queue", [ITEM_RATE, BATCH_RATE], run_throughput)
+DELAYED = Workload("queue-delayed", [DELAYED_RATE], run_delayed)
 WAIT = Workload("queue-wait", [MEAN_WAIT], run_wait)

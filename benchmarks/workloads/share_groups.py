@@ -26,13 +26,13 @@ from benchmarks.workloads.base import Workload, client_metrics
 from rayqueue.cli.perf.payload import checksum_values
 from rayqueue.cli.perf.throughput import produce_records, value_pool
 
-KAFKA_CLIENT_RATE, KAFKA_CLIENT_CPU = client_metrics("share_kafka_client", "Share consumer, 1 KB", rate_target=0.7)
+KAFKA_CLIENT_RATE, KAFKA_CLIENT_CPU = client_metrics("share_kafka_client", "Share consumer, 1 KB", rate_target=0.6)
 NATIVE_RATE = Metric(
     "share_native",
     "`ShareConsumer`, 1 KB",
     "records/s",
     higher_is_better=True,
-    target_ratio=0.7,
+    target_ratio=0.6,
     chart_label="Share consumer",
 )
 

@@ -71,6 +71,10 @@ class DirectCalls:
                 self._hand_over_soon(call)
             raise
 
+    async def run_async(self, prepare: Callable[[], DirectCall | None]) -> bool:
+        """Returns False, because a direct call would block the event loop."""
+        return False
+
     def _finish(self, call: DirectCall) -> bool:
         """Waits for the response, and returns whether it has finished the call."""
         driver, scheduler = self._driver, self._scheduler

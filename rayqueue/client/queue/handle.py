@@ -4,8 +4,8 @@ All handles of one queue in a process share a `QueueSession`. Its I/O thread ren
 thread or event loop is busy. A call is a generator that yields the operations for that thread. Between them, it
 converts the items on the caller's side. `run` and `run_async` drive such a generator.
 
-Before an operation, the generator can yield a function that prepares a `DirectCall`. The result is whether that call
-has done the work of the operation.
+Before an operation, the generator can yield a step for `DirectCalls` instead of the driver. Its result is whether the
+caller's thread has done the work of the operation.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import math
 import time
 import uuid
 import weakref
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -28,10 +28,8 @@ from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.admin.queues import open_queue_request
 from rayqueue.client.arguments import duration_ms
 from rayqueue.client.consumer.message import Message
-from rayqueue.client.network.client import DirectCall
 from rayqueue.client.network.direct import DirectCalls
 from rayqueue.client.network.drivers import BlockingDriver
-from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.client.share.core import error_text
@@ -53,7 +51,7 @@ from rayqueue.protocol.share import (
 log = logging.getLogger("rayqueue.queue")
 
 T = TypeVar("T")
-Steps = Generator[tuple["QueueSession", Operation[Any] | Callable[[], DirectCall | None]], Any, T]
+Steps = Generator[tuple[BlockingDriver | DirectCalls, Any], Any, T]
 
 UNNAMED_PREFIX = "queue-"
 UNNAMED_EXPIRATION_MS = 24 * 3600 * 1000
@@ -64,30 +62,30 @@ SESSION_LINGER_S = 30.0
 def run(steps: Steps[T]) -> T:
     """Drives a call on the calling thread."""
     try:
-        session, step = next(steps)
+        driver, operation = next(steps)
         while True:
             try:
-                result = session.direct_calls.run(step) if callable(step) else session.driver.run(step)
+                result = driver.run(operation)
             except BaseException as error:
-                session, step = steps.throw(error)
+                driver, operation = steps.throw(error)
             else:
-                session, step = steps.send(result)
+                driver, operation = steps.send(result)
     except StopIteration as stop:
         value: T = stop.value
         return value
 
 
 async def run_async(steps: Steps[T]) -> T:
-    """Drives a call on the running event loop. It makes no direct call, which would block the loop."""
+    """Drives a call on the running event loop."""
     try:
-        session, step = next(steps)
+        driver, operation = next(steps)
         while True:
             try:
-                result = False if callable(step) else await session.driver.run_async(step)
+                result = await driver.run_async(operation)
             except BaseException as error:
-                session, step = steps.throw(error)
+                driver, operation = steps.throw(error)
             else:
-                session, step = steps.send(result)
+                driver, operation = steps.send(result)
     except StopIteration as stop:
         value: T = stop.value
         return value
@@ -184,7 +182,7 @@ class QueueHandle:
             return session
         if not self._topic_id:
             session = QueueSession(self._settings, self.name, b"")
-            topic = yield session, session.core.open(self._request, timeout)
+            topic = yield session.driver, session.core.open(self._request, timeout)
             self._topic_id, self.max_size, self._request = topic.topic_id, int(topic.configs["queue.max.size"]), None
         key = self._topic_id, repr(sorted(self._settings.items()))
         shared = _sessions.get(key)
@@ -204,23 +202,23 @@ class QueueHandle:
 
     def delete(self) -> Steps[None]:
         session = yield from self.open()
-        yield session, session.core.delete()
+        yield session.driver, session.core.delete()
         self.disconnect()
 
     def size(self) -> Steps[QueueSizeResponse]:
         session = yield from self.open()
-        response: QueueSizeResponse = yield session, session.core.size()
+        response: QueueSizeResponse = yield session.driver, session.core.size()
         self.max_size = response.max_size
         return response
 
     def join(self, timeout: float | None) -> Steps[None]:
         timeout, started = _checked_timeout(True, timeout), time.monotonic()
         session = yield from self.open(timeout)
-        yield session, session.core.join(_remaining(timeout, started))
+        yield session.driver, session.core.join(_remaining(timeout, started))
 
     def purge(self) -> Steps[int]:
         session = yield from self.open()
-        count: int = yield session, session.core.purge()
+        count: int = yield session.driver, session.core.purge()
         return count
 
     def put(self, items: Iterable[Any], block: bool, timeout: float | None, delay: float | None = None) -> Steps[None]:
@@ -233,10 +231,10 @@ class QueueHandle:
         if not values:
             return
         put = Put(encode_items(values), delay_ms)
-        if (yield session, partial(session.core.direct_put, put)):
+        if (yield session.direct_calls, partial(session.core.direct_put, put)):
             return
         try:
-            yield session, session.core.put(put, block, _remaining(timeout, started))
+            yield session.driver, session.core.put(put, block, _remaining(timeout, started))
         except QueueFull as error:
             raise Full(str(error)) from None
 
@@ -251,9 +249,9 @@ class QueueHandle:
             wanted = ItemRequest(count, count, provisional=True, needs_response=timeout == 0)
             try:
                 items = yield from self._acquire(session, wanted, timeout, started)
-                if (yield session, partial(session.core.direct_accept, wanted)):
+                if (yield session.direct_calls, partial(session.core.direct_accept, wanted)):
                     return items
-                if (yield session, session.core.accept(wanted, _remaining(timeout, started) or None)):
+                if (yield session.driver, session.core.accept(wanted, _remaining(timeout, started) or None)):
                     return items
             except BaseException:
                 session.driver.submit(session.core.abandon(wanted))
@@ -279,8 +277,8 @@ class QueueHandle:
         A `SystemExit` can come from a module that the item imports, or from a signal handler. It therefore only fails
         this delivery, as it does in a task.
         """
-        has_items = yield session, partial(session.core.direct_acquire, wanted, _remaining(timeout, started))
-        if not has_items and not (yield session, session.core.acquire(wanted, _remaining(timeout, started))):
+        has_items = yield session.direct_calls, partial(session.core.direct_acquire, wanted, _remaining(timeout, started))
+        if not has_items and not (yield session.driver, session.core.acquire(wanted, _remaining(timeout, started))):
             count = wanted.max_records
             raise Empty(f"The queue {self.name!r} has {'no item' if count == 1 else f'fewer than {count} items'}.")
         items = []
@@ -289,10 +287,10 @@ class QueueHandle:
                 items.append(self._format.decode(value))
             except Exception as error:
                 failure = SerializationError(f"Failed to read an item as {self.format_name}: {error_text(error)}")
-                yield session, session.core.fail(wanted, len(items), AcknowledgeType.REJECT, error_text(failure))
+                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.REJECT, error_text(failure))
                 raise SerializationError(f"{failure}. The item was moved to the queue's dead letters.") from error
             except SystemExit as error:
-                yield session, session.core.fail(wanted, len(items), AcknowledgeType.RELEASE, error_text(error))
+                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.RELEASE, error_text(error))
                 raise
         return items
 
@@ -444,8 +442,8 @@ class Task:
         session, completion = self._session, Completion(self._acknowledgement(kind, error, delay_ms))
         self._finalizer.detach()
         try:
-            if not (yield session, partial(session.core.direct_finish, completion)):
-                yield session, session.core.finish(completion)
+            if not (yield session.direct_calls, partial(session.core.direct_finish, completion)):
+                yield session.driver, session.core.finish(completion)
         except BaseException:
             if completion.outcome is None:  # The lock would otherwise be renewed forever.
                 _finish_in_background(session, completion)

@@ -78,6 +78,9 @@ class FakeTransport:
     def read_in_foreground(self) -> None:
         """Does nothing, as with the asyncio driver."""
 
+    def read_in_background(self) -> None:
+        """Does nothing, because the transport is never in the foreground."""
+
     def disconnect(self) -> None:
         """Ends the connection from the server's side."""
         self.closed = True
