@@ -61,6 +61,21 @@ def test_members_share_one_batch_and_start_at_the_end(new_group):
     assert first.poll(0.05) is None
 
 
+def test_acknowledged_messages_may_have_gaps_and_any_order(new_group):
+    group = new_group()
+    member = group.member()
+    group.produce(6)
+    messages = []
+    while len(messages) < 6:
+        messages += member.consume(2, 20)
+    member.acknowledge([messages[index] for index in (5, 0, 1, 3, 0)], "release")
+    member.acknowledge([messages[4], messages[2]])
+    again = []
+    while len(again) < 4:
+        again += member.consume(6, 20)
+    assert sorted(message.offset for message in again) == [0, 1, 3, 5]
+
+
 def test_late_repeated_and_foreign_acknowledgements_change_nothing(new_group):
     group = new_group()
     first, second = group.member(), group.member()

@@ -13,6 +13,7 @@ import pytest
 from rayqueue import errors
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode
+from rayqueue.server.share.coordinator import ShareCoordinatorShard
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT, unique_name
 from tests.acceptance.transaction_support import open_transaction, write_mixed_transactions
@@ -140,6 +141,20 @@ def test_members_get_exactly_the_records_that_they_ask_for(group, version):
     assert first.fetch([(0, 2, [ACCEPT])], max_records=0) == []
     assert second.fetch([(3, 4, [RELEASE, GAP])], max_records=2) == [(3, 2), (5, 1)]
     assert group.progress() == {(group.topic, 0): (3, 6)}
+
+
+def test_acknowledgement_and_the_next_locks_are_stored_with_one_write(group, monkeypatch):
+    member, changes, write = Member(group), [], ShareCoordinatorShard._write
+    member.fetch(max_records=2)
+
+    def record(shard, request):
+        if request.group_id == group.id:
+            changes.append(request.change)
+        write(shard, request)
+
+    monkeypatch.setattr(ShareCoordinatorShard, "_write", record)
+    assert member.fetch([(0, 1, [ACCEPT])], max_records=1) == [(2, 1)]
+    assert (changes[0].removed, [batch.first_offset for batch in changes[0].batches]) == ([0], [2])
 
 
 def test_lag_leaves_out_markers_and_uncommitted_records(env):

@@ -277,7 +277,10 @@ class QueueHandle:
         A `SystemExit` can come from a module that the item imports, or from a signal handler. It therefore only fails
         this delivery, as it does in a task.
         """
-        has_items = yield session.direct_calls, partial(session.core.direct_acquire, wanted, _remaining(timeout, started))
+        has_items = yield (
+            session.direct_calls,
+            partial(session.core.direct_acquire, wanted, _remaining(timeout, started)),
+        )
         if not has_items and not (yield session.driver, session.core.acquire(wanted, _remaining(timeout, started))):
             count = wanted.max_records
             raise Empty(f"The queue {self.name!r} has {'no item' if count == 1 else f'fewer than {count} items'}.")
