@@ -15,7 +15,7 @@ from rayqueue import Empty, Full, Queue
 from rayqueue.client.network import client, direct, drivers, scheduler
 from rayqueue.client.queue import core
 from rayqueue.client.share import acknowledgements, fetcher
-from rayqueue.testing import wait_until
+from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT
 from tests.interrupting import Interrupter, codes_of
 
@@ -36,6 +36,12 @@ STRIDES = [7, pytest.param(1, marks=pytest.mark.soak)]
 
 # An interrupt can arrive between the creation of an operation and its start.
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory):
+    with InProcessCluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        yield cluster
 
 
 @pytest.fixture
