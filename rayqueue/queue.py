@@ -39,8 +39,9 @@ class Queue:
             may run.
         time_limit: The time after which a delivery by `receive` fails, in seconds, up to a year. By default, there is
             no limit. See `Task.time_left`.
-        format: How this handle stores and reads items: `"pickle"`, `"json"` or `"bytes"`. Unpickling can run any code,
-            so a reader that uses `"pickle"` must trust every client that can write to the queue.
+        format: How this handle stores and reads items: `"pickle"`, `"json"` or `"bytes"`. A new queue stores it. The
+            default is the stored format, or `"pickle"` if the queue has none. Unpickling can run any code, so a reader
+            that uses `"pickle"` must trust every client that can write to the queue.
         **settings: Client settings, such as `bootstrap_servers`, `cluster` or `token`.
 
     Raises:
@@ -60,7 +61,7 @@ class Queue:
         retry_delay: float | None = None,
         lock_timeout: float | None = None,
         time_limit: float | None = None,
-        format: Literal["pickle", "json", "bytes"] = "pickle",
+        format: Literal["pickle", "json", "bytes"] | None = None,
         **settings: Any,
     ) -> None:
         self._handle = QueueHandle.create(
@@ -129,7 +130,7 @@ class Queue:
 
         Raises:
             Full: The queue had no room in time. The item was not added.
-            SerializationError: The item cannot be serialized, or contains an `ObjectRef`.
+            SerializationError: The format cannot represent the item, or the item contains an `ObjectRef`.
             RecordTooLarge: The item exceeds 64 MiB.
             DeliveryTimeout: The cluster became unavailable, and the item may or may not have been added.
             ConfigError: The delay is invalid.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from numbers import Real
 from typing import Any
@@ -22,8 +24,8 @@ from rayqueue.client.arguments import duration_ms
 from rayqueue.config.group import MAX_DELAY_MS, GroupConfig
 from rayqueue.config.names import check_topic_name, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
-from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import ConfigError
+from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, TopicConfig
+from rayqueue.errors import ConfigError, UnsupportedVersion
 from rayqueue.format.json.json_columns import bytes_to_json
 from rayqueue.protocol.controller import DeleteTopicsRequest, OpenQueueRequest, TopicInfo
 from rayqueue.protocol.share import SharePartitionSummary
@@ -47,6 +49,7 @@ class QueueDescription:
             there is no such item.
         error: The reason why the queue's own figures are missing, or `""`.
         delayed: The part of `waiting` that waits for the end of a delay.
+        format: The format of the items, for the handles that do not choose one.
     """
 
     name: str
@@ -58,6 +61,7 @@ class QueueDescription:
     oldest_age_s: float | None = None
     error: str = ""
     delayed: int | None = None
+    format: str = DEFAULT_ITEM_FORMAT
 
     @property
     def ready(self) -> int | None:
@@ -73,7 +77,8 @@ class QueueDescription:
 class DeadLetter:
     """A record that a share group or a queue has given up (KIP-1191).
 
-    The attributes that describe the source are `None` if a client has written the record to the dead-letter topic.
+    The attributes that describe the source are `None` if the record lacks their headers. Any client that may write to
+    the dead-letter topic can set those headers.
 
     Attributes:
         partition: The partition of the dead-letter topic.
@@ -89,6 +94,7 @@ class DeadLetter:
         delivery_count: The number of times that the record was delivered.
         error: The last error.
         omitted: The reason why the dead letter lacks the key, the value and the headers of the record, or `None`.
+        traceback: The end of the last error's traceback, or `None` if that error was not an exception.
     """
 
     partition: int
@@ -104,6 +110,7 @@ class DeadLetter:
     delivery_count: int | None
     error: str | None
     omitted: str | None
+    traceback: str | None = field(default=None, repr=False)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON. Bytes have the form that `rayqueue topic consume` prints."""
@@ -221,12 +228,21 @@ def describe_queue(
     max_size = int(queue.configs["queue.max.size"])
     own, letters = describe(queue), describe(dead_letter_queue(queue, topics))
     letter_count = None if letters is None else letters.lag
+    format_name = queue.queue_format or DEFAULT_ITEM_FORMAT
     if own is None:
-        return QueueDescription(
-            queue.name, max_size, dead_letters=letter_count, error="The share coordinator did not respond."
-        )
+        error = "The share coordinator did not respond."
+        return QueueDescription(queue.name, max_size, dead_letters=letter_count, error=error, format=format_name)
     return QueueDescription(
-        queue.name, max_size, own.waiting, own.in_flight, own.dead, letter_count, own.lag_s, own.error, own.delayed
+        queue.name,
+        max_size,
+        own.waiting,
+        own.in_flight,
+        own.dead,
+        letter_count,
+        own.lag_s,
+        own.error,
+        own.delayed,
+        format_name,
     )
 
 
@@ -238,13 +254,19 @@ def open_queue_request(
     lock_timeout: float | None,
     expiration_ms: int | None = None,
     time_limit: float | None = None,
+    format_name: str | None = None,
 ) -> OpenQueueRequest:
-    """Validates the arguments of `rayqueue.Queue`, and returns the request that creates or changes the queue."""
+    """Validates the arguments of `rayqueue.Queue`, and returns the request that creates or changes the queue.
+
+    With `format_name`, the request fails unless the queue has that format afterwards.
+    """
     topic: dict[str, Any] = {} if expiration_ms is None else {"queue.expiration.ms": expiration_ms}
     if maxsize is not None:
         if isinstance(maxsize, bool) or not isinstance(maxsize, Real):
             raise ConfigError(f"maxsize must be a number of items, not {maxsize!r}. Pass a queue's name as name=.")
         topic["queue.max.size"] = max(0, maxsize)
+    if format_name is not None:
+        topic[QUEUE_FORMAT] = format_name
     group = {
         "share.delivery.count.limit": max_deliveries,
         "share.retry.backoff.ms": _milliseconds(retry_delay, "retry_delay"),
@@ -254,6 +276,20 @@ def open_queue_request(
     changes = {key: text for key, text in GroupConfig.to_changes(group).items() if text is not None}
     check_topic_name(name)
     return OpenQueueRequest(name, TopicConfig.to_texts(topic), changes)
+
+
+@contextmanager
+def requiring_known_settings() -> Iterator[None]:
+    """Raises `UnsupportedVersion` if the cluster does not know a setting that this client has validated."""
+    try:
+        yield
+    except ConfigError as error:
+        if not (unknown := re.match(r"Unknown (?:topic|group) setting ('[^']+')", str(error))):
+            raise
+        raise UnsupportedVersion(
+            f"The cluster's release does not have the setting {unknown[1]}. Upgrade the cluster, and run "
+            "'rayqueue upgrade --finalize'."
+        ) from None
 
 
 def delete_queue_request(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> DeleteTopicsRequest:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from rayqueue.client.admin.queues import delete_queue_request, is_queue
+from rayqueue.client.admin.queues import delete_queue_request, is_queue, requiring_known_settings
 from rayqueue.client.consumer.completed_fetch import Deserializers
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.conversion.tables import TopicLayout
@@ -53,10 +53,10 @@ from rayqueue.protocol.controller import (
     OpenQueueRequest,
     TopicInfo,
 )
+from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest, ProduceResponse
 from rayqueue.protocol.share import (
-    DEAD_LETTER_MESSAGE,
     PURGE_QUEUE,
     QUEUE_SIZE,
     Acknowledgement,
@@ -81,7 +81,7 @@ MAX_BATCH_BYTES = 96 << 20
 RESTORE_DELAY_S = 0.5
 # The pause between two requests for a condition that the leader does not wait for.
 POLL_INTERVAL_S = 0.1
-NO_ROOM_ERROR = b"A cancelled call had removed the item, and the queue had no room for it when the client closed."
+NO_ROOM_ERROR = "A cancelled call had removed the item, and the queue had no room for it when the client closed."
 
 
 class EncodedItems(NamedTuple):
@@ -201,7 +201,8 @@ class QueueCore:
         """
         await self._metadata.bootstrap()
         attempt = partial(self._open, request)
-        return await self._bounded(self._network.retry(attempt) if request is None else attempt(), timeout or None)
+        with requiring_known_settings():
+            return await self._bounded(self._network.retry(attempt) if request is None else attempt(), timeout or None)
 
     async def _open(self, request: OpenQueueRequest | None) -> TopicInfo:
         metadata, index = self._metadata, -1
@@ -590,8 +591,9 @@ class QueueCore:
         dead_letters = QueueCore(self._metadata, dead_letter_queue_name(self.name), b"")
         await dead_letters.open(None, None)
         self._metadata.track([self.name, dead_letters.name])
-        items = encode_items([value], headers=[[(DEAD_LETTER_MESSAGE, NO_ROOM_ERROR)]])
-        await dead_letters.put(Put(items), block=True, timeout=None)
+        failure = Failure(self.name, self.name, 0, None, 0, NO_ROOM_ERROR)
+        letter = build_dead_letter(failure, RecordContent(None, value, []))
+        await dead_letters.put(Put(encode_items([letter.value], headers=[letter.headers])), block=True, timeout=None)
 
 
 def _acceptance_of(wanted: ItemRequest) -> list[Acknowledgement]:
