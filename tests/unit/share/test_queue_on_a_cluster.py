@@ -98,7 +98,7 @@ def test_status_lists_the_items_of_a_healthy_queue(cluster, admin):
 
     with queue.receive():
         wait_until(lambda: figures() == [(2, 1, 1, 1, True)])
-    assert "rayqueue queue resend" in admin.describe_health().format()
+    assert "rayqueue queue resend" in " ".join(admin.describe_health().format().split())
     wait_for_finding(admin, queue, None)
 
 
