@@ -64,6 +64,9 @@ def rebuild(module: str, name: str, fields: dict[str, Any]) -> Any:
     known = {field.name: fields[field.name] for field in dataclasses.fields(kind) if field.name in fields}
     if issubclass(kind, Config):  # The constructor of `LiveConfig` takes no single settings.
         config = object.__new__(kind)
+        for field in dataclasses.fields(kind):
+            if field.default_factory is not dataclasses.MISSING:
+                known.setdefault(field.name, field.default_factory())
         vars(config).update(kind.defaults() | known)
         return config
     return kind(**known)

@@ -181,7 +181,7 @@ class GroupConfig(Config, kind="group"):
 def default_settings() -> dict[str, Setting]:
     """Returns the declarations of the cluster's settings that are the defaults of group settings, by dotted name.
 
-    The dead-letter topic has no default, because the permission to write to it is checked for one group and its user.
+    The dead-letter topic and its sources have no default, because their permissions are checked for one group's user.
     """
     declarations = {}
     for name, declared in GroupConfig.settings().items():
