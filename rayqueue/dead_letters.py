@@ -22,14 +22,14 @@ import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.admin.queues import DeadLetter, DeadLetterBacklog, ResendResult, is_queue
+from rayqueue.client.admin.queues import DeadLetter, DeadLetterBacklog, DeadLetterSources, ResendResult, is_queue
 from rayqueue.client.arguments import as_int64
-from rayqueue.client.consumer.message import Message
+from rayqueue.client.consumer.message import Message, is_written_by_broker
 from rayqueue.client.conversion.decoding import with_declared_types
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.queue.core import Put, QueueCore, encode_items
 from rayqueue.config.clients import AdminConfig
-from rayqueue.config.group import MAX_DELIVERY_COUNT, SOURCES_SETTING
+from rayqueue.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, SOURCES_SETTING
 from rayqueue.config.topic import MAX_RECORD_BYTES, TopicConfig
 from rayqueue.consumer import Consumer
 from rayqueue.errors import (
@@ -61,10 +61,14 @@ POLL_TIMEOUT_S = 1.0
 # A call fails if dead letters exist but none arrives for this time.
 STALL_TIMEOUT_S = 30.0
 
-_READER_SETTINGS = {"share.auto.offset.reset": "earliest", "share.delivery.count.limit": MAX_DELIVERY_COUNT}
+_READER_SETTINGS = {
+    "share.auto.offset.reset": "earliest",
+    "share.delivery.count.limit": MAX_DELIVERY_COUNT,
+    "share.partition.max.record.locks": MAX_RECORD_LOCKS,
+}
 _UNKNOWN_SOURCE = (
-    "The dead letter names a topic that the group does not read, or that was deleted. If the topic is a source of this "
-    f"share group, add it to the group's {SOURCES_SETTING}."
+    "The dead letter names a topic that is not known to be its source. If you trust the writers of the dead-letter "
+    f"topic, add that topic to the share group's {SOURCES_SETTING}, and resend again."
 )
 
 
@@ -126,8 +130,8 @@ class DeadLetterClient:
         unfinished = {offset.partition for offset in backlog.offsets if offset.waiting}
         remaining, resent, skipped = backlog.waiting, 0, Counter[str]()
         kept: list[Message] = []  # These stay locked until the end, so that they are not delivered again.
-        sources = self._driver.run(self._admin.dead_letter_sources(backlog.group))
-        while remaining > 0 and unfinished and resent != limit:
+        sources = self._driver.run(self._admin.dead_letter_sources(backlog))
+        while remaining > 0 and unfinished and resent != limit and len(kept) + BATCH_RECORDS <= MAX_RECORD_LOCKS:
             count = min(remaining, target.batch_size(), remaining if limit is None else limit - resent)
             if not (messages := self._take(backlog, consumer, count)):
                 break
@@ -146,11 +150,14 @@ class DeadLetterClient:
                 elif letter.omitted is not None:
                     skipped["The dead letter lacks the content of its record."] += 1
                     passed.append(message)
-                elif not _is_from(letter, sources, backlog):
-                    skipped[_UNKNOWN_SOURCE] += 1
-                    passed.append(message)
-                else:
+                elif _may_resend(letter, is_written_by_broker(message), sources, backlog):
                     letters[index] = letter
+                elif letter.source_topic in sources.existing:
+                    skipped[_UNKNOWN_SOURCE] += 1
+                    kept.append(message)  # The next call resends it if the user has named its source.
+                else:
+                    skipped["The source topic no longer exists."] += 1
+                    passed.append(message)
             obstacles = target.write(letters) if letters else {}
             skipped.update(obstacles.values())
             for index in letters:
@@ -356,11 +363,11 @@ def parse_dead_letter(message: Message) -> DeadLetter:
     )
 
 
-def _is_from(letter: DeadLetter, sources: set[str], backlog: DeadLetterBacklog) -> bool:
-    """Returns whether a letter names one of the sources. An item that a client has put there names none."""
+def _may_resend(letter: DeadLetter, is_genuine: bool, sources: DeadLetterSources, backlog: DeadLetterBacklog) -> bool:
+    """Returns whether a letter may go to the topic that it names. An item that a client has put there names none."""
     if letter.source_topic is None:
         return backlog.queue is not None
-    return letter.source_topic in sources
+    return letter.source_topic in sources.named or (is_genuine and letter.source_topic in sources.read)
 
 
 def _checked_limit(limit: int | None) -> int | None:

@@ -42,8 +42,8 @@ _TEXTS = {
     ),
     health.QUEUE_FULL: (
         "is full and blocks its producers, and no worker takes its items.",
-        "Start the workers, raise the limit with 'rayqueue queue create {group} --exist-ok --max-size N', or run "
-        "'rayqueue queue purge {group}'.",
+        "Start the workers if items are ready. Otherwise raise the limit with 'rayqueue queue create {group} "
+        "--exist-ok --max-size N', or run 'rayqueue queue purge {group}'.",
     ),
 }
 

@@ -43,7 +43,9 @@ def describe_cluster(
         if name not in state.descriptions:
             state.descriptions[name] = describe_topic(state, state.topics[name])
         topics.append(state.descriptions[name])
-    return MetadataResponse(state.cluster_id, index, brokers, *coordinator, coordinator_epoch, topics)
+    return MetadataResponse(
+        state.cluster_id, index, brokers, *coordinator, coordinator_epoch, topics, feature_level=state.feature_level
+    )
 
 
 def _describe_broker(state: ClusterState, broker: BrokerRecord) -> BrokerInfo:

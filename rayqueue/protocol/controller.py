@@ -12,7 +12,7 @@ import msgspec
 
 from rayqueue.format.schema.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.features import THIS_RELEASE, Release
+from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
@@ -172,6 +172,7 @@ class MetadataResponse(ApiMessage):
 
     Attributes:
         forbidden: The requested names that the user may not describe, whether or not those topics exist.
+        feature_level: The level of the cluster.
     """
 
     cluster_id: str
@@ -182,6 +183,7 @@ class MetadataResponse(ApiMessage):
     coordinator_epoch: int
     topics: list[TopicInfo]
     forbidden: list[str] = []
+    feature_level: Annotated[int, Since(2, ignorable=True)] = FIRST_LEVEL
 
 
 class ChangeResponse(ApiMessage):

@@ -344,9 +344,8 @@ class QueueAdapter(TaskProcessorAdapter):
             errors = dict.fromkeys(names, str(error))
         checks = list(errors.items())
         if self._worker is not None:
-            checks.append(
-                ("consumer", self._overdue_error() if self._worker.is_receiving else "The consumer has stopped.")
-            )
+            problem = self._overdue_error() or self._worker.permanent_error
+            checks.append(("consumer", problem if self._worker.is_receiving else "The consumer has stopped."))
         return [{"name": name, "healthy": error is None, "error": error} for name, error in checks]
 
     async def enqueue_task_async(

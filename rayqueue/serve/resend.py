@@ -46,11 +46,13 @@ class FailedTaskSender:
         try:
             while remaining and len(self._resent) < self._limit:
                 remaining -= 1
-                kept.append(delivery := run(queue.receive(False, None)))
+                delivery = run(queue.receive(False, None))
+                kept.append(delivery)
                 message = self._own_task(delivery)
                 if message is not None and message.task_id not in self._resent:
                     self._resend(message)
-                    kept.pop().acknowledge()
+                    kept.pop()
+                    delivery.acknowledge()
         except Empty:  # Another client has taken the remaining items.
             pass
         finally:

@@ -8,6 +8,9 @@ status and does not run the task again. During an outage, the worker keeps its t
 
 A lock can end while its handler runs, for example during a call that holds the GIL. If the task then comes back to this
 worker, also as a dead letter, that delivery waits for the outcome of the earlier one.
+
+The time limit runs from the delivery. A task whose handler cannot start soon therefore goes back to the queue, so that
+neither that wait nor an outage uses an attempt.
 """
 
 from __future__ import annotations
@@ -26,7 +29,13 @@ from typing import Any, NamedTuple, TypeVar
 
 from rayqueue.client.queue.handle import QueueHandle, run
 from rayqueue.client.queue.item_formats import item_format
-from rayqueue.errors import InvalidRecordState, RayQueueError, RecordTooLarge, SerializationError
+from rayqueue.errors import (
+    InvalidRecordState,
+    RayQueueError,
+    RecordTooLarge,
+    SerializationError,
+    UnknownTopicOrPartition,
+)
 from rayqueue.protocol.dead_letters import error_text
 from rayqueue.queue import Empty, Queue, Task
 from rayqueue.serve.messages import TASK_QUEUE_HEADER, ArgumentFormat, TaskId, TaskMessage, decode_message, failure_item
@@ -44,6 +53,9 @@ RECEIVER_EXIT_S = 2.0
 BACKOFF_S = 1.0
 # An asynchronous handler is cancelled this long after its time limit, because the timer of a loop can fire early.
 CANCELLATION_DELAY_S = 0.01
+# A handler must start within this share of its time limit. A short limit allows a second, or half of the limit.
+START_SHARE_OF_LIMIT = 0.1
+START_TIME_S = 1.0
 TIME_LIMIT_ERROR = "TimeoutError: The attempt has exceeded the time limit."
 
 COUNTERS = ("succeeded", "failed_attempts", "failed", "unprocessable", "skipped", "returned")
@@ -58,7 +70,7 @@ class TaskQueues(NamedTuple):
 
 
 class _Stopped(Exception):
-    """The worker has stopped before the task had an outcome."""
+    """The worker has stopped, or has given the task back, before the task had an outcome."""
 
 
 class _Overdue(Exception):
@@ -70,6 +82,9 @@ class Worker:
 
     Each task has a thread. An asynchronous handler runs on the event loop that has created the worker, because the
     replica's other coroutines and their objects belong to that loop. Without such a loop, each call gets a new one.
+
+    Attributes:
+        permanent_error: The error that keeps the worker from updating a task until a person acts, or None.
     """
 
     def __init__(
@@ -91,13 +106,16 @@ class Worker:
         self._slots = threading.Semaphore(concurrency)
         self._threads = ThreadPoolExecutor(concurrency, "rayqueue-task")
 
-        self._changed = threading.Condition()  # It protects the next six attributes.
+        self._changed = threading.Condition()  # It protects the next seven attributes.
         self._running: set[Task] = set()
+        self._starting: set[Task] = set()  # The running tasks whose handler may still start.
         self._in_handler: set[Task] = set()
         self._owners: dict[TaskId, Task] = {}  # The delivery of each task that decides its next status.
         self._coroutines: set[Future[Any]] = set()
         self._cancels_coroutines = False
         self._counts = Counter[str]()
+
+        self.permanent_error: str | None = None
 
         self._receivers = [
             threading.Thread(target=target, name="rayqueue-task-receiver", daemon=True)
@@ -209,13 +227,40 @@ class Worker:
         return task
 
     def _run(self, task: Task) -> None:
+        with self._changed:
+            self._starting.add(task)
+        timer = None
+        if (time_left := task.time_left) is not None:
+            start_time_s = max(time_left * START_SHARE_OF_LIMIT, min(START_TIME_S, time_left / 2))
+            timer = threading.Timer(start_time_s, self._withdraw, [task])
+            timer.daemon = True
+            timer.start()
         try:
             self._process(task, self._attempt)
         finally:
+            if timer is not None:
+                timer.cancel()
             with self._changed:
+                self._starting.discard(task)
                 self._running.remove(task)
                 self._changed.notify_all()
             self._slots.release()
+
+    def _withdraw(self, task: Task) -> None:
+        """Gives a task back unless its handler has started. Its thread keeps its slot until the cluster responds."""
+        if self._end_start(task):
+            self._give_back(task)
+
+    def _end_start(self, task: Task) -> bool:
+        """Returns whether the caller is the first to decide between starting a task's handler and giving it back."""
+        with self._changed:
+            is_first = task in self._starting
+            self._starting.discard(task)
+            self._changed.notify_all()
+            return is_first
+
+    def _is_withdrawn(self, task: Task) -> bool:
+        return task in self._running and task not in self._starting
 
     def _process(self, task: Task, action: Callable[[Task, TaskMessage], None]) -> None:
         """Applies an action to an unfinished task, and acknowledges it unless the action has given it an outcome."""
@@ -247,7 +292,9 @@ class Worker:
             return
         task_id = message.task_id
         with self._changed:
-            self._changed.wait_for(lambda: task_id not in self._owners or self._stopped.is_set())
+            self._changed.wait_for(
+                lambda: task_id not in self._owners or self._stopped.is_set() or self._is_withdrawn(task)
+            )
             if task_id in self._owners:
                 raise _Stopped
             self._owners[task_id] = task
@@ -271,11 +318,15 @@ class Worker:
         """
         while not self._stopped.is_set():
             try:
-                return operation(*args)
+                result = operation(*args)
             except RecordTooLarge:
                 raise
             except RayQueueError as error:
                 log.warning("Failed to update a task of %r. Retrying: %s", self._queues.tasks.name, error)
+                self.permanent_error = None if error.retriable else f"Failed to update a task: {error}"
+            else:
+                self.permanent_error = None
+                return result
             self._stopped.wait(BACKOFF_S)
         raise _Stopped
 
@@ -302,9 +353,8 @@ class Worker:
             self._fail(message, error_text(error), self._queues.unprocessable, "unprocessable")
             return
         self._persist(self._store.write, message.task_id, TaskStatus.STARTED)
-        if task.time_left == 0:  # The time has passed while the worker waited for the cluster.
-            self._give_back(task)
-            return
+        if not self._end_start(task):
+            raise _Stopped
         try:
             with self._time_limit(task, message):
                 result = self._handlers[message.name](*args, **kwargs)
@@ -400,10 +450,8 @@ class Worker:
         log.error("Giving up %s: %s", f"the task {task.id}" if isinstance(task, TaskMessage) else "an item", error)
         item = failure_item(task, error)
         try:
-            if queue is not None:
-                origin = (TASK_QUEUE_HEADER, self._queues.tasks.name.encode())
-                self._persist(lambda: run(queue.put([item], True, None, headers=[origin])))
-            elif isinstance(task, TaskMessage):
+            is_kept = queue is not None and self._persist(self._put_failure, queue, item)
+            if not is_kept and isinstance(task, TaskMessage):
                 self._persist(self._store.write_failure, task.task_id, error, item)
                 self._count(counter)
                 return
@@ -412,6 +460,15 @@ class Worker:
         if isinstance(task, TaskMessage):
             self._persist(self._store.write, task.task_id, TaskStatus.FAILURE, error.encode())
         self._count(counter)
+
+    def _put_failure(self, queue: QueueHandle, item: bytes) -> bool:
+        """Puts an item into a queue for failures. Returns False if that queue has been deleted."""
+        try:
+            run(queue.put([item], True, None, headers=[(TASK_QUEUE_HEADER, self._queues.tasks.name.encode())]))
+        except UnknownTopicOrPartition:
+            log.warning("The queue %r has been deleted, so a failed task is kept only with its result.", queue.name)
+            return False
+        return True
 
     def _give_back(self, task: Task) -> None:
         try:

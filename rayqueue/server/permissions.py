@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from rayqueue.config.group import DEAD_LETTER_SETTING, SOURCES_SETTING
 from rayqueue.config.names import INTERNAL_TOPICS, dead_letter_queue_name
-from rayqueue.config.topic import split_list
+from rayqueue.config.topic import QUEUE_FORMAT, split_list
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import (
     controller,
@@ -163,6 +163,11 @@ def configure_group(group_id: str, settings: Mapping[str, str | None]) -> Iterat
         yield from _topics(READ, split_list(sources))
 
 
+def _queue_settings(state: ClusterState, name: str) -> dict[str, str]:
+    """Returns the effective settings of a queue. Storing a format is a change even if it is the default one."""
+    return {**state.configs(state.topics[name]), QUEUE_FORMAT: state.queue_format(name)}
+
+
 def _open_queue(request: controller.OpenQueueRequest, state: ClusterState) -> Iterator[Action]:
     """A user of an existing queue may pass the settings that the queue already has."""
     name, topic, dead_letters = request.name, state.topics.get(request.name), dead_letter_queue_name(request.name)
@@ -171,7 +176,7 @@ def _open_queue(request: controller.OpenQueueRequest, state: ClusterState) -> It
         yield from _topics(CREATE, [name, dead_letters])
         if dead_letters in state.topics:  # The new queue would write to a queue that can belong to another user.
             yield Action(WRITE, TOPIC, dead_letters)
-    elif not request.topic_configs.items() <= state.configs(topic).items():
+    elif not request.topic_configs.items() <= _queue_settings(state, name).items():
         yield Action(ALTER_CONFIGS, TOPIC, name)
     if dead_letters not in state.topics and dead_letters in _setting(request.group_configs, DEAD_LETTER_SETTING):
         yield Action(CREATE, TOPIC, dead_letters)

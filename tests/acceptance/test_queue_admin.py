@@ -189,6 +189,20 @@ def test_forged_headers_do_not_choose_where_a_letter_is_resent(env, queue):
     assert (len(env.read(source)), env.read(victim), queue.qsize()) == (2, [], 0)
 
 
+def test_letter_of_a_client_is_resent_only_to_a_source_that_the_settings_name(env):
+    source, letters = env.topic(), env.topic(config={"errors.deadletterqueue.group.enable": True})
+    group = share_group(env, letters)
+    env.default_producer.produce(source, b"value").result()
+    give_up_all(env, group, source, 1)
+    forged = {"__dlq.errors.topic": source, "__dlq.errors.partition": "0", "__dlq.errors.group": group}
+    env.default_producer.produce(letters, b"forged", headers=forged).result()
+
+    assert env.admin.resend_dead_letters(group).resent == 1
+    env.admin.alter_group_config(group, {"errors.deadletterqueue.source.topics": source})
+    assert env.admin.resend_dead_letters(group).resent == 1
+    assert [message.value for message in env.read(source)] == [b"value", b"value", b"forged"]
+
+
 def test_dead_letter_shows_the_end_of_the_traceback(env, queue):
     def load(depth):
         if depth:

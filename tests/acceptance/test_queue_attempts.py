@@ -199,6 +199,32 @@ def test_join_waits_for_waiting_delayed_and_running_items(open_queue):
     assert queue.dead_letters.qsize() == 1
 
 
+def test_task_that_was_given_back_cannot_end_the_next_delivery(open_queue):
+    queue = open_queue()
+    queue.put("item")
+    first = queue.receive()
+    first.give_back()
+    with queue.receive(timeout=TIMEOUT):
+        with pytest.raises(errors.InvalidRecordState):
+            first.acknowledge()
+        assert queue.in_flight() == 1
+
+
+@pytest.mark.slow
+def test_many_joins_do_not_hold_up_the_renewal_of_a_lock(env):
+    async def main():
+        queue = rayqueue.aio.Queue(lock_timeout=1, max_deliveries=1, bootstrap_servers=env.servers)
+        await queue.put("item")
+        task = await queue.receive(timeout=TIMEOUT)
+        joins = asyncio.gather(*(queue.join(TIMEOUT) for _ in range(200)))
+        with pytest.raises(Empty):
+            await queue.dead_letters.get(timeout=2)
+        await task.acknowledge_async()
+        await joins
+
+    asyncio.run(main())
+
+
 def test_purge_keeps_running_tasks_and_dead_letters(open_queue, env):
     queue = open_queue(retry_delay=HOUR_S)
     queue.put_nowait_batch(["dead", "retried", "running", "waiting"])

@@ -291,6 +291,23 @@ def test_replica_keeps_its_tasks_through_an_outage_that_outlasts_its_timeouts(si
     assert sorted(calls) == [0, 1, 2]
 
 
+@pytest.mark.slow
+def test_full_disk_does_not_use_the_time_limit_of_a_task(single, application):
+    app, calls = application(single.cluster.bootstrap_servers, time_limit=1), []
+    task_id = app.enqueue()
+    with single.cluster.full_disk(0):
+        consumer = app.consume(lambda: calls.append("called"), concurrency=3)
+        wait_until(lambda: consumer.get_metrics_sync()["returned"] >= 3, timeout=TIMEOUT_S)
+    assert (app.client.wait_for_result(task_id, TIMEOUT_S).status, calls) == ("SUCCESS", ["called"])
+
+
+def test_task_fails_although_the_queue_for_failures_was_deleted(application, env):
+    app = application()
+    app.consume(lambda: 1 / 0)
+    env.admin.delete_queue(f"{app.name}-failed")
+    assert app.client.wait_for_result(app.enqueue(), TIMEOUT_S).status == "FAILURE"
+
+
 def test_first_of_cancellation_and_result_wins(application, gate):
     app, calls = application(), []
     running, waiting, finished = app.enqueue("running"), app.enqueue("waiting"), app.enqueue("finished")

@@ -152,6 +152,7 @@ from rayqueue.protocol.controller import (
     TopicInfo,
     TopicSpec,
 )
+from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.protocol.groups import (
     DELETE_GROUP,
     DESCRIBE_GROUP,
@@ -798,15 +799,19 @@ class AdminCore:
         queue = source if source is not None and queues.is_queue(source) else None
         return DeadLetterBacklog(group, queue, topic, reader_group, offsets)
 
-    async def dead_letter_sources(self, group: str) -> set[str]:
+    async def dead_letter_sources(self, backlog: DeadLetterBacklog) -> queues.DeadLetterSources:
         """Returns the topics from which a group's dead letters can have come, according to the cluster's state."""
-        topics = await self._all_topics()
-        if group in topics and queues.is_queue(topics[group]):
-            return {group}
+        metadata, group = await self._refresh(), backlog.group
+        topics = {topic.name: topic for topic in metadata.topics}
+        if backlog.queue is not None:
+            return queues.DeadLetterSources({group}, set(), set(topics))
         if named := (await self.describe_group_config(group))[SOURCES_SETTING].value:
-            return set(named.split(","))
-        read = {summary.partition.topic_id for summary in await self._share_progress(group)}
-        return {name for name, topic in topics.items() if topic.topic_id in read}
+            return queues.DeadLetterSources(set(named.split(",")), set(), set(topics))
+        read_ids = {summary.partition.topic_id for summary in await self._share_progress(group)}
+        read = {name for name, topic in topics.items() if topic.topic_id in read_ids}
+        if metadata.feature_level < LEVEL_OF_0_3:  # The sources cannot be named, and the letters may have no mark.
+            return queues.DeadLetterSources(read, set(), set(topics))
+        return queues.DeadLetterSources(set(), read, set(topics))
 
     async def _queues(self, names: Iterable[str] | None) -> tuple[list[TopicInfo], dict[str, TopicInfo]]:
         """Returns the named queues or all of them, and all topics."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from numbers import Real
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -170,6 +170,21 @@ class DeadLetterBacklog:
     def includes(self, letter: DeadLetter) -> bool:
         """Returns whether a dead letter is the group's. A queue also owns the items that clients have put there."""
         return letter.group == self.group or (letter.group is None and self.queue is not None)
+
+
+class DeadLetterSources(NamedTuple):
+    """The topics to which the dead letters of a group may be resent.
+
+    Attributes:
+        named: The topics that the group's settings name, which accept any letter.
+        read: The topics that the group has read. They accept only the letters that a broker has written, because any
+            member can add a topic here, and any writer of the dead-letter topic can forge headers.
+        existing: All topics that the user can see.
+    """
+
+    named: set[str]
+    read: set[str]
+    existing: set[str]
 
 
 def resend_group_name(group: str) -> str:

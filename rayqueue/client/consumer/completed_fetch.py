@@ -26,6 +26,7 @@ from rayqueue.client.conversion.tables import CONVERSION_ERRORS, PartitionRows, 
 from rayqueue.errors import ConfigError, CorruptRecord, SerializationError
 from rayqueue.format.batch_header import (
     CONTROL_BATCH,
+    DEAD_LETTER_BATCH,
     ENTRY_SIZE,
     LAYOUT_ATTRIBUTES,
     LOG_APPEND_TIME,
@@ -52,7 +53,7 @@ from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
 _last_offset = attrgetter("last_offset")
 # Batches are decoded together only if they agree in these attributes, their schema version and their leader epoch.
-_KIND_ATTRIBUTES = CONTROL_BATCH | LOG_APPEND_TIME | LAYOUT_ATTRIBUTES
+_KIND_ATTRIBUTES = CONTROL_BATCH | DEAD_LETTER_BATCH | LOG_APPEND_TIME | LAYOUT_ATTRIBUTES
 
 Deserializer = Callable[[bytes], Any]
 
@@ -284,6 +285,7 @@ class DecodedBatches:
         offsets: The offset of each row. It is a range, or an array if compaction has removed records.
         batches: The record batches, which share memory with the fetch. Small batches fill the `raw_*` lists instead.
         size: The size of the record batches in bytes.
+        has_dead_letters: Whether a broker has written the records as dead letters, which no client can imitate.
         delivery_count: The number of this delivery to a share group, or None.
         latest_values: A decoder of `value.format`, and its latest result for some of these records, or None.
     """
@@ -302,6 +304,7 @@ class DecodedBatches:
         self.deserializers = deserializers
         self.base_offset = self.next_offset = first_entry.base_offset
         self.leader_epoch = first_entry.leader_epoch
+        self.has_dead_letters = bool(first_entry.attributes & DEAD_LETTER_BATCH)
         is_append_time = first_entry.attributes & LOG_APPEND_TIME
         self.timestamp_type = TIMESTAMP_LOG_APPEND_TIME if is_append_time else TIMESTAMP_CREATE_TIME
         self.offsets: Any = range(0)

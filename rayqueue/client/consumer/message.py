@@ -175,6 +175,11 @@ def topic_id_of(message: Message) -> bytes:
     return message._batches.layout.topic_id
 
 
+def is_written_by_broker(message: Message) -> bool:
+    """Returns whether a message that a consumer has returned is a dead letter of a broker with release 0.3 or later."""
+    return bool(message._batches.has_dead_letters)
+
+
 def offsets_by_batch(messages: Iterable[Message]) -> Iterator[tuple[Message, list[int]]]:
     """Yields the first message and all offsets of each run of messages that were decoded together."""
     for batches, group in groupby(messages, attrgetter("_batches")):

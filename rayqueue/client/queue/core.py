@@ -181,6 +181,7 @@ class QueueCore:
         self._put_slots = Semaphore(MAX_CONCURRENT_PUTS)
         self._size_slots = Semaphore(MAX_CONCURRENT_SIZE_REQUESTS)
         self._room_order = Semaphore(1)
+        self._join_order = Semaphore(1)
         self._restored: deque[bytes | None] = deque()
         self._restorations: dict[Future[None], None] = {}
         self._is_closing = False
@@ -293,10 +294,14 @@ class QueueCore:
         now = self._scheduler.now
         deadline = math.inf if timeout is None else now() + timeout
         while True:
-            remaining = max(0.0, deadline - now())
-            request = self._network.retry(partial(self._request_size, 0, min(MAX_WAIT_S, remaining), until_empty=True))
-            limit = None if timeout is None else remaining + RESPONSE_MARGIN_S
-            response = await self._scheduler.with_timeout(request, limit)
+            limit = None if timeout is None else max(0.0, deadline - now()) + RESPONSE_MARGIN_S
+            # One call at a time waits at the leader, because many requests would hold up the renewals of the locks.
+            if not await self._join_order.acquire(self._scheduler, limit):
+                raise RequestTimeout(f"The queue {self.name!r} has not become empty in time.")
+            try:
+                response = await self._wait_until_empty(deadline)
+            finally:
+                self._join_order.release()
             if not response.size and not response.in_flight:
                 return
             if now() >= deadline:
@@ -305,6 +310,13 @@ class QueueCore:
                     f"{response.delayed} delayed ones and {response.in_flight} in flight."
                 )
             await self._scheduler.sleep(min(POLL_INTERVAL_S, deadline - now()))  # A leader of 0.2 does not wait.
+
+    async def _wait_until_empty(self, deadline: float) -> QueueSizeResponse:
+        remaining = max(0.0, deadline - self._scheduler.now())
+        request = self._network.retry(partial(self._request_size, 0, min(MAX_WAIT_S, remaining), until_empty=True))
+        return await self._scheduler.with_timeout(
+            request, None if deadline == math.inf else remaining + RESPONSE_MARGIN_S
+        )
 
     async def purge(self) -> int:
         """Removes the waiting and the delayed items, and returns their number."""

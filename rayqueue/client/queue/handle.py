@@ -470,7 +470,8 @@ class Task:
         self, kind: AcknowledgeType, error: str | BaseException | None = None, delay_ms: int = RETRY_DELAY
     ) -> Steps[None]:
         session, completion = self._session, Completion(self._acknowledgement(kind, error, delay_ms))
-        self._finalizer.detach()
+        if self._finalizer.detach() is None:  # A second outcome could end the lock of a later delivery.
+            raise InvalidRecordState(f"{self!r} already has an outcome.")
         try:
             if not (yield session.direct_calls, partial(session.core.direct_finish, completion)):
                 yield session.driver, session.core.finish(completion)

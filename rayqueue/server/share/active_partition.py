@@ -32,7 +32,7 @@ from rayqueue.server.replication.log_queries import offset_for_timestamp
 from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.shard_client import CoordinatorCaller
 from rayqueue.server.share.delayed_puts import find_delayed_puts
-from rayqueue.server.share.share_partition import Now, SharePartition
+from rayqueue.server.share.share_partition import BATCHES_PER_STEP, Now, SharePartition
 
 log = logging.getLogger(__name__)
 
@@ -215,9 +215,13 @@ class ActiveSharePartition:
                 self.group_id, self.key, self._owner, partition.leader_epoch, partition_count, start
             )
             state = await self._services.store.call(LOAD_SHARE_STATE, request)
-            log_end = partition.leader_log().end_offset
             is_queue = partition.config.queue_enable
-            machine = SharePartition(self._config, state, partition.leader_epoch, self.now(), is_queue)
+            restore = partial(SharePartition, self._config, state, partition.leader_epoch, self.now(), is_queue)
+            if len(state.batches) <= BATCHES_PER_STEP:
+                machine = restore()
+            else:  # The largest state takes a second, which would delay the heartbeats of the process.
+                machine = await self._context.loop.run_in_executor(self._context.conversion_pool, restore)
+            log_end = partition.leader_log().end_offset
             self.stored_start_offset = machine.start_offset
             # After an unclean election, the log can have other records at offsets that the group has finished.
             machine.truncate(log_end if state.leader_epoch < 0 else partition.end_of_epoch(state.leader_epoch)[1])
@@ -225,6 +229,7 @@ class ActiveSharePartition:
             if is_queue:  # The queue rejects delayed puts until the state is loaded, so this finds all of them.
                 for records in await find_delayed_puts(partition, machine.next_offset, self._context.wall_ms()):
                     machine.add_delayed_put(records)
+            machine.config = self._config  # The settings may have changed in the meantime.
             machine.extend_locks(self.now().monotonic_ms + self._services.recovery_grace_ms)
             return machine
 

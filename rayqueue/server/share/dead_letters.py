@@ -5,11 +5,13 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 
 import pyarrow as pa
 
-from rayqueue.errors import NotLeaderOrFollower, RecordTooLarge, from_code
+from rayqueue.config.group import SOURCES_SETTING
+from rayqueue.errors import InvalidGroup, NotLeaderOrFollower, RecordTooLarge, from_code
 from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH
 from rayqueue.format.codec import write_message
 from rayqueue.format.log.batches import decode, first_layout, unpack_entries
@@ -27,6 +29,8 @@ from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.share.reader import ShareReader
 from rayqueue.server.share.share_partition import last_error
 from rayqueue.server.share.sources import check_dead_letter_user, is_source
+
+log = logging.getLogger(__name__)
 
 TIMEOUT_S = 10.0
 # Building the dead letters holds the GIL, so one write has a limited number of them.
@@ -68,8 +72,12 @@ class DeadLetterWriter:
     async def _write(self, group_id: str, partition: Partition, batch: StateBatch, end: int, omission: str) -> int:
         config, context = self._metadata.state.group_config(group_id), self._context
         target = config.errors_deadletterqueue_topic_name
-        # The group can have received the records before it became a queue, or before its sources were named.
-        if not target or not is_source(self._metadata.state, group_id, partition.topic.name):
+        if not target:
+            return batch.end_offset
+        if not is_source(self._metadata.state, group_id, partition.topic.name):
+            if not self._metadata.state.is_queue(group_id):
+                raise InvalidGroup(f"The group's {SOURCES_SETTING} no longer contains {partition.topic.name!r}.")
+            log.warning("Skipping failed records of %s, because group %r now belongs to a queue", partition, group_id)
             return batch.end_offset
         check_dead_letter_user(self._metadata.state, group_id, partition.topic.name, target)
         if not config.errors_deadletterqueue_copy_record_enable:

@@ -16,8 +16,8 @@ number of waiting records keeps a member from the others.
 
 * It is *delayed* until its retry delay, or the delay that a client has chosen, has ended.
 * It is *suspected* if its last lock was abandoned and its next delivery is the third or the last one. It may have
-  killed its member, so it goes to a member that holds nothing else. Busy members pass it in the meantime. Both this
-  wait and the isolation that follows last for one lock duration at most.
+  killed its member, so it goes to a member that holds nothing else. Busy members pass it in the meantime. One lock
+  duration after a busy member has first asked for records, the suspicion and the isolation of all of them end.
 * Otherwise it is *deliverable*. For its last delivery, a record that has failed before is the only one of its fetch.
 
 A queue adds two rules for a worker that is alive but could not renew its lock, as during a call that holds the GIL.
@@ -36,7 +36,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from heapq import heappop, heappush
-from itertools import pairwise
+from itertools import chain, pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -62,8 +62,8 @@ FIRST_ISOLATED_DELIVERY = 3  # For abandoned records.
 LOCK_DOUBLINGS = 6  # The longest lock in a queue is 64 times the first one.
 # A lock whose records have not been sent lasts this much longer, because the fetch may wait for the share coordinator.
 SENDING_TIME_MS = 10_000
-# One call of `expire` ends at most this many delays, so that it never blocks the event loop for long.
-DELAYS_PER_STEP = 2_000
+# The event loop ends the delays of at most this many batches at a time, and restores no more than that.
+BATCHES_PER_STEP = 2_000
 # These limits keep the whole state within one record of the coordinator's log, which can have 8 MiB.
 MAX_BATCHES = 150_000
 # Delayed puts leave room for the other records.
@@ -238,15 +238,19 @@ class SharePartition:
 
     def _restore(self, batch: InFlightBatch, now: Now) -> None:
         """Adds a stored batch. The previous leader's clock may have been far ahead, so the settings bound its times."""
-        remaining_ms = batch.retry_at_ms - now.wall_ms
+        remaining_ms, time_limit_ms = batch.retry_at_ms - now.wall_ms, self.config.share_record_time_limit_ms
         if batch.state is ACQUIRED:
             batch.deadline_ms, batch.inherited = self._lock_deadline(batch, now), True
             batch.sent_ms = now.monotonic_ms
-            if (limit_ms := self.config.share_record_time_limit_ms) > 0:
-                batch.limit_ms = now.monotonic_ms + (min(remaining_ms, limit_ms) if batch.retry_at_ms else limit_ms)
+            if time_limit_ms > 0:
+                has_stored_limit = batch.retry_at_ms > 0
+                batch.limit_ms = now.monotonic_ms + (
+                    min(remaining_ms, time_limit_ms) if has_stored_limit else time_limit_ms
+                )
         elif batch.state is AVAILABLE:
             if batch.member_id:
-                batch.abandoned_locks = (AbandonedLock(batch.member_id, batch.delivery_count),)
+                limit_ms = now.monotonic_ms + time_limit_ms if time_limit_ms > 0 else None
+                batch.abandoned_locks = (AbandonedLock(batch.member_id, batch.delivery_count, limit_ms),)
             if not self._is_queue or batch.abandoned:  # In a queue, a client may have chosen a longer delay.
                 remaining_ms = min(remaining_ms, self._retry_delay_ms(batch.delivery_count))
             if remaining_ms > 0:
@@ -348,12 +352,12 @@ class SharePartition:
 
     def has_records_for(self, member_id: str, high_watermark: int, now: Now) -> bool:
         """Returns whether `acquire` would find records. A busy member passes the suspected ones, as it does there."""
-        if member_id in self._isolated_members or not self.deliverable_count(high_watermark):
+        if not self.deliverable_count(high_watermark):
             return False
         if member_id not in self._locked:
             return True
         self._pass_suspected(now)
-        return bool(self._deliverable or self._new_count(high_watermark))
+        return member_id not in self._isolated_members and bool(self._deliverable or self._new_count(high_watermark))
 
     def acquire(
         self,
@@ -381,11 +385,11 @@ class SharePartition:
         if self.deliverable_count(high_watermark) < min_records:
             return Acquisition([])
         if not provisional:
-            if member_id in self._isolated_members:
-                return Acquisition([])
             if self._suspected and member_id not in self._locked and not has_other_records:
                 return self._acquire_isolated(self._batches[self._suspected[0]], member_id, now)
             self._pass_suspected(now)
+            if member_id in self._isolated_members:
+                return Acquisition([])
             max_records = min(max_records, self.config.share_partition_max_record_locks - self._locked_count)
         ranges: list[AcquiredRecords] = []
         while max_records and (batch := self._oldest_deliverable(includes_suspected=provisional)):
@@ -429,14 +433,16 @@ class SharePartition:
     def _acquire_isolated(self, batch: InFlightBatch, member_id: str, now: Now) -> Acquisition:
         if batch.size > 1 and not self._can_divide():
             return Acquisition([])
-        if batch.abandoned and member_id not in self._locked:
-            self._isolate(member_id, now)
+        if batch.is_suspected:
+            self._isolate(member_id, now, batch.deadline_ms)
         (taken,) = self._take(batch.first_offset, batch.first_offset + 1)
         return Acquisition([self._lock(taken, member_id, False, now)], is_isolated=True)
 
-    def _isolate(self, member_id: str, now: Now) -> None:
-        self._isolated_members[member_id] = now.monotonic_ms + self.config.share_record_lock_duration_ms
-        self._note_lock_deadline(self._isolated_members[member_id])
+    def _isolate(self, member_id: str, now: Now, until_ms: int | None = None) -> None:
+        if until_ms is None:
+            until_ms = now.monotonic_ms + self.config.share_record_lock_duration_ms
+        self._isolated_members[member_id] = until_ms
+        self._note_lock_deadline(until_ms)
 
     def _lock(self, batch: InFlightBatch, member_id: str, provisional: bool, now: Now) -> AcquiredRecords:
         batch.state, batch.member_id, batch.provisional, batch.retry_at_ms = ACQUIRED, member_id, provisional, 0
@@ -505,13 +511,14 @@ class SharePartition:
     def start_delays(self, high_watermark: int, now: Now) -> bool:
         """Moves `next_offset` past the committed delayed puts, and returns whether that has changed the state.
 
-        The records before a delayed put become an available batch, so that they keep their order.
+        The records before a delayed put become an available batch, so that they keep their order. The state may
+        exceed the limit for delayed puts, which concurrent ones can pass together, but keeps room for further locks.
         """
         previous_offset = self.next_offset
         while self._delayed_puts and self._delayed_puts[0].end_offset <= high_watermark:
             first, end, due_ms = self._delayed_puts[0]
             if due_ms > now.wall_ms and end > self.next_offset:
-                if len(self._batches) >= MAX_DELAYED_BATCHES:
+                if len(self._batches) >= (MAX_DELAYED_BATCHES + MAX_BATCHES) // 2:
                     break
                 if first > self.next_offset:
                     self._add(InFlightBatch(self.next_offset, first, AVAILABLE, 0))
@@ -528,11 +535,14 @@ class SharePartition:
         self.next_offset += count
         while self._delayed_puts and self._delayed_puts[0].end_offset <= self.next_offset:
             self._delayed_puts.popleft()
-        for offset in self._offsets[::-1]:  # In this order, the indexes shrink at their ends.
-            if (batch := self._batches[offset]).state is AVAILABLE:
-                self._remove(batch)
-                count += batch.size
-        self._waits.clear()
+        count += self._deliverable_count + self._delayed_count
+        # Removing a full state batch by batch would block the event loop, so this keeps the others instead.
+        self._changed_offsets |= dict.fromkeys(self._batches)
+        self._offsets = sorted(chain(self._archiving, *self._locked.values()))
+        self._batches = {offset: self._batches[offset] for offset in self._offsets}
+        self._deliverable, self._suspected, self._never_passed, self._waits = [], [], {}, []
+        self._unfinished_count -= self._deliverable_count + self._delayed_count
+        self._deliverable_count = self._delayed_count = self._delayed_batch_count = 0
         return count
 
     # Acknowledging
@@ -719,14 +729,18 @@ class SharePartition:
             self._next_lock_deadline_ms = None
             for member_id in list(self._locked):
                 self._expire_member(member_id, now)
-        for _ in range(DELAYS_PER_STEP):
+        for _ in range(BATCHES_PER_STEP):
             if not self._waits or self._waits[0][0] > now.monotonic_ms:
                 break
             deadline_ms, offset = heappop(self._waits)
             batch = self._batches.get(offset)
             if batch is not None and batch.state is AVAILABLE and batch.deadline_ms == deadline_ms:
                 self._unindex(batch)  # The stored retry time has passed as well, so the stored state does not change.
-                batch.deadline_ms, batch.is_suspected = None, not batch.is_suspected and self._is_suspect(batch)
+                batch.deadline_ms = None
+                if batch.is_suspected:
+                    batch.is_suspected = False
+                else:  # Its delay has ended.
+                    batch.is_suspected = self._is_suspect(batch)
                 self._index(batch)
 
     def _expire_member(self, member_id: str, now: Now) -> None:
@@ -740,11 +754,14 @@ class SharePartition:
             if batch.limit_ms is not None and batch.limit_ms <= now.monotonic_ms:
                 self._remove(batch)
                 self._fail(batch, OVERDUE, now)
-            elif batch.deadline_ms <= now.monotonic_ms:
-                self._abandon_lock(batch, EXPIRED, now)
-            else:
+            elif batch.deadline_ms > now.monotonic_ms:
                 self._note_lock_deadline(batch.deadline_ms)
                 self._note_lock_deadline(batch.limit_ms)
+            elif batch.provisional and batch.delivery_count >= self.config.share_delivery_count_limit:
+                self._remove(batch)  # The member is alive, and its call has not returned the records.
+                self._return(batch)
+            else:
+                self._abandon_lock(batch, EXPIRED, now)
         self._forget_if_idle(member_id)
         self._note_lock_deadline(self._disconnected_members.get(member_id))
         self._note_lock_deadline(self._isolated_members.get(member_id))
@@ -807,7 +824,7 @@ class SharePartition:
         queue, the member gets its abandoned locks within the ranges back.
         """
         ranges = list(_merged(held))
-        for first, _ in ranges if self._is_queue else ():  # A task holds one record, which has its own range.
+        for first, _ in ranges:  # A task of a queue holds one record, which has its own range.
             batch = self._batches.get(first)
             if batch is not None and (lock := _find_abandoned_lock(batch, member_id, batch.delivery_count, now)):
                 self._restore_lock(batch, lock, now)

@@ -151,4 +151,5 @@ class ShareClient:
     def close(self) -> None:
         """Releases the unfinished operations at the end of a simulation."""
         self.scheduler.stop()
+        self.scheduler.ready.clear()  # The run may have failed, and the application must not continue.
         self.scheduler.cancel_all()

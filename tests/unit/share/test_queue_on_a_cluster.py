@@ -126,7 +126,6 @@ def test_status_reports_dead_letters_that_cannot_be_written(cluster, admin):
 
 def test_status_reports_the_limits(cluster, admin, monkeypatch):
     monkeypatch.setattr(share_partition, "MAX_BATCHES", 3)
-    monkeypatch.setattr(share_partition, "MAX_DELAYED_BATCHES", 4)
     queue = Queue(retry_delay=HOUR_S, bootstrap_servers=cluster.bootstrap_servers)
     admin.alter_group_config(queue.name, {"share.partition.max.record.locks": 1})
     queue.put_nowait_batch(range(4))
@@ -137,6 +136,8 @@ def test_status_reports_the_limits(cluster, admin, monkeypatch):
         queue.receive().release()
     wait_for_finding(admin, queue, "delivers no new items")
     queue.purge()
+    monkeypatch.setattr(share_partition, "MAX_BATCHES", 10)
+    monkeypatch.setattr(share_partition, "MAX_DELAYED_BATCHES", 4)
     for _ in range(4):
         queue.put("later", delay=HOUR_S)
     wait_for_finding(admin, queue, "limit for delayed items")

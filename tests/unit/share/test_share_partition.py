@@ -212,6 +212,20 @@ def test_late_success_is_rejected(options, member_id, delivery_count):
     assert leader.machine.start_offset == 0
 
 
+def test_frozen_get_does_not_give_its_item_up():
+    leader = leader_with_an_expired_lock(provisional=True, share_delivery_count_limit=1)
+    assert leader.acquire("next", 1) == {0: 1}
+
+
+def test_lock_that_is_restored_after_a_failover_has_a_time_limit():
+    leader = leader_with_an_expired_lock(share_record_time_limit_ms=LOCK_MS + 500)
+    leader.fail_over()
+    for _ in range(2):
+        assert leader.acknowledge("slow", 0, 1, RENEW, delivery_count=1) is None
+        leader.advance(LOCK_MS - 1)
+    assert not leader.machine.holds_locks("slow")
+
+
 def test_late_failure_does_not_disturb_the_next_delivery():
     leader = leader_with_an_expired_lock()
     leader.acquire("next", 1)
@@ -378,6 +392,18 @@ def test_suspected_record_keeps_its_isolation_while_no_member_fetches():
     assert not leader.acquire("idle", 5)
 
 
+def test_several_suspected_records_keep_a_member_from_the_others_for_one_lock_duration_in_total():
+    leader = Leader(share_delivery_count_limit=2)
+    leader.acquire("victim", 8)
+    leader.machine.abandon("victim", leader.now)
+    for offset in range(2):
+        assert leader.acquire("a", 1) == {offset: 2}
+        assert not leader.acquire("a", 1)
+        leader.advance(LOCK_MS // 2)
+        leader.acknowledge("a", offset, offset + 1, ACCEPT)
+    assert [offset for _ in range(7) for offset in leader.acquire("a", 1)] == [2, 3, 4, 5, 6, 7, 8]
+
+
 def test_isolation_of_a_long_task_ends_after_one_lock_duration():
     leader = leader_with_a_suspected_record()
     leader.acquire("idle", 1)
@@ -528,6 +554,7 @@ def test_uncommitted_delayed_put_is_not_stored():
 
 def test_backlog_between_delayed_puts_is_delivered_in_full_at_the_limit_of_the_state(monkeypatch):
     monkeypatch.setattr(share_partition, "MAX_DELAYED_BATCHES", 6)
+    monkeypatch.setattr(share_partition, "MAX_BATCHES", 9)
     leader, delivered = Leader(11, is_queue=True), []
     for offset in range(1, 11, 2):
         assert not leader.machine.is_at_delay_limit
@@ -538,6 +565,14 @@ def test_backlog_between_delayed_puts_is_delivered_in_full_at_the_limit_of_the_s
     assert delivered == [0, 2, 4, 6, 8, 10]
     put_delayed(leader, 11, 100)
     assert leader.machine.is_at_delay_limit
+
+
+def test_concurrent_delayed_puts_beyond_their_limit_do_not_block_other_items(monkeypatch):
+    monkeypatch.setattr(share_partition, "MAX_DELAYED_BATCHES", 2)
+    leader = Leader(5, is_queue=True)
+    for offset in range(4):
+        put_delayed(leader, offset, 100)
+    assert leader.acquire("a", 5) == {4: 1}
 
 
 def test_large_state_does_not_make_the_writes_larger():

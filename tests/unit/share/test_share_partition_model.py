@@ -80,23 +80,24 @@ class Model:
         available = sorted(o for o, entry in entries.items() if entry.state is AVAILABLE and entry.until_ms <= now_ms)
         new = list(range(self.next_offset, self.leader.high_watermark))
         room = self.max_locks - sum(entry.state is ACQUIRED and not entry.provisional for entry in entries.values())
-        if room <= 0 or self.isolated_until_ms.get(member_id, 0) > now_ms:
+        if room <= 0:
             return []
         if provisional:
             return [*available, *new][:max_records]
         suspected = [offset for offset in available if self.is_suspected(entries[offset])]
         if suspected and not self.held(member_id):
-            chosen = suspected[:1]
-        else:
-            for offset in suspected:
-                if entries[offset].passed_ms is None:
-                    entries[offset].passed_ms = now_ms
-            chosen = [offset for offset in (*available, *new) if offset not in suspected][: min(room, max_records)]
+            passed_ms = entries[suspected[0]].passed_ms
+            self.isolated_until_ms[member_id] = (now_ms if passed_ms is None else passed_ms) + LOCK_MS
+            return suspected[:1]
+        for offset in suspected:
+            if entries[offset].passed_ms is None:
+                entries[offset].passed_ms = now_ms
+        if self.isolated_until_ms.get(member_id, 0) > now_ms:
+            return []
+        chosen = [offset for offset in (*available, *new) if offset not in suspected][: min(room, max_records)]
         isolated = [offset for offset in chosen if offset in entries and self.is_isolated(entries[offset])]
         if isolated:
             chosen = chosen[: max(1, chosen.index(isolated[0]))]
-        if isolated and chosen == isolated[:1] and entries[chosen[0]].abandoned and not self.held(member_id):
-            self.isolated_until_ms[member_id] = now_ms + LOCK_MS
         return chosen
 
     def acquire(self) -> None:
@@ -125,11 +126,17 @@ class Model:
                 self.fail(offset, abandoned=False)
             elif kind is REJECT:
                 self.entries[offset] = Entry(ARCHIVING, entry.count)
-            elif kind is RETURN and (entry.count > 1 or offset + 1 < self.next_offset):
-                self.entries[offset] = Entry(AVAILABLE, entry.count - 1, abandoned=entry.abandoned)
+            elif kind is RETURN:
+                self.give_back(offset)
             else:
                 del self.entries[offset]
-                self.next_offset -= kind is RETURN
+
+    def give_back(self, offset: int) -> None:
+        entry = self.entries.pop(offset)
+        if entry.count > 1 or offset + 1 < self.next_offset:
+            self.entries[offset] = Entry(AVAILABLE, entry.count - 1, abandoned=entry.abandoned)
+        else:
+            self.next_offset -= 1
 
     def fail(self, offset: int, abandoned: bool) -> None:
         entry = self.entries[offset]
@@ -141,9 +148,12 @@ class Model:
 
     def advance(self) -> None:
         self.leader.advance(self.random.choice((1, 100, LOCK_MS // 2)))
-        for offset, entry in self.entries.items():
+        for offset, entry in sorted(self.entries.items(), reverse=True):
             if entry.state is ACQUIRED and entry.until_ms <= self.now_ms:
-                self.fail(offset, abandoned=True)
+                if entry.provisional and entry.count >= self.limit:
+                    self.give_back(offset)
+                else:
+                    self.fail(offset, abandoned=True)
 
     def disconnect(self) -> None:
         member_id = self.random.choice(MEMBERS)
