@@ -49,6 +49,7 @@ class Queue:
         InvalidTopic: The name is invalid, or belongs to a topic that is not a queue.
         UnsupportedVersion: `time_limit` needs a cluster whose upgrade to 0.3 is finalized.
         ClusterNotRunning: No cluster is running. Call `rayqueue.start()` first.
+        BrokerNotAvailable: No broker has responded within `request.timeout.ms`.
     """
 
     def __init__(

@@ -197,7 +197,9 @@ def create(
         if as_json:
             output.write_json(admin.describe_queue(name).to_dict())
         else:
-            output.write(f"Queue {name} already exists." if existed else f"Created queue {name}.")
+            output.write(
+                f"Queue {name} already exists, and has the given options now." if existed else f"Created queue {name}."
+            )
 
 
 @queue_commands.command()

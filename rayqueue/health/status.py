@@ -260,7 +260,7 @@ class QueueStatus:
         elif self.ready and self.idle_s >= STALLED_QUEUE_S:
             notes.append(
                 f"Queue {self.name!r} has delivered nothing for {self.idle_s:,.0f} s, although items are ready. Check "
-                "whether its workers are running."
+                "whether its workers have stopped or hang."
             )
         return notes
 

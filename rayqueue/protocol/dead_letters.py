@@ -108,8 +108,15 @@ def error_report(error: str | BaseException | None) -> str:
     if not isinstance(error, BaseException) or error.__traceback__ is None:
         return message
     available = MAX_ERROR_CHARACTERS - len(TRACEBACK_SEPARATOR)
-    frames = _last_frames(error, available - min(len(message), available // 2))
+    cause = _describe_cause(error, available // 5)
+    frames = cause + _last_frames(error, available - len(cause) - min(len(message), available // 2))
     return message[: available - len(frames)] + TRACEBACK_SEPARATOR + frames
+
+
+def _describe_cause(error: BaseException, limit: int) -> str:
+    """Returns a line of at most `limit` characters about the exception that has caused an error, or ""."""
+    cause = error.__cause__ if error.__suppress_context__ else error.__context__
+    return "" if cause is None else f"Caused by {error_text(cause)}"[: limit - 1] + "\n"
 
 
 def _last_frames(error: BaseException, limit: int) -> str:

@@ -36,7 +36,7 @@ from rayqueue.serve.health import add_health_check
 from rayqueue.serve.messages import ArgumentFormat, TaskId, TaskMessage
 from rayqueue.serve.resend import FailedTaskSender
 from rayqueue.serve.result_store import ResultStore, TaskState, TaskStatus
-from rayqueue.serve.worker import TaskQueues, Worker
+from rayqueue.serve.worker import TaskQueues, Worker, on_current_queue
 
 # Serve stores pickles that name these classes, so they must stay in this module.
 __all__ = ["BacklogAutoscalingPolicy", "QueueAdapter", "QueueAdapterConfig", "TaskStatus"]
@@ -163,7 +163,7 @@ class QueueAdapter(TaskProcessorAdapter):
             QueueHandle(create_queue(name=name).name, "bytes", options.settings) if name else None
             for name in (config.failed_task_queue_name, config.unprocessable_task_queue_name)
         ]
-        self._queues = TaskQueues(Queue(name=config.queue_name, format="bytes", **options.settings), *failures)
+        self._queues = TaskQueues(QueueHandle(config.queue_name, "bytes", options.settings), *failures)
         self._store = ResultStore(config.queue_name, options.result_ttl, self._admin, options.settings)
         self._concurrency = consumer_concurrency
 
@@ -237,7 +237,8 @@ class QueueAdapter(TaskProcessorAdapter):
             raise ConfigError(f"args must be a list of arguments, not {type(args).__name__}. Pass args=[value].")
         arguments = self._arguments.encode(() if args is None else args, kwargs or {})
         task_id, created_at = self._store.create()
-        self._queues.tasks.put(msgspec.json.encode(TaskMessage(str(task_id), task_name, *arguments)), delay=delay)
+        tasks, item = self._queues.tasks, msgspec.json.encode(TaskMessage(str(task_id), task_name, *arguments))
+        on_current_queue(tasks, partial(tasks.put, [item], True, None, delay))
         return TaskResult(id=str(task_id), status=TaskStatus.PENDING.value, created_at=created_at, result=None)
 
     def get_task_status_sync(self, task_id: str) -> TaskResult:
@@ -324,9 +325,9 @@ class QueueAdapter(TaskProcessorAdapter):
         | `skipped` | Tasks that were cancelled or had already finished. |
         | `returned` | Tasks that it gave back without using an attempt. |
         """
-        tasks = self._queues.tasks
+        size = on_current_queue(self._queues.tasks, self._queues.tasks.size)
         own = {} if self._worker is None else self._worker.metrics()
-        return {"waiting": tasks.qsize(), "in_flight": tasks.in_flight(), **own}
+        return {"waiting": size.size, "in_flight": size.in_flight, **own}
 
     def health_check_sync(self) -> list[dict[str, Any]]:
         """Checks that the leaders of the queue and the two topics respond, and that a started consumer still runs.

@@ -99,9 +99,11 @@ class ArgumentFormat:
         return self._format.decode(value if self._is_json else msgspec.json.decode(value, type=bytes))
 
 
-def failure_item(task: TaskMessage | bytes | None, error: str) -> bytes:
+def failure_item(task: TaskMessage | bytes | None, error: str, traceback: str | None = None) -> bytes:
     """Returns the item for the failed or the unprocessable task queue. `task` is the item if that was not a task."""
     if not isinstance(task, TaskMessage):
         return msgspec.json.encode({"item": task, "error": error})
     fields = {"id": task.id, "name": task.name, "args": task.args, "kwargs": task.kwargs}
-    return msgspec.json.encode({**fields, "error": error})
+    if traceback is None:
+        return msgspec.json.encode({**fields, "error": error})
+    return msgspec.json.encode({**fields, "error": error, "traceback": traceback})

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
 from rayqueue.client.queue.handle import QueueHandle, Task, run
-from rayqueue.errors import InvalidRecordState
+from rayqueue.errors import InvalidRecordState, UnknownTopicOrPartition
 from rayqueue.queue import Empty
 from rayqueue.serve.messages import TASK_QUEUE_HEADER, TaskId, TaskMessage, decode_message
 from rayqueue.serve.result_store import ResultStore, TaskStatus
-from rayqueue.serve.worker import TaskQueues
+from rayqueue.serve.worker import TaskQueues, on_current_queue
 
 
 class FailedTaskSender:
@@ -41,7 +42,10 @@ class FailedTaskSender:
         return len(self._resent)
 
     def _resend_queue(self, queue: QueueHandle) -> None:
-        remaining = run(queue.size()).size
+        try:
+            remaining = on_current_queue(queue, queue.size).size
+        except UnknownTopicOrPartition:  # The workers then keep the failed tasks with their results.
+            return
         kept: list[Task] = []  # These stay locked until the end, so that they are not delivered again.
         try:
             while remaining and len(self._resent) < self._limit:
@@ -73,6 +77,7 @@ class FailedTaskSender:
     def _resend(self, message: TaskMessage) -> None:
         state = self._store.state(message.task_id)
         if state.status not in (TaskStatus.SUCCESS, TaskStatus.REVOKED):
-            self._queues.tasks.put(msgspec.json.encode(msgspec.structs.replace(message, resent=True)))
+            tasks, item = self._queues.tasks, msgspec.json.encode(msgspec.structs.replace(message, resent=True))
+            on_current_queue(tasks, partial(tasks.put, [item], True, None))
             self._store.reopen(message.task_id, state)
             self._resent.add(message.task_id)

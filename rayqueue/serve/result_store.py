@@ -34,7 +34,7 @@ from rayqueue.admin import AdminClient
 from rayqueue.client.consumer.message import Message
 from rayqueue.config.clients import AdminConfig
 from rayqueue.consumer import Consumer
-from rayqueue.errors import RequestTimeout, TopicAlreadyExists
+from rayqueue.errors import RequestTimeout, TopicAlreadyExists, TopicAuthorizationFailed
 from rayqueue.producer import Producer
 from rayqueue.protocol.controller import MAX_QUEUE_ITEM_BYTES
 from rayqueue.serve.messages import TaskId
@@ -287,6 +287,9 @@ def _create_topic(
     except TopicAlreadyExists:  # The topic has other settings.
         if ttl is not None:
             admin.alter_topic_config(name, retention)
+    except TopicAuthorizationFailed:  # A user of existing topics needs no permission to create them.
+        if name not in admin.list_topics():
+            raise
 
 
 class _RangeReader:

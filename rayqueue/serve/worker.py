@@ -27,7 +27,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from rayqueue.client.queue.handle import QueueHandle, run
+from rayqueue.client.queue.handle import QueueHandle, Steps, run
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.errors import (
     InvalidRecordState,
@@ -37,7 +37,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.protocol.dead_letters import error_text
-from rayqueue.queue import Empty, Queue, Task
+from rayqueue.queue import Empty, Task
 from rayqueue.serve.messages import TASK_QUEUE_HEADER, ArgumentFormat, TaskId, TaskMessage, decode_message, failure_item
 from rayqueue.serve.result_store import MAX_EXPIRATION_INTERVAL_S, ResultStore, TaskStatus
 
@@ -64,9 +64,18 @@ COUNTERS = ("succeeded", "failed_attempts", "failed", "unprocessable", "skipped"
 class TaskQueues(NamedTuple):
     """The queues of a worker, in the format `bytes`. The result store keeps a failure whose queue is None."""
 
-    tasks: Queue
+    tasks: QueueHandle
     failed: QueueHandle | None
     unprocessable: QueueHandle | None
+
+
+def on_current_queue(queue: QueueHandle, call: Callable[[], Steps[T]]) -> T:
+    """Runs a call of a queue. If the queue has been deleted and created again, the call uses the new one."""
+    try:
+        return run(call())
+    except UnknownTopicOrPartition:
+        queue.look_up_again()
+        return run(call())
 
 
 class _Stopped(Exception):
@@ -193,7 +202,7 @@ class Worker:
             self._threads.submit(self._run, task)
 
     def _receive_dead_letters(self) -> None:
-        dead_letters = self._queues.tasks.dead_letters
+        dead_letters = self._queues.tasks.dead_letters()
         while not self._stopping.is_set():
             if (task := self._receive(dead_letters)) is None:
                 continue
@@ -211,10 +220,10 @@ class Worker:
         with self._changed:
             return task_id in self._owners
 
-    def _receive(self, queue: Queue) -> Task | None:
+    def _receive(self, queue: QueueHandle) -> Task | None:
         """Returns the next task, or None if there is none yet or the worker is stopping."""
         try:
-            task = queue.receive(timeout=RECEIVE_TIMEOUT_S)
+            task = on_current_queue(queue, partial(queue.receive, True, RECEIVE_TIMEOUT_S))
         except Empty:
             return None
         except RayQueueError as error:
@@ -443,12 +452,19 @@ class Worker:
 
     def _record_dead_letter(self, task: Task, message: TaskMessage) -> None:
         if not self._skips(message, reopens=False):
-            self._fail(message, task.error or "", self._queues.failed, "failed")
+            self._fail(message, task.error or "", self._queues.failed, "failed", task.traceback)
 
-    def _fail(self, task: TaskMessage | bytes | None, error: str, queue: QueueHandle | None, counter: str) -> None:
+    def _fail(
+        self,
+        task: TaskMessage | bytes | None,
+        error: str,
+        queue: QueueHandle | None,
+        counter: str,
+        traceback: str | None = None,
+    ) -> None:
         """Gives up a task. The status comes last, because a final status makes the next delivery skip the task."""
         log.error("Giving up %s: %s", f"the task {task.id}" if isinstance(task, TaskMessage) else "an item", error)
-        item = failure_item(task, error)
+        item = failure_item(task, error, traceback)
         try:
             is_kept = queue is not None and self._persist(self._put_failure, queue, item)
             if not is_kept and isinstance(task, TaskMessage):
@@ -464,7 +480,8 @@ class Worker:
     def _put_failure(self, queue: QueueHandle, item: bytes) -> bool:
         """Puts an item into a queue for failures. Returns False if that queue has been deleted."""
         try:
-            run(queue.put([item], True, None, headers=[(TASK_QUEUE_HEADER, self._queues.tasks.name.encode())]))
+            origin = (TASK_QUEUE_HEADER, self._queues.tasks.name.encode())
+            on_current_queue(queue, partial(queue.put, [item], True, None, headers=[origin]))
         except UnknownTopicOrPartition:
             log.warning("The queue %r has been deleted, so a failed task is kept only with its result.", queue.name)
             return False

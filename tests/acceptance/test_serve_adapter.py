@@ -144,7 +144,8 @@ def test_task_is_retried_and_then_moves_to_the_failed_queue(application):
     error = app.wait_for(broken, "FAILURE")
     assert "KeyError" in error
     expected = {"id": broken, "name": "run", "args": ["broken"], "kwargs": {"failures": 3}, "error": error}
-    assert app.queue("-failed").get_nowait() == expected
+    item = app.queue("-failed").get_nowait()
+    assert __file__ in item.pop("traceback") and item == expected
     assert "SerializationError" in app.wait_for(app.enqueue("unserializable", 0), "FAILURE")
     assert attempts == ["flaky"] * 3 + ["broken"] * 3 + ["unserializable"]
 
@@ -306,6 +307,15 @@ def test_task_fails_although_the_queue_for_failures_was_deleted(application, env
     app.consume(lambda: 1 / 0)
     env.admin.delete_queue(f"{app.name}-failed")
     assert app.client.wait_for_result(app.enqueue(), TIMEOUT_S).status == "FAILURE"
+
+
+def test_client_and_consumer_continue_with_a_queue_that_was_created_again(application, env):
+    app = application()
+    app.consume(lambda number: number)
+    app.wait_for(app.enqueue(1), "SUCCESS")
+    env.admin.delete_topic(app.name)
+    env.admin.create_queue(app.name)
+    assert app.wait_for(app.enqueue(2), "SUCCESS") == 2
 
 
 def test_first_of_cancellation_and_result_wins(application, gate):

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import rayqueue
+from rayqueue.client.queue.handle import QueueHandle
 from rayqueue.health import status
 from rayqueue.testing import wait_until
 from tests.ordinary_events.feature import Feature, Reported, Worker
@@ -37,9 +38,9 @@ class QueueFeature(Feature):
         """Returns the settings of a worker. Its own client id gives it its own session, as a process would have."""
         return self.world.connection | self.client_settings() | {"client_id": f"worker-{worker.ident}"}
 
-    def process(self, number: int, queue: rayqueue.Queue) -> None:
+    def process(self, number: int, queue: QueueHandle) -> None:
         self.world.dependency.call()
-        self.world.dependency.call_with_gil(queue._handle._session.driver.lock)
+        self.world.dependency.call_with_gil(queue._session.driver.lock)
         self.database.append(number)
 
     def results(self) -> list[int]:
@@ -103,7 +104,7 @@ class WorkQueue(QueueFeature):
         self.started.add(worker)
         while not worker.is_stopping:
             with suppress(rayqueue.Empty, ConnectionError), queue.receive(timeout=POLL_S) as task:
-                self.process(task.value["id"], queue)
+                self.process(task.value["id"], queue._handle)
 
     def follow_advice(self) -> None:
         def resend() -> bool:
@@ -117,10 +118,15 @@ class ServeAdapter(QueueFeature):
     """Consumers of `QueueAdapter`, started and stopped as the replicas of Ray Serve do it."""
 
     permissions = (
-        "all topic jobs prefixed",
-        "all topic dlq.jobs prefixed",
-        "all topic serve- prefixed",
-        "all group * literal",
+        *(f"read {kind} {name}" for kind in ("topic", "group") for name in (QUEUE, f"dlq.{QUEUE}")),
+        f"write topic {FAILED_QUEUE}",
+        *(
+            f"{operation} topic serve-{name}.{QUEUE}"
+            for operation in ("read", "write")
+            for name in ("status", "results")
+        ),
+        f"delete topic serve-status.{QUEUE}",
+        f"describe_configs topic serve-results.{QUEUE}",
     )
 
     def __init__(self, world: World, report: Reported | None) -> None:

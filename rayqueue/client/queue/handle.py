@@ -186,7 +186,8 @@ class QueueHandle:
         session = self._session
         if session is not None and not session.driver.forked:
             return session
-        if not self._topic_id:
+        topic_id = self._topic_id  # Another thread can call `look_up_again`.
+        if not topic_id:
             session = QueueSession(self._settings, self.name, b"")
             request = self._request
             if request is not None and not self._awaits_format:
@@ -196,13 +197,14 @@ class QueueHandle:
                 self.format_name = topic.queue_format or DEFAULT_ITEM_FORMAT
                 self._format, self._awaits_format = item_format(self.format_name), False
             self._topic_id, self.max_size, self._request = topic.topic_id, int(topic.configs["queue.max.size"]), None
-        key = self._topic_id, repr(sorted(self._settings.items()))
+            topic_id = topic.topic_id
+        key = topic_id, repr(sorted(self._settings.items()))
         shared = _sessions.get(key)
         if shared is None or shared.driver.forked or shared.driver.scheduler.stopped:
             if session is not None and not session.driver.forked:  # This call has just created the session.
                 shared = _sessions[key] = session
             else:
-                shared = _sessions[key] = QueueSession(self._settings, self.name, self._topic_id)
+                shared = _sessions[key] = QueueSession(self._settings, self.name, topic_id)
         if shared is not session:
             shared.linger()
         self._session = shared
@@ -211,6 +213,10 @@ class QueueHandle:
     def disconnect(self) -> None:
         """Stops using the session. It closes when no other handle and no task uses it."""
         self._session = None
+
+    def look_up_again(self) -> None:
+        """Makes the next call use the queue that then has this name, because the present one has been deleted."""
+        self._topic_id, self._session = b"", None
 
     def delete(self) -> Steps[None]:
         session = yield from self.open()

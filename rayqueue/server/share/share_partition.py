@@ -8,8 +8,8 @@ state therefore stays small, even if one record stays locked while millions pass
                  +-- release, or the ----+    +-- reject, or the last --> ARCHIVING -- dead letter is committed
                      lock is abandoned            delivery has failed
 
-A lock is *abandoned* if it expires, or if its member disconnects and does not return within a grace period. A delivery
-counts only after the leader has sent the record, and the time of its lock starts then.
+A lock is *abandoned* if it expires, reaches the time limit, or if its member disconnects and does not return within a
+grace period. A delivery counts only after the leader has sent the record, and the time of its lock starts then.
 
 An available record is in one of three conditions. Only locks count toward `share.partition.max.record.locks`, so no
 number of waiting records keeps a member from the others.
@@ -641,7 +641,8 @@ class SharePartition:
         )
         retry.abandoned_locks = batch.abandoned_locks
         # `Queue.get` returns an item only if it is the one call that has removed it, so it has no late result.
-        if abandoned and self._is_queue and not batch.provisional and batch.size == 1:
+        is_in_time = batch.limit_ms is None or now.monotonic_ms < batch.limit_ms
+        if abandoned and is_in_time and self._is_queue and not batch.provisional and batch.size == 1:
             retry.abandoned_locks += (AbandonedLock(batch.member_id, batch.delivery_count, batch.limit_ms),)
             if len(self._batches) < MAX_RECORD_LOCKS:  # The stored state has no room for more ids.
                 retry.member_id = batch.member_id
@@ -753,7 +754,7 @@ class SharePartition:
             assert batch.deadline_ms is not None
             if batch.limit_ms is not None and batch.limit_ms <= now.monotonic_ms:
                 self._remove(batch)
-                self._fail(batch, OVERDUE, now)
+                self._fail(batch, OVERDUE, now, abandoned=True)  # Another record may have frozen the member.
             elif batch.deadline_ms > now.monotonic_ms:
                 self._note_lock_deadline(batch.deadline_ms)
                 self._note_lock_deadline(batch.limit_ms)
@@ -828,6 +829,11 @@ class SharePartition:
             batch = self._batches.get(first)
             if batch is not None and (lock := _find_abandoned_lock(batch, member_id, batch.delivery_count, now)):
                 self._restore_lock(batch, lock, now)
+        # A leader can send only a part of a lock, and fail before it has stored that it took the rest back.
+        for offset in chain.from_iterable(ranges):
+            for batch in list(self._overlapping(offset, offset + 1)):
+                if batch.inherited and batch.member_id == member_id and not self.is_at_batch_limit:
+                    self._split(offset)
         for batch in self._locks_of(member_id):
             if batch.inherited and not _overlaps(ranges, batch):
                 self._remove(batch)

@@ -44,3 +44,10 @@ def test_report_in_the_header_of_an_older_leader_is_split():
 @pytest.mark.parametrize("error", [f"a{TRACEBACK_SEPARATOR}b", ValueError("never raised")])
 def test_error_without_frames_has_no_traceback(error):
     assert read_error(headers_of(error_report(error)))[1] is None
+
+
+def test_traceback_names_the_cause_of_an_error():
+    error = raised("bad")
+    error.__cause__ = ConnectionRefusedError("x" * 5000)
+    report = error_report(error)
+    assert "Caused by ConnectionRefusedError" in report and len(report) <= MAX_ERROR_CHARACTERS

@@ -87,6 +87,14 @@ def test_only_inherited_locks_that_the_member_does_not_hold_are_reclaimed():
     assert leader.acquire("b", 3) == {0: 1}
 
 
+def test_part_of_an_inherited_lock_is_reclaimed():
+    leader = Leader(3)
+    leader.acquire("a", 3)
+    leader.fail_over()
+    leader.machine.reclaim("a", [(0, 1)], leader.now)
+    assert leader.acquire("b", 3) == {1: 1, 2: 1}
+
+
 def test_records_are_not_delivered_after_their_lock_has_expired():
     leader = Leader(1)
     leader.acquire("a", 1)
@@ -154,6 +162,17 @@ def test_time_limit_ends_a_renewed_lock_and_survives_a_failover():
     leader.advance(1)
     assert isinstance(leader.acknowledge("a", 0, 1, ACCEPT, delivery_count=1), InvalidRecordState)
     assert leader.acquire("b", 1) == {0: 2}
+
+
+def test_records_that_reach_the_time_limit_together_are_isolated():
+    leader = Leader(2, is_queue=True, share_record_time_limit_ms=100, share_delivery_count_limit=2)
+    for _ in range(2):
+        leader.acquire("frozen", 1)
+    leader.advance(100)
+    leader.fail_over()
+    assert isinstance(leader.acknowledge("frozen", 0, 1, ACCEPT, delivery_count=1), InvalidRecordState)
+    assert leader.acquire("a", 1) == {0: 2}
+    assert not leader.acquire("a", 1)
 
 
 # Late results
