@@ -16,6 +16,8 @@ from rayqueue.testing import InProcessCluster, wait_until
 
 HOUR_S = 3600
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
@@ -34,7 +36,6 @@ def test_limit_for_delayed_items_stops_only_delayed_puts(cluster, monkeypatch):
     assert queue.get_nowait() == "now"
 
 
-@pytest.mark.slow
 def test_item_of_a_lost_response_returns_without_using_an_attempt(cluster, monkeypatch):
     queue = Queue(name="jobs", max_deliveries=1, bootstrap_servers=cluster.bootstrap_servers)
     queue.put("item")
@@ -145,7 +146,6 @@ def test_status_reports_the_limits(cluster, admin, monkeypatch):
     wait_for_finding(admin, queue, None)
 
 
-@pytest.mark.slow
 def test_status_reports_a_queue_that_cannot_store_its_state(cluster, admin):
     queue = Queue(bootstrap_servers=cluster.bootstrap_servers)
     queue.put("item")

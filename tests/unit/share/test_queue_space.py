@@ -20,6 +20,8 @@ ITEM_BYTES = 100_000
 SEGMENT_BYTES = 1 << 20
 ITEMS = 80
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
@@ -131,7 +133,6 @@ def test_dead_letters_are_listed_across_freed_segments(env: Env) -> None:
     assert (values[0], values[-1]) == (b"first", b"last")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loses_files", [False, True])
 def test_follower_that_was_down_frees_the_space_and_can_lead(replicated: Env, loses_files: bool) -> None:
     env, queue = replicated, small_queue(replicated)
