@@ -434,7 +434,8 @@ class DirectCall:
     Attributes:
         begin: Records that the request is in flight. It runs again after an interrupt.
         finish: Receives a response that is not an error, and returns whether the call is complete.
-        hand_over: Runs on the scheduler unless `finish` has returned True.
+        hand_over: Runs on the scheduler unless `finish` has returned True. It receives this call as an argument,
+            because a closure over the call would keep the records in a reference cycle.
         response: Completes with the arguments of a `ResponseHandler`.
     """
 
@@ -445,7 +446,7 @@ class DirectCall:
     buffers: Sequence[Buffer]
     begin: Callable[[], None]
     finish: Callable[[Any, Sequence[Buffer]], bool]
-    hand_over: Callable[[], None]
+    hand_over: Callable[[DirectCall], None]
     response: Future[tuple[Any, Sequence[Buffer]]] = field(default_factory=Future)
 
 

@@ -118,7 +118,7 @@ class DirectCalls:
         if call is self._call:
             self._call = None
             call.connection.transport.read_in_background()
-            call.hand_over()
+            call.hand_over(call)
 
     def _recover(self) -> None:
         call, was_transferring, self._is_transferring = self._call, self._is_transferring, False

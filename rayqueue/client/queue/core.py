@@ -349,12 +349,11 @@ class QueueCore:
             self._handle_produce_response(put, response, was_unknown=False)
             return True
 
-        def hand_over() -> None:
+        def hand_over(call: DirectCall) -> None:
             self._leaders.take_over(call, self._partition, lambda response, _: outcome.set_result(response))
 
         request, limit = self._produce_request(put.items, put.delay_ms, producer), self._leaders.request_timeout()
-        call = DirectCall(connection, PRODUCE, request, limit, [put.items.message], lambda: None, finish, hand_over)
-        return call
+        return DirectCall(connection, PRODUCE, request, limit, [put.items.message], lambda: None, finish, hand_over)
 
     async def put(self, put: Put, block: bool, timeout: float | None) -> None:
         """Appends items, and returns when they have been replicated.

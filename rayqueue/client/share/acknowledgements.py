@@ -156,8 +156,10 @@ class AcknowledgementSender:
             locks.calls.clear()
             return True
 
-        # The sender repeats the request, and the leader responds with the result of the first attempt.
-        hand_over = partial(self._start_sender, partition, locks)
+        def hand_over(_: DirectCall) -> None:
+            # The sender repeats the request, and the leader responds with the result of the first attempt.
+            self._start_sender(partition, locks)
+
         timeout = self._leaders.request_timeout()
         return DirectCall(connection, SHARE_ACKNOWLEDGE, request, timeout, (), begin, finish, hand_over)
 

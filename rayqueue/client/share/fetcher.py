@@ -78,7 +78,7 @@ class Demand:
         values: The same records with decoded values, or None if `value.format` does not apply.
         time_limit_ms: The time for which the member may process the records, or -1 if there is no limit.
         feature_level: The level of the cluster when the records were acquired.
-        direct_request: The request of a direct call, until `fetch` continues with it.
+        direct_request: The request of a direct call, until it has acquired records or `fetch` continues with it.
     """
 
     max_records: int
@@ -183,14 +183,14 @@ class ShareFetcher:
             if response.errors or not response.parts:
                 return False
             self._on_response(request, response, buffers)  # After an interrupt, `hand_over` repeats this.
+            demand.direct_request = None  # The request refers to the demand, so the two would form a cycle.
             return True
 
-        def hand_over() -> None:
+        def hand_over(call: DirectCall) -> None:
             self._leaders.take_over(call, partition, partial(self._on_response, request), wait)
 
         limit = self._leaders.request_timeout(wait)
-        call = DirectCall(connection, SHARE_FETCH, request.message, limit, (), begin, finish, hand_over)
-        return call
+        return DirectCall(connection, SHARE_FETCH, request.message, limit, (), begin, finish, hand_over)
 
     def abandon(self, demand: Demand) -> None:
         """Returns the records of a call that has failed, including those that its direct request may still acquire."""
