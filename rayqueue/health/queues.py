@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping
-from typing import TypeVar
 
 from rayqueue.config.names import dead_letter_queue_name
+from rayqueue.health.leaders import from_current_leaders
 from rayqueue.health.status import MAX_LISTED, Finding, QueueStatus
 from rayqueue.protocol import health
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.health import ProcessReport, QueueReport, ShareProblem
+from rayqueue.protocol.health import ProcessReport, ShareProblem
 
 SUBJECT = "queues"
 
-Reported = TypeVar("Reported", ShareProblem, QueueReport)
 Topics = Mapping[bytes, TopicInfo]  # By topic id.
 
 # The description and the advice for each kind of problem. `group` is quoted for a shell.
@@ -50,20 +49,9 @@ _TEXTS = {
 
 def current_problems(reports: Iterable[ProcessReport], topics: Topics) -> list[ShareProblem]:
     """Returns the problems that the current leaders have reported, once for each group, topic and kind."""
-    problems = _from_current_leaders([problem for report in reports for problem in report.share_problems], topics)
+    problems = from_current_leaders([problem for report in reports for problem in report.share_problems], topics)
     distinct = {(problem.group_id, problem.partition.topic_id, problem.kind): problem for problem in problems}
     return [distinct[key] for key in sorted(distinct)]
-
-
-def _from_current_leaders(reported: list[Reported], topics: Topics) -> list[Reported]:
-    current = []
-    for item in reported:
-        topic, number = topics.get(item.partition.topic_id), item.partition.partition
-        if topic is None or number >= len(topic.partitions):
-            continue
-        if item.leader_epoch >= topic.partitions[number].leader_epoch:
-            current.append(item)
-    return current
 
 
 def problem_finding(problem: ShareProblem, topic: TopicInfo) -> Finding:
@@ -90,7 +78,7 @@ def queue_findings(reports: Iterable[ProcessReport], topics: Topics) -> list[Fin
 
 def queue_statuses(reports: Iterable[ProcessReport], topics: Topics) -> list[QueueStatus]:
     """Returns the queues that have items or dead letters, sorted by name."""
-    reported = _from_current_leaders([queue for report in reports for queue in report.queues], topics)
+    reported = from_current_leaders([queue for report in reports for queue in report.queues], topics)
     by_name = {topics[queue.partition.topic_id].name: queue for queue in reported}
     names = {topic.name for topic in topics.values() if topic.configs.get("queue.enable") == "true"}
     statuses = []

@@ -6,6 +6,7 @@ import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
+from rayqueue.health.leaders import from_current_leaders
 from rayqueue.health.status import MAX_LISTED, Finding
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.health import ClusterReport
@@ -14,24 +15,10 @@ from rayqueue.protocol.transactions import OpenTransaction, OverdueTransaction
 SUBJECT = "transactions"
 
 
-def current_transactions(
-    reported: Iterable[OpenTransaction], topics: Mapping[bytes, TopicInfo]
-) -> list[OpenTransaction]:
-    """Leaves out the reports of deposed leaders, which may merely have missed a marker. `topics` is by topic id."""
-    current = []
-    for transaction in reported:
-        topic, number = topics.get(transaction.partition.topic_id), transaction.partition.partition
-        if topic is None or number >= len(topic.partitions):
-            continue
-        if transaction.leader_epoch >= topic.partitions[number].leader_epoch:
-            current.append(transaction)
-    return current
-
-
 def blocked_by(
     transactions: Iterable[OpenTransaction], topics: Mapping[bytes, TopicInfo]
 ) -> tuple[list[tuple[str, int]], list[str]]:
-    """Returns the sorted partitions and groups that the result of `current_transactions` blocks."""
+    """Returns the sorted partitions and groups that the result of `from_current_leaders` blocks."""
     partitions, groups = set(), set()
     for transaction in transactions:
         if transaction.group_id is None:
@@ -47,7 +34,7 @@ def transaction_findings(report: ClusterReport, topics: Mapping[bytes, TopicInfo
     overdue: dict[str, OverdueTransaction] = {}
     for _, process in report.processes:
         if process is not None:
-            for transaction in current_transactions(process.hanging_transactions, topics):
+            for transaction in from_current_leaders(process.hanging_transactions, topics):
                 hanging[transaction.transactional_id].append(transaction)
             overdue |= {transaction.transactional_id: transaction for transaction in process.overdue_transactions}
     findings = [_hanging_finding(name, *blocked_by(hanging[name], topics)) for name in sorted(hanging)]

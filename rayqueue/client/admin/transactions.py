@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from rayqueue.health.transactions import blocked_by, current_transactions
+from rayqueue.health.leaders import from_current_leaders
+from rayqueue.health.transactions import blocked_by
 from rayqueue.protocol import transactions as rpc
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.types import TopicPartition
@@ -85,7 +86,7 @@ def describe_hanging(
 ) -> list[TransactionDescription]:
     """Combines what the leaders and the group coordinators have reported into one description for each producer."""
     by_producer: defaultdict[int, list[rpc.OpenTransaction]] = defaultdict(list)
-    for part in current_transactions(hanging, topics):
+    for part in from_current_leaders(hanging, topics):
         by_producer[part.producer_id].append(part)
     described = []
     for producer_id, parts in by_producer.items():

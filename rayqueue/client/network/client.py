@@ -242,9 +242,7 @@ class NodeConnection:
         """
         outcome: Future[Any] = Future()
         self.send(api, request, lambda response, _: outcome.set_result(response), timeout)
-        response = await outcome
-        if isinstance(response, RayQueueError):
-            raise copy_error(response)
+        response: T = await response_of(outcome)
         return response
 
     def throttle(self, seconds: float) -> None:
@@ -531,6 +529,14 @@ class NetworkClient:
         """Closes all connections."""
         while self.connections:
             next(iter(self.connections.values())).close(ClientClosed("The client is closed. Create a new one."))
+
+
+async def response_of(outcome: Future[Any]) -> Any:
+    """Waits for what a `ResponseHandler` has received, and raises it if it is an error."""
+    response = await outcome
+    if isinstance(response, RayQueueError):
+        raise copy_error(response)
+    return response
 
 
 def copy_error(error: RayQueueError) -> RayQueueError:

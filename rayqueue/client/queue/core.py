@@ -21,13 +21,13 @@ from rayqueue.client.admin.queues import delete_queue_request, is_queue, requiri
 from rayqueue.client.consumer.completed_fetch import Deserializers
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.conversion.tables import TopicLayout
-from rayqueue.client.network.client import Channel, DirectCall
+from rayqueue.client.network.client import Channel, DirectCall, response_of
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Operation, Semaphore
 from rayqueue.client.share.acknowledgements import runs
 from rayqueue.client.share.core import decode_acquired
 from rayqueue.client.share.fetcher import MAX_WAIT_S, Demand, ShareFetcher
-from rayqueue.client.share.leaders import LeaderClient, response_of
+from rayqueue.client.share.leaders import LeaderClient
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.errors import (
     DeliveryTimeout,

@@ -69,7 +69,7 @@ def _to_json(item: Any) -> bytes | None:
         return msgspec.json.encode(_json_value(item))
     except SerializationError:
         raise
-    except (ValueError, RecursionError) as error:  # For example a lone surrogate or a cycle.
+    except (ValueError, RecursionError) as error:  # The item can contain invalid Unicode, or contain itself.
         raise SerializationError(f"Failed to convert an item of type {type(item).__name__} to JSON: {error}") from error
 
 

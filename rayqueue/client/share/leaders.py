@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from rayqueue.client.network.client import Channel, DirectCall, NodeConnection, ResponseHandler, copy_error
+from rayqueue.client.network.client import Channel, DirectCall, NodeConnection, ResponseHandler, copy_error, response_of
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Timer
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
@@ -181,14 +181,6 @@ class LeaderClient:
                 if all(self.leader_of(partition) != connection.endpoint for partition in partitions):
                     connection.close(NotLeaderOrFollower("Another replica has become the leader."))
         self._timer = self._scheduler.call_later(CHECK_INTERVAL_S, self._check_overdue) if self._pending else None
-
-
-async def response_of(outcome: Future[Any]) -> Any:
-    """Waits for what a `ResponseHandler` has received, and raises it if it is an error."""
-    response = await outcome
-    if isinstance(response, RayQueueError):
-        raise copy_error(response)
-    return response
 
 
 def no_leader_error() -> NotLeaderOrFollower:

@@ -307,7 +307,7 @@ class SharePartition:
 
     @property
     def is_at_delay_limit(self) -> bool:
-        """Whether so many batches are delayed that the queue must reject further delayed puts."""
+        """Whether the queue holds the maximum number of delayed batches, and must reject further delayed puts."""
         return self._delayed_batch_count + len(self._delayed_puts) >= MAX_DELAYED_BATCHES
 
     @property

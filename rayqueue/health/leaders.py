@@ -1,0 +1,24 @@
+"""Selects the reports of the current partition leaders. A deposed leader can still report its outdated state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.health import QueueReport, ShareProblem
+from rayqueue.protocol.transactions import OpenTransaction
+
+Report = TypeVar("Report", OpenTransaction, QueueReport, ShareProblem)
+
+
+def from_current_leaders(reports: Iterable[Report], topics: Mapping[bytes, TopicInfo]) -> list[Report]:
+    """Leaves out the reports of deposed leaders and of unknown partitions. `topics` is by topic id."""
+    current = []
+    for report in reports:
+        topic, number = topics.get(report.partition.topic_id), report.partition.partition
+        if topic is None or number >= len(topic.partitions):
+            continue
+        if report.leader_epoch >= topic.partitions[number].leader_epoch:
+            current.append(report)
+    return current
