@@ -39,6 +39,7 @@ from rayqueue.protocol.controller import (
 from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
+from rayqueue.protocol.stages import UPDATE_STAGE
 from rayqueue.protocol.tiering import PREPARE_SHUTDOWN, PrepareShutdownRequest, PrepareShutdownResponse
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
 from rayqueue.server.coordinator_runtime.log import max_write_bytes
@@ -80,6 +81,7 @@ def coordinator_config(config: BrokerConfig, max_message_bytes: int, feature_lev
         max_metadata_bytes=config.offset_metadata_max_bytes,
         max_write_bytes=max_write_bytes(max_message_bytes),
         expires_share_groups=feature_level >= LEVEL_OF_0_3,
+        stores_stages=feature_level >= LEVEL_OF_0_3,
     )
 
 
@@ -114,6 +116,7 @@ class GroupCoordinator(BrokerActor):
         self.server.register(rpc.DESCRIBE_GROUP, self._handle_group_request)
         self.server.register(rpc.DELETE_GROUP, self._delete_group)
         self.server.register(rpc.LIST_GROUPS, self._handle_list_groups)
+        self.server.register(UPDATE_STAGE, self._handle_group_request)
         self.server.register(kafka_groups.JOIN_GROUP, self._handle_group_request)
         self.server.register(kafka_groups.SYNC_GROUP, self._handle_group_request)
         self.server.register(kafka_groups.CLASSIC_HEARTBEAT, self._handle_group_request)

@@ -31,7 +31,7 @@ from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendRes
 from rayqueue.client.admin.restores import RestoredPartition, StoredTopic, TopicRestore
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
-from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.admin.stages import STOP_TIMEOUT_S, StageDescription
 from rayqueue.client.admin.subjects import SubjectDescription, SubjectSummary, SubjectVersionDescription
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import PartitionLike, PartitionMap
@@ -793,8 +793,7 @@ class AdminClient:
     def list_stages(self) -> list[StageDescription]:
         """Returns the stages of `map_topic`, sorted by group. The call does not need Ray.
 
-        A stage appears after its first commit, and stays until its group is deleted. The errors are those of
-        `list_groups`.
+        A stage appears when it is deployed, and stays until it is deleted. The errors are those of `list_groups`.
         """
         return self._run(AdminCore.list_stages)
 
@@ -805,6 +804,47 @@ class AdminClient:
             StageNotFound: There is no such entry.
         """
         return self._run(AdminCore.describe_stage, name)
+
+    def scale_stage(self, name: str, concurrency: int | tuple[int, int]) -> None:
+        """Changes the number of a stage's workers until it is deployed again. The call does not wait for them.
+
+        The stage keeps the workers that have loaded their model, as far as the new limit allows.
+
+        Args:
+            name: The name of the stage, or its group id.
+            concurrency: The number of workers, or the lowest and the highest number.
+
+        Raises:
+            StageNotFound: There is no such stage.
+            ConfigError: `concurrency` is invalid, or the stage is not running.
+            UnsupportedVersion: Release 0.2 runs the stage, or the cluster's upgrade from it was not finalized.
+        """
+        self._run(AdminCore.scale_stage, name, concurrency)
+
+    def stop_stage(self, name: str, timeout: float = STOP_TIMEOUT_S) -> StageDescription:
+        """Stops a stage, and returns its description when its workers have ended. The stage keeps its progress.
+
+        A stage that has failed or is not running also becomes `"stopped"`, so that the status no longer reports it.
+
+        Args:
+            name: The name of the stage, or its group id.
+            timeout: The time that the workers have to finish their batches, in seconds. After it, they are killed, and
+                the next deployment processes those batches again.
+
+        Raises:
+            StageNotFound: There is no such stage.
+            GroupNotEmpty: The stage was deployed again during the call.
+            UnsupportedVersion: Release 0.2 runs the stage, or the cluster's upgrade from it was not finalized.
+        """
+        return self._run(AdminCore.stop_stage, name, timeout)
+
+    def delete_stage(self, name: str) -> None:
+        """Stops a stage, and deletes it with its group. Its topics remain.
+
+        A new stage with the same name starts at the beginning of the source, and does not resend the old dead letters.
+        The errors are those of `stop_stage`.
+        """
+        self._run(AdminCore.delete_stage, name)
 
     # Queues and dead letters
 
@@ -859,17 +899,17 @@ class AdminClient:
         return self._run(AdminCore.describe_queues, _evaluated(names))
 
     def list_dead_letters(self, name: str, limit: int | None = 100) -> list[DeadLetter]:
-        """Returns the dead letters of a queue or a share group that have not been resent, without removing them.
+        """Returns the dead letters of a queue, a share group or a stage that have not been resent. They remain stored.
 
         The letters of each partition are in the order of their arrival. Their values are bytes, and are never
         unpickled.
 
         Args:
-            name: The name of the queue, or the id of the share group.
+            name: The name of the queue or the stage, or the id of the group.
             limit: The maximum number of dead letters, or `None` for all.
 
         Raises:
-            ConfigError: No queue has the name, and no share group with this id has a dead-letter topic.
+            ConfigError: The name belongs to no queue, and to no share group or stage with a dead-letter topic.
             UnknownTopicOrPartition: The dead-letter topic was deleted.
         """
         self._check_open()
@@ -888,8 +928,11 @@ class AdminClient:
         share group `resend.<name>` remembers the progress. A letter is skipped if it lacks the content of its record,
         or if its topic was deleted, is compacted, or rejects its value. The errors are those of `list_dead_letters`.
 
+        For a stage, the call adds nothing to the source. It stores a request, so the stage may be stopped. The stage
+        then processes each letter exactly once. The call raises `ConfigError` if the stage's target is compacted.
+
         Args:
-            name: The name of the queue, or the id of the share group.
+            name: The name of the queue or the stage, or the id of the group.
             limit: The maximum number of dead letters to resend. The default is all of them.
             on_progress: A function that is called after each batch, with the number of letters that it has resent.
         """

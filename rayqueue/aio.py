@@ -41,7 +41,7 @@ from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendRes
 from rayqueue.client.admin.restores import StoredTopic, TopicRestore
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
-from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.admin.stages import STOP_TIMEOUT_S, StageDescription
 from rayqueue.client.admin.subjects import SubjectDescription, SubjectSummary
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import (
@@ -418,6 +418,18 @@ class AdminClient:
     async def describe_stage(self, name: str) -> StageDescription:
         """Returns the stage with this name or group id. See `rayqueue.AdminClient.describe_stage`."""
         return await self._run(AdminCore.describe_stage, name)
+
+    async def scale_stage(self, name: str, concurrency: int | tuple[int, int]) -> None:
+        """Changes the number of a stage's workers. See `rayqueue.AdminClient.scale_stage`."""
+        await self._run(AdminCore.scale_stage, name, concurrency)
+
+    async def stop_stage(self, name: str, timeout: float = STOP_TIMEOUT_S) -> StageDescription:
+        """Stops a stage, which keeps its progress. See `rayqueue.AdminClient.stop_stage`."""
+        return await self._run(AdminCore.stop_stage, name, timeout)
+
+    async def delete_stage(self, name: str) -> None:
+        """Stops a stage, and deletes it with its group. See `rayqueue.AdminClient.delete_stage`."""
+        await self._run(AdminCore.delete_stage, name)
 
     # Queues and dead letters
 

@@ -6,6 +6,8 @@ ordinary topic keeps them, and the share group `resend_group_name` remembers tha
 
 Any client that may write to the dead-letter topic can forge the headers of a letter. They therefore only choose among
 the topics that the cluster knows as the group's sources.
+
+The letters of a stage are not written anywhere. Resending stores the offset up to which the stage must process them.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ from rayqueue.protocol import share
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.dead_letters import original_headers, read_error
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
+from rayqueue.protocol.stages import LetterRange, UpdateStageRequest
 from rayqueue.share_consumer import ShareConsumer
 from rayqueue.types import TopicPartition
 
@@ -66,6 +69,7 @@ _READER_SETTINGS = {
     "share.delivery.count.limit": MAX_DELIVERY_COUNT,
     "share.partition.max.record.locks": MAX_RECORD_LOCKS,
 }
+_LACKS_CONTENT = "The dead letter lacks the content of its record."
 _UNKNOWN_SOURCE = (
     "The dead letter names a topic that is not known to be its source. If you trust the writers of the dead-letter "
     f"topic, add that topic to the share group's {SOURCES_SETTING}, and resend again."
@@ -95,6 +99,8 @@ class DeadLetterClient:
         """Implements `AdminClient.resend_dead_letters`."""
         run, admin = self._driver.run, self._admin
         limit, backlog = _checked_limit(limit), run(admin.locate_dead_letters(group))
+        if backlog.stage_target:
+            return self._request_from_stage(backlog, limit, on_progress)
         if not backlog.waiting or limit == 0:
             return ResendResult(0, {})
         if not is_queue(backlog.topic):
@@ -116,6 +122,33 @@ class DeadLetterClient:
             with suppress(GroupAuthorizationFailed, GroupNotEmpty, GroupNotFound):
                 run(admin.delete_group(backlog.reader_group))
         return result
+
+    def _request_from_stage(
+        self, backlog: DeadLetterBacklog, limit: int | None, on_progress: Callable[[int], object] | None
+    ) -> ResendResult:
+        """Counts the waiting letters of a stage, and stores the request to process them in one step."""
+        target = self._driver.run(self._admin.find_topic(backlog.stage_target))
+        if target is not None and TopicConfig.parse(target.configs).compacted:
+            raise ConfigError(
+                f"The stage's target {target.name!r} is compacted, so the result of an old record could replace a "
+                "newer one with its key. List the dead letters, and produce those that still matter to the source."
+            )
+        ends: dict[int, int] = {}
+        resent, skipped = 0, Counter[str]()
+        with Consumer(self._settings, auto_offset_reset="earliest") as consumer:
+            for letter in read_dead_letters(consumer, backlog, self._driver.check_usable):
+                if resent == limit:
+                    break
+                ends[letter.partition] = letter.offset + 1
+                if letter.omitted is None:
+                    resent += 1
+                else:
+                    skipped[_LACKS_CONTENT] += 1
+        ranges = [LetterRange(backlog.topic.topic_id, partition, 0, end) for partition, end in ends.items()]
+        self._driver.run(self._admin.update_stage(UpdateStageRequest(backlog.group, letters=ranges)))
+        if on_progress is not None:
+            on_progress(resent)
+        return ResendResult(resent, dict(skipped))
 
     def _move(
         self,
@@ -148,7 +181,7 @@ class DeadLetterClient:
                 if not backlog.includes(letter := parse_dead_letter(message)):
                     passed.append(message)
                 elif letter.omitted is not None:
-                    skipped["The dead letter lacks the content of its record."] += 1
+                    skipped[_LACKS_CONTENT] += 1
                     passed.append(message)
                 elif _may_resend(letter, is_written_by_broker(message), sources, backlog):
                     letters[index] = letter
@@ -180,7 +213,7 @@ class DeadLetterClient:
             if not self._driver.run(self._admin.locate_dead_letters(backlog.group)).waiting:
                 break
             if time.monotonic() > deadline:
-                raise _stalled_error(backlog)
+                raise _stalled_error(backlog.topic.name)
         return messages
 
 
@@ -310,25 +343,31 @@ def read_dead_letters(
         check_open: Raises an error to end the call. It is called before every read.
     """
     for offset in backlog.offsets:
-        position, end = max(offset.committed or 0, offset.start or 0), offset.last_stable_offset or 0
-        partition = TopicPartition(offset.topic, offset.partition, position)
-        if position < end:
-            consumer.assign([partition])
-        deadline = time.monotonic() + STALL_TIMEOUT_S
-        while position < end:
-            check_open()
-            try:
-                messages = consumer.consume(BATCH_RECORDS, POLL_TIMEOUT_S)
-            except OffsetOutOfRange:  # The letters were deleted in the meantime.
-                consumer.seek_to_beginning()
-                messages = []
-            letters = (parse_dead_letter(message) for message in messages if message.offset < end)
-            yield from filter(backlog.includes, letters)
-            if messages:
-                deadline = time.monotonic() + STALL_TIMEOUT_S
-            elif time.monotonic() > deadline:
-                raise _stalled_error(backlog)
-            position = consumer.position(partition)
+        start = TopicPartition(offset.topic, offset.partition, max(offset.committed or 0, offset.start or 0))
+        yield from filter(backlog.includes, read_letters(consumer, start, offset.last_stable_offset or 0, check_open))
+
+
+def read_letters(
+    consumer: Consumer, start: TopicPartition, end: int, check_open: Callable[[], object]
+) -> Iterator[DeadLetter]:
+    """Yields the dead letters of all groups in a range of one partition. See `read_dead_letters`."""
+    position = start.offset or 0
+    if position < end:
+        consumer.assign([start])
+    deadline = time.monotonic() + STALL_TIMEOUT_S
+    while position < end:
+        check_open()
+        try:
+            messages = consumer.consume(BATCH_RECORDS, POLL_TIMEOUT_S)
+        except OffsetOutOfRange:  # The letters were deleted in the meantime.
+            consumer.seek_to_beginning()
+            messages = []
+        yield from (parse_dead_letter(message) for message in messages if message.offset < end)
+        if messages:
+            deadline = time.monotonic() + STALL_TIMEOUT_S
+        elif time.monotonic() > deadline:
+            raise _stalled_error(start.topic)
+        position = consumer.position(start)
 
 
 def parse_dead_letter(message: Message) -> DeadLetter:
@@ -360,6 +399,7 @@ def parse_dead_letter(message: Message) -> DeadLetter:
         error=error,
         omitted=text(share.DEAD_LETTER_RECORD_OMITTED),
         traceback=traceback,
+        source_timestamp=number(share.DEAD_LETTER_TIMESTAMP),
     )
 
 
@@ -377,7 +417,5 @@ def _checked_limit(limit: int | None) -> int | None:
     return number
 
 
-def _stalled_error(backlog: DeadLetterBacklog) -> RequestTimeout:
-    return RequestTimeout(
-        f"No dead letter arrived from {backlog.topic.name!r} within {STALL_TIMEOUT_S:g} s. Run `rayqueue status`."
-    )
+def _stalled_error(topic: str) -> RequestTimeout:
+    return RequestTimeout(f"No dead letter arrived from {topic!r} within {STALL_TIMEOUT_S:g} s. Run `rayqueue status`.")

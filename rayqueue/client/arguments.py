@@ -40,6 +40,16 @@ def positive_int(value: Any, name: str) -> int:
     return number
 
 
+def worker_limits(concurrency: Any) -> tuple[int, int]:
+    """Returns the lowest and the highest number of a stage's workers, or raises `ConfigError`."""
+    is_pair = isinstance(concurrency, tuple | list) and len(concurrency) == 2
+    lowest, highest = concurrency if is_pair else (concurrency, concurrency)
+    minimum, maximum = positive_int(lowest, "concurrency"), positive_int(highest, "concurrency")
+    if minimum > maximum:
+        raise ConfigError(f"concurrency must be a number or (lowest, highest), not {concurrency!r}.")
+    return minimum, maximum
+
+
 def check_text(value: Any, name: str) -> str:
     """Returns the argument `name`, or raises `ConfigError` if it is not a string that can be encoded as UTF-8."""
     try:

@@ -37,6 +37,7 @@ class Failure(NamedTuple):
     Attributes:
         offset: The offset of the record, or None if the writer does not know it.
         report: The result of `error_report`.
+        timestamp_ms: The timestamp of the record, or None to omit it.
     """
 
     group: str
@@ -45,6 +46,7 @@ class Failure(NamedTuple):
     offset: int | None
     delivery_count: int
     report: str
+    timestamp_ms: int | None = None
 
 
 def build_dead_letter(failure: Failure, content: RecordContent | str) -> RecordContent:
@@ -60,6 +62,7 @@ def build_dead_letter(failure: Failure, content: RecordContent | str) -> RecordC
         share.DEAD_LETTER_TOPIC: failure.topic,
         share.DEAD_LETTER_PARTITION: failure.partition,
         share.DEAD_LETTER_OFFSET: failure.offset,
+        share.DEAD_LETTER_TIMESTAMP: failure.timestamp_ms,
         share.DEAD_LETTER_GROUP: failure.group,
         share.DEAD_LETTER_DELIVERY_COUNT: failure.delivery_count,
         share.DEAD_LETTER_MESSAGE: message,

@@ -11,6 +11,7 @@ from typing import Annotated
 
 from rayqueue.format.codec import partition_of
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
+from rayqueue.protocol.stages import DescribedStage
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 # Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
@@ -204,6 +205,7 @@ class CommittedOffset(FrozenApiMessage, frozen=True):
 # expired. The metadata of its offsets is therefore a JSON object that starts with the type "rayqueue.KIND", and a group
 # with such an offset never expires. The mark is a part of the offset, so a restore from the object store keeps it.
 STREAM_MARK = '{"type":"rayqueue.stream"}'
+STAGE_MARK = '{"type":"rayqueue.stage"}'
 TRANSACTION_MARK = '{"type":"rayqueue.transaction"}'
 # The offset of a stream has this form instead while a dataset is being processed.
 STARTED_DATASET_PREFIX = "begun: dataset "
@@ -349,6 +351,7 @@ class DescribeGroupResponse(ApiMessage):
         group_type: `CONSUMER_GROUP`, `CLASSIC_GROUP`, `SHARE_GROUP` or "".
         protocol_type: The kind of the members, such as "consumer" or "connect", or "" if there never were any.
         assignment_epoch: The group epoch of the target assignment.
+        stage: The stage whose progress the group stores, or None.
     """
 
     group_id: str
@@ -362,6 +365,7 @@ class DescribeGroupResponse(ApiMessage):
     group_type: str = CONSUMER_GROUP
     protocol_type: str = "consumer"
     assignment_epoch: int = 0
+    stage: Annotated[DescribedStage | None, Since(2, ignorable=True)] = None
 
 
 class DeleteGroupRequest(ApiMessage):

@@ -23,6 +23,7 @@ from rayqueue.protocol import (
     replica,
     security,
     share,
+    stages,
     tiering,
     transactions,
     tunnels,
@@ -119,6 +120,14 @@ def _fetch_offsets(request: groups.OffsetFetchRequest, state: ClusterState) -> I
 def _delete_group(request: groups.DeleteGroupRequest, state: ClusterState) -> Iterator[Action]:
     yield Action(DELETE, GROUP, request.group_id)
     yield from _topics_of(READ, request.partitions)
+
+
+def _update_stage(request: stages.UpdateStageRequest, state: ClusterState) -> Iterator[Action]:
+    """A user who may read with a group can already take its partitions and move its offsets."""
+    yield Action(READ, GROUP, request.group_id)
+    if request.deployment is not None:
+        yield Action(READ, TOPIC, request.deployment.source)
+    yield from _topics_of(DESCRIBE, request.letters)
 
 
 def _share_fetch(request: share.ShareFetchRequest, state: ClusterState) -> Iterator[Action]:
@@ -268,7 +277,10 @@ def _restrict_group(caller: Caller, _: Any, response: groups.DescribeGroupRespon
         )
         for member in response.members
     ]
-    return replace(response, members=members, offsets=_visible(caller, response.offsets))
+    stage = response.stage
+    if stage is not None and not caller.may(DESCRIBE, TOPIC, stage.entry.deployment.source):
+        stage = None
+    return replace(response, members=members, offsets=_visible(caller, response.offsets), stage=stage)
 
 
 def _restrict_share_state(caller: Caller, _: Any, response: share.ShareGroupState) -> share.ShareGroupState:
@@ -330,6 +342,21 @@ def _offset_reset(request: groups.OffsetCommitRequest) -> str | None:
     if request.member_id or request.committer_id:
         return None
     return f"group_id={request.group_id!r} partitions={len(request.offsets)}"
+
+
+def _stage_change(request: stages.UpdateStageRequest) -> str | None:
+    """Describes a user's change of a stage. Returns None for the requests of the stage's own actors."""
+    if request.deployment is not None and not request.only_if_missing:
+        change = f"deploy source={request.deployment.source!r} target={request.deployment.target!r}"
+    elif request.stop_timeout_ms is not None:
+        change = "stop"
+    elif request.concurrency is not None:
+        change = f"concurrency={request.concurrency}"
+    elif any(letters.start < letters.end for letters in request.letters):
+        change = "resend"
+    else:
+        return None
+    return f"group_id={request.group_id!r} {change}"
 
 
 def _deleted_records(request: replica.DeleteRecordsRequest) -> str:
@@ -399,6 +426,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     groups.LIST_GROUPS: Permission(_nothing, restrict=_restrict_groups),
     groups.DESCRIBE_GROUP: Permission(_group(DESCRIBE), restrict=_restrict_group),
     groups.DELETE_GROUP: Permission(_delete_group, audit=_fields("group_id")),
+    stages.UPDATE_STAGE: Permission(_update_stage, audit=_stage_change),
     controller.DESCRIBE_GROUP_CONFIG: Permission(_group(DESCRIBE_CONFIGS)),
     controller.ALTER_GROUP_CONFIG: Permission(
         lambda request, _: configure_group(request.group_id, request.configs),

@@ -29,6 +29,7 @@ from rayqueue.client.admin.descriptions import (
     INTERNAL_PREFIX,
     ClusterDescription,
     GroupDescription,
+    GroupOffset,
     GroupSummary,
     NewTopic,
     OffsetReset,
@@ -47,19 +48,21 @@ from rayqueue.client.admin.schema_changes import (
     plan_changes,
 )
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry, RetentionChange
-from rayqueue.client.admin.stages import StageDescription, StageProgress
+from rayqueue.client.admin.stages import INACTIVE_STATES, STOP_TIMEOUT_S, StageDescription
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
     as_int64,
     check_text,
+    duration_ms,
     partition_key,
     positive_int,
     timestamp_ms,
     topic_names,
     topic_partition,
     topic_partitions,
+    worker_limits,
 )
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery, SendQueries, unknown_partition
 from rayqueue.client.network.scheduler import Operation
@@ -74,13 +77,14 @@ from rayqueue.config.names import (
     check_topic_name,
     is_topic_name,
 )
-from rayqueue.config.settings import merge
+from rayqueue.config.settings import INT32_MAX, merge
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     AuthorizationError,
     BrokerNotAvailable,
     ConcurrentTransactions,
     ConfigError,
+    GroupAuthorizationFailed,
     GroupNotEmpty,
     GroupNotFound,
     InvalidGroup,
@@ -193,6 +197,7 @@ from rayqueue.protocol.share import (
     ShareStateRequest,
     StartOffset,
 )
+from rayqueue.protocol.stages import UPDATE_STAGE, StageEntry, UpdateStageRequest
 from rayqueue.protocol.tiering import (
     LIST_REMOTE_FILES,
     LIST_STORED_TOPICS,
@@ -222,6 +227,8 @@ PartitionKey = tuple[str, int]
 CHANGE_TIMEOUT_MS = 30_000
 # The additional time that the client waits for the coordinator's response.
 CHANGE_MARGIN_S = 5.0
+# The interval at which a call that waits for a stage repeats its request.
+STAGE_POLL_INTERVAL_S = 0.2
 RESTORE_TIMEOUT_S = 600.0  # A restore makes several requests to the object store for each partition.
 # The time for which a listing waits until a remote file has been rewritten without its deleted records.
 REWRITE_TIMEOUT_S = 10.0
@@ -780,24 +787,36 @@ class AdminCore:
 
     async def locate_dead_letters(self, group: str) -> DeadLetterBacklog:
         """Returns the offsets of a group's dead letters that have not been resent."""
+        if await self._stage_of(group) is not None:
+            return await self._locate_stage_letters(await self.describe_stage(group))
         name = (await self.describe_group_config(group))["errors.deadletterqueue.topic.name"].value
         if not name:
-            raise ConfigError(
-                f"{group!r} is neither a queue nor a share group with a dead-letter topic. Run `rayqueue queue list`, "
-                "or set errors.deadletterqueue.topic.name for the group."
-            )
+            try:
+                stage = await self.describe_stage(group)
+            except StageNotFound:
+                raise ConfigError(
+                    f"{group!r} is no queue, no stage and no share group with a dead-letter topic. Run `rayqueue queue "
+                    "list` or `rayqueue stage list`, or set errors.deadletterqueue.topic.name for the share group."
+                ) from None
+            return await self._locate_stage_letters(stage)
         topic, source = await self._topic(name), (await self._all_topics()).get(group)
         reader_group = name if queues.is_queue(topic) else queues.resend_group_name(group)
         shares = await self._share_progress(reader_group)
         logs = await self._describe_logs([topic])
         skipped = await self._count_skipped(descriptions.group_ranges((), shares, [topic], logs), [topic])
         offsets = descriptions.describe_share_offsets(shares, [topic], logs, {}, skipped, wall_ms())
-        for offset in offsets:
-            if offset.waiting is None:
-                reason = offset.error or "The leader did not respond."
-                raise NotLeaderOrFollower(f"Cannot read {name}-{offset.partition}. {reason}")
         queue = source if source is not None and queues.is_queue(source) else None
-        return DeadLetterBacklog(group, queue, topic, reader_group, offsets)
+        return DeadLetterBacklog(group, queue, topic, reader_group, _require_leaders(offsets))
+
+    async def _locate_stage_letters(self, stage: StageDescription) -> DeadLetterBacklog:
+        entry = await self._entry_of(stage)
+        if not stage.dead_letter_topic:
+            raise ConfigError(f"The stage {stage.label!r} has no dead letters. Deploy it with a dead_letter_topic.")
+        topic = await self._topic(stage.dead_letter_topic)
+        requested = [CommittedOffset(letters.topic_id, letters.partition, letters.end) for letters in entry.letters]
+        logs = await self._describe_logs([topic])
+        offsets = descriptions.describe_offsets(requested, (), {}, [topic], logs, {}, {}, wall_ms())
+        return DeadLetterBacklog(stage.group_id, None, topic, "", _require_leaders(offsets), stage.target)
 
     async def dead_letter_sources(self, backlog: DeadLetterBacklog) -> queues.DeadLetterSources:
         """Returns the topics from which a group's dead letters can have come, according to the cluster's state."""
@@ -991,20 +1010,81 @@ class AdminCore:
 
     async def describe_stage(self, name: str) -> StageDescription:
         check_text(name, "The name of the stage")
-        found = await self.list_stages()
-        # A name can pass from one group to another, so a running stage has precedence.
-        named = sorted((one for one in found if name and one.name == name), key=lambda one: one.state != "running")
-        for stage in (*named, *(one for one in found if one.group_id == name)):
+        # Most stages have the name of their group, which saves a request for every other group.
+        stage = await self._stage_of(name) if name else None
+        if stage is not None and stage.name == name and stage.state not in INACTIVE_STATES:
             return stage
-        raise StageNotFound(
-            f"No stage has the name or the group {name!r}. A stage appears after its first commit. Run "
-            "`rayqueue stage list` to see all stages."
+        # A name can pass from one group to another, so a running stage has precedence, and then the latest one.
+        if named := [found for found in await self.list_stages() if name and found.name == name]:
+            return max(named, key=lambda found: (found.state not in INACTIVE_STATES, found.deployed_ms))
+        if stage is None:
+            raise StageNotFound(
+                f"No stage has the name or the group {name!r}. Run `rayqueue stage list` to see all stages."
+            )
+        return stage
+
+    async def scale_stage(self, name: str, concurrency: Any) -> None:
+        limits = worker_limits(concurrency)
+        stage = await self.describe_stage(name)
+        if stage.state in INACTIVE_STATES:
+            raise ConfigError(f"The stage {name!r} is {stage.state}. Deploy it with map_topic and the new concurrency.")
+        await self._entry_of(stage)
+        await self.update_stage(UpdateStageRequest(stage.group_id, concurrency=limits))
+
+    async def stop_stage(self, name: str, timeout: Any) -> StageDescription:
+        timeout_ms = duration_ms(timeout, "timeout", INT32_MAX)
+        return await self._stop_stage(await self.describe_stage(name), timeout_ms)
+
+    async def delete_stage(self, name: str) -> None:
+        await self.delete_described_stage(await self.describe_stage(name))
+
+    async def delete_described_stage(self, stage: StageDescription) -> None:
+        if stage.state not in INACTIVE_STATES:
+            await self._stop_stage(stage, round(1000 * STOP_TIMEOUT_S))
+        # The session and the transaction of a worker that was killed take a moment to end.
+        deadline = self._scheduler.now() + STOP_TIMEOUT_S
+        while True:
+            try:
+                return await self.delete_group(stage.group_id)
+            except GroupNotEmpty:
+                if self._scheduler.now() >= deadline:
+                    raise
+            await self._scheduler.sleep(STAGE_POLL_INTERVAL_S)
+
+    async def update_stage(self, request: UpdateStageRequest) -> StageEntry | None:
+        """Changes the entry of a stage, and returns it."""
+        return (await self._call_group(request.group_id, UPDATE_STAGE, request)).entry
+
+    async def _stop_stage(self, stage: StageDescription, timeout_ms: int) -> StageDescription:
+        """Stores the request to stop, and waits until the supervisor has followed it or is known to be gone."""
+        deployment_id = (await self._entry_of(stage)).deployment.deployment_id
+        await self.update_stage(
+            UpdateStageRequest(stage.group_id, deployment_id=deployment_id, stop_timeout_ms=timeout_ms)
         )
+        while (current := await self._stage_of(stage.group_id)) is not None and current.state == "stopping":
+            await self._scheduler.sleep(STAGE_POLL_INTERVAL_S)
+        if current is None:
+            raise StageNotFound(f"The stage {stage.label!r} was deleted.")
+        if current.state not in INACTIVE_STATES:
+            raise GroupNotEmpty(
+                f"The stage {stage.label!r} has been deployed again. Repeat the call. If release 0.2 has deployed it, "
+                "call stop() on its handle."
+            )
+        return current
+
+    async def _entry_of(self, stage: StageDescription) -> StageEntry:
+        """Returns the entry of a stage, for the operations that need one."""
+        group = await self._call_group(stage.group_id, DESCRIBE_GROUP, DescribeGroupRequest(stage.group_id))
+        if group.stage is None:
+            raise UnsupportedVersion(
+                f"The cluster stores only the offsets of the stage {stage.label!r}. If an upgrade from release 0.2 is "
+                "not complete, run 'rayqueue upgrade --finalize'. Then deploy the stage again with map_topic."
+            )
+        return group.stage.entry
 
     async def _stage_of(self, group: str) -> StageDescription | None:
-        with contextlib.suppress(GroupNotFound):  # The group was deleted after it was listed.
-            response = await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))
-            if any(StageProgress.decode(offset.metadata) for offset in response.offsets):
+        with contextlib.suppress(GroupNotFound, GroupAuthorizationFailed):  # A user can list groups without access.
+            if stages.has_stage(await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))):
                 return stages.describe_stage(await self.describe_group(group))
         return None
 
@@ -1238,6 +1318,15 @@ class AdminCore:
             return await self._metadata.unless_replaced(self._network.call(endpoint, api, request), check)
 
         return await self._network.retry(attempt)
+
+
+def _require_leaders(offsets: list[GroupOffset]) -> list[GroupOffset]:
+    """Returns the offsets of a dead-letter topic, or raises `NotLeaderOrFollower` if some are unknown."""
+    for offset in offsets:
+        if offset.end is None:
+            reason = offset.error or "The leader did not respond."
+            raise NotLeaderOrFollower(f"Cannot read {offset.topic}-{offset.partition}. {reason}")
+    return offsets
 
 
 def _check_results(results: list[NamedError], verb: str) -> None:

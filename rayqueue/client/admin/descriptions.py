@@ -24,6 +24,7 @@ from rayqueue.protocol.groups import (
 )
 from rayqueue.protocol.replica import LogDescription, OffsetResult
 from rayqueue.protocol.share import SharePartitionSummary
+from rayqueue.protocol.stages import DescribedStage
 from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.types import TopicPartition
 
@@ -472,6 +473,8 @@ class GroupDescription:
     offsets: list[GroupOffset]
     type: str = "consumer"
     protocol: str = "consumer"
+    # The input of `stages.describe_stage`, which is not public.
+    stored_stage: DescribedStage | None = field(default=None, compare=False)
 
     @property
     def lag(self) -> int | None:
@@ -722,6 +725,8 @@ def group_topics(
     names = {name for member in group.members for name in member.topics}
     names.update(topic.topic for member in group.members for topic in member.assigned + member.revoking)
     names.update(by_id[offset.topic_id].name for offset in group.offsets if offset.topic_id in by_id)
+    if group.stage is not None:
+        names.add(group.stage.entry.deployment.source)
     return [by_name[name] for name in sorted(names) if name in by_name]
 
 
@@ -779,7 +784,7 @@ def describe_group(
         offsets = describe_share_offsets(shares, topics, logs, timestamps, skipped, now_ms)
     else:
         owners = {key: m.member_id for m in group.members for key in assigned_partitions(m.revoking + m.assigned)}
-        offsets = _describe_offsets(group.offsets, (), owners, topics, logs, timestamps, skipped, now_ms)
+        offsets = describe_offsets(group.offsets, (), owners, topics, logs, timestamps, skipped, now_ms)
     members = [_describe_member(member) for member in group.members]
     return GroupDescription(
         group.group_id,
@@ -791,10 +796,11 @@ def describe_group(
         offsets,
         group.group_type,
         group.protocol_type,
+        group.stage,
     )
 
 
-def _describe_offsets(
+def describe_offsets(
     commits: Sequence[CommittedOffset],
     shares: Sequence[SharePartitionSummary],
     owners: Mapping[tuple[str, int], str],
@@ -848,7 +854,7 @@ def describe_share_offsets(
     now_ms: int,
 ) -> list[GroupOffset]:
     """Describes the progress of a share group. In a partition that it has not read yet, all records are waiting."""
-    offsets = _describe_offsets(start_offsets(shares), shares, {}, topics, logs, timestamps, skipped, now_ms)
+    offsets = describe_offsets(start_offsets(shares), shares, {}, topics, logs, timestamps, skipped, now_ms)
     names = {topic.topic_id: topic.name for topic in topics}
     stored = {(names.get(one.partition.topic_id), one.partition.partition): one for one in shares}
     result = []

@@ -75,7 +75,7 @@ class QueueDescription:
 
 @dataclass(frozen=True)
 class DeadLetter:
-    """A record that a share group or a queue has given up (KIP-1191).
+    """A record that a share group, a queue or a stage has given up (KIP-1191).
 
     The attributes that describe the source are `None` if the record lacks their headers. Any client that may write to
     the dead-letter topic can set those headers.
@@ -95,6 +95,7 @@ class DeadLetter:
         error: The last error.
         omitted: The reason why the dead letter lacks the key, the value and the headers of the record, or `None`.
         traceback: The end of the last error's traceback, or `None` if that error was not an exception.
+        source_timestamp: The timestamp of the record in milliseconds since the epoch. Only a stage stores it.
     """
 
     partition: int
@@ -111,6 +112,7 @@ class DeadLetter:
     error: str | None
     omitted: str | None
     traceback: str | None = field(default=None, repr=False)
+    source_timestamp: int | None = field(default=None, repr=False)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON. Bytes have the form that `rayqueue topic consume` prints."""
@@ -132,7 +134,7 @@ class ResendResult:
     """The result of `AdminClient.resend_dead_letters`.
 
     Attributes:
-        resent: The number of dead letters that were written to their source again.
+        resent: The number of dead letters that were written to their source again, or that a stage will process again.
         skipped: The number of dead letters that cannot be resent, by reason. They remain in the dead-letter topic.
     """
 
@@ -152,8 +154,9 @@ class DeadLetterBacklog:
         group: The group that has given up the records.
         queue: The topic of that group if it is a queue, or None.
         topic: The dead-letter topic.
-        reader_group: The share group that keeps the progress of resending.
-        offsets: The progress of `reader_group` in each partition. All leaders have responded.
+        reader_group: The share group that keeps the progress of resending, or "" for a stage.
+        offsets: The progress of resending in each partition. All leaders have responded.
+        stage_target: The target if the group belongs to a stage, which processes its letters itself. Otherwise "".
     """
 
     group: str
@@ -161,10 +164,11 @@ class DeadLetterBacklog:
     topic: TopicInfo
     reader_group: str
     offsets: list[GroupOffset]
+    stage_target: str = ""
 
     @property
     def waiting(self) -> int:
-        """The number of dead letters that can be taken now, including those of other groups."""
+        """The number of dead letters that a share consumer can take now, including those of other groups."""
         return sum(offset.waiting or 0 for offset in self.offsets)
 
     def includes(self, letter: DeadLetter) -> bool:

@@ -1,17 +1,28 @@
-"""The progress of a `map_topic` stage, which its workers store in the metadata of its group's offsets.
+"""The description of a `map_topic` stage, from its entry at the group coordinator and from its group's offsets.
 
-The figures are committed in the same transaction as the records, so they are exact. They outlive the stage's actors,
-and every client that can describe the group can read them.
+The workers store their figures in the metadata of the offsets. They commit them in the same transaction as the results,
+so the figures are exact. A stage has no entry if release 0.2 runs it, if the cluster has feature level 1, or if its
+offsets were restored from the object store. Its description then uses only the offsets.
 """
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal
 
 import msgspec
 
 from rayqueue.client.admin.descriptions import GroupDescription
+from rayqueue.protocol.groups import STAGE_MARK, DescribeGroupResponse, pipeline_mark
+from rayqueue.protocol.stages import FINAL_STATES, SUPERVISOR_TIMEOUT_MS, DescribedStage
+
+StageState = Literal[
+    "starting", "waiting", "running", "retrying", "stalled", "stopping", "stopped", "failed", "not running"
+]
+# In these states, a stage has no workers and will start none.
+INACTIVE_STATES = (*FINAL_STATES, "not running")
+# The time that the workers have by default to finish their batches when a stage is stopped or replaced.
+STOP_TIMEOUT_S = 60.0
 
 
 class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit_defaults=True):
@@ -24,6 +35,9 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
         records_out: The number of records that it has written to the target.
         dead_letters: The number of records that it has sent to its dead-letter topic.
         error: The reason why the stage has stopped at the committed offset, or "".
+        resent: The number of dead letters that it has processed again. Only partition 0 counts them.
+        resend_position: The id of the dead-letter topic in hexadecimal digits, the partition and the offset up to which
+            it has last processed them, or None. Only partition 0 stores it.
     """
 
     target: str
@@ -32,6 +46,8 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
     records_out: int = 0
     dead_letters: int = 0
     error: str = ""
+    resent: int = 0
+    resend_position: tuple[str, int, int] | None = None
 
     def encode(self) -> str:
         """Returns the metadata string."""
@@ -50,60 +66,138 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
 
 @dataclass(frozen=True)
 class StageDescription:
-    """A stage of `map_topic`, according to its consumer group. The numbers of records count what it has ever committed.
+    """A stage of `map_topic`, as the cluster stores it. The numbers of records count what it has ever committed.
 
     Attributes:
         group_id: The consumer group that stores its progress.
-        name: The name of a detached stage, or `""`.
+        name: The name of the stage, or `""`.
         source: The topic that it reads.
-        target: The topic that it writes.
-        state: `"running"` while the group has members. Otherwise `"failed"` if an error has ended the stage, such as a
-            record that it could not process, or `"stopped"`.
-        workers: The number of members of the group.
+        target: The topic that it writes. It is `""` for a restored stage that has not been deployed again.
+        state: One of the states of `StageStatus`.
+        workers: The number of workers in the group.
         lag: The number of records that wait in the source, or `None` if a leader did not respond.
-        records_in: The number of records that it has processed, including the dead letters.
+        records_in: The number of the source's records that it has processed, including the dead letters.
         records_out: The number of records that it has written to the target.
-        dead_letters: The number of records that it has sent to the dead-letter topic.
-        error: The reason why a failed stage has stopped. Otherwise `""`.
+        dead_letters: The number of letters that it has written to the dead-letter topic.
+        error: The last error of the current deployment with its traceback, or `""`.
+        reason: Why the stage is in its state, or why some of its workers do not run. Otherwise `""`.
+        pending_workers: The number of workers that wait for Ray's resources or are constructing the class.
+        restarts: The number of workers that have died and were replaced.
+        concurrency: The lowest and the highest number of workers, or `None` if they are unknown.
+        dead_letter_topic: The topic for its failed records, or `""`.
+        resent: The number of dead letters that it has processed again.
+        is_resending: Whether dead letters were resent and still wait for the stage.
+        is_blocked: Whether an open transaction in the source holds back further records, which `lag` does not count.
+        deployed_ms: The time of its latest deployment in milliseconds since the epoch, or 0 if it is unknown.
     """
 
     group_id: str
     name: str
     source: str
     target: str
-    state: Literal["running", "stopped", "failed"]
+    state: StageState
     workers: int
     lag: int | None
     records_in: int
     records_out: int
     dead_letters: int
     error: str
+    reason: str = ""
+    pending_workers: int = 0
+    restarts: int = 0
+    concurrency: tuple[int, int] | None = None
+    dead_letter_topic: str = ""
+    resent: int = 0
+    is_resending: bool = False
+    is_blocked: bool = False
+    deployed_ms: int = 0
+
+    @property
+    def label(self) -> str:
+        """The name of the stage, or else its group id. Commands accept either."""
+        return self.name or self.group_id
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
         return asdict(self)
 
 
+def has_stage(group: DescribeGroupResponse) -> bool:
+    """Returns whether a group stores the progress of a stage."""
+    return group.stage is not None or any(pipeline_mark(offset.metadata) == STAGE_MARK for offset in group.offsets)
+
+
 def describe_stage(group: GroupDescription) -> StageDescription | None:
-    """Returns the stage that has committed the offsets of a group, or None if there is none."""
-    commits = [(offset, progress) for offset in group.offsets if (progress := StageProgress.decode(offset.metadata))]
-    if not commits:
+    """Returns the stage whose progress a group stores, or None if there is none."""
+    if group.stored_stage is not None:
+        return _from_entry(group, group.stored_stage)
+    marked = [offset for offset in group.offsets if pipeline_mark(offset.metadata) == STAGE_MARK]
+    if not marked:
         return None
-    # An earlier stage with the same group may have had another name or other topics.
-    last_offset, last_progress = max(commits, key=lambda commit: commit[0].committed_ms)
-    commits = [(offset, progress) for offset, progress in commits if offset.topic == last_offset.topic]
-    lags = [offset.lag for offset in group.offsets if offset.topic == last_offset.topic]
-    errors = dict.fromkeys(progress.error for _, progress in commits if progress.error and not group.members)
+    # An earlier stage of release 0.2 with the same group may have had another name or other topics.
+    last_offset = max(marked, key=lambda offset: offset.committed_ms)
+    last_progress = StageProgress.decode(last_offset.metadata) or StageProgress("")
+    return _from_offsets(group, last_progress.name, last_offset.topic, last_progress.target)
+
+
+def _from_offsets(group: GroupDescription, name: str, source: str, target: str) -> StageDescription:
+    offsets = [offset for offset in group.offsets if offset.topic == source]
+    lags = [offset.lag for offset in offsets]
+    commits = [progress for offset in offsets if (progress := StageProgress.decode(offset.metadata))]
+    errors = list(dict.fromkeys(progress.error for progress in commits if progress.error))
+    state: StageState
+    if group.members:
+        state, errors = "running", []
+    else:
+        state = "failed" if errors else "stopped"
     return StageDescription(
         group_id=group.group,
-        name=last_progress.name,
-        source=last_offset.topic,
-        target=last_progress.target,
-        state="running" if group.members else "failed" if errors else "stopped",
+        name=name,
+        source=source,
+        target=target,
+        state=state,
         workers=len(group.members),
-        lag=None if None in lags else sum(filter(None, lags)),
-        records_in=sum(progress.records_in for _, progress in commits),
-        records_out=sum(progress.records_out for _, progress in commits),
-        dead_letters=sum(progress.dead_letters for _, progress in commits),
+        lag=None if not lags or None in lags else sum(filter(None, lags)),
+        records_in=sum(progress.records_in for progress in commits),
+        records_out=sum(progress.records_out for progress in commits),
+        dead_letters=sum(progress.dead_letters for progress in commits),
         error="\n".join(errors),
+        reason=errors[0] if errors else "",
+        resent=sum(progress.resent for progress in commits),
+        is_blocked=any(offset.blocked_offsets for offset in offsets),
     )
+
+
+def _from_entry(group: GroupDescription, stage: DescribedStage) -> StageDescription:
+    entry, deployment, report = stage.entry, stage.entry.deployment, stage.entry.report
+    state, reason = _judge_state(group, stage)
+    is_active = state not in INACTIVE_STATES
+    return replace(
+        _from_offsets(group, deployment.name, deployment.source, deployment.target),
+        state=state,
+        reason=reason,
+        error=report.error,
+        pending_workers=report.pending_workers if is_active else 0,
+        restarts=report.restarts,
+        concurrency=(deployment.min_workers, deployment.max_workers),
+        dead_letter_topic=deployment.dead_letter_topic,
+        is_resending=any(letters.start < letters.end for letters in entry.letters),
+        deployed_ms=entry.deployed_ms,
+    )
+
+
+def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, str]:
+    """Returns the state of a stage and its reason. The stored report counts only while the supervisor repeats it."""
+    report = stage.entry.report
+    is_silent = stage.since_report_ms >= SUPERVISOR_TIMEOUT_MS
+    if is_silent and any(1000 * member.heard_s < SUPERVISOR_TIMEOUT_MS for member in group.members):
+        return "running", ""  # Release 0.2 has deployed the stage again, and its supervisor sends no reports.
+    if stage.entry.stop_timeout_ms is not None:
+        return "stopped" if is_silent or report.state in FINAL_STATES else "stopping", ""
+    if is_silent and report.state not in FINAL_STATES:
+        if stage.entry.deployment.name:
+            return "not running", "Its supervisor sends no reports. Ray was probably restarted."
+        return "not running", "Its supervisor sends no reports. The process that started it has probably exited."
+    if report.state == "running" and not group.members:
+        return "starting", report.reason
+    return report.state, report.reason

@@ -10,6 +10,8 @@ A member of a consumer group (KIP-848) is removed when one of these timeouts exp
 * `recovery_grace_ms`, without a stream after the shard was loaded. This does not apply to static members either.
 * Its `rebalance_timeout_ms`, without releasing its revoked partitions.
 
+The supervisor of a stage can renew the session of a worker in its place.
+
 Kafka clients have no streams, so only the first and the last timeout apply to them. `classic_group` describes the
 timeouts of classic groups.
 """
@@ -33,6 +35,7 @@ from rayqueue.errors import (
     RecordTooLarge,
     StaleMemberEpoch,
     UnknownMember,
+    UnsupportedVersion,
 )
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.groups import (
@@ -65,6 +68,7 @@ from rayqueue.protocol.kafka_groups import (
     SyncGroupRequest,
 )
 from rayqueue.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse
+from rayqueue.protocol.stages import DescribedStage, UpdateStageRequest, UpdateStageResponse
 from rayqueue.protocol.transactions import (
     NO_TRANSACTION,
     AddToTransactionRequest,
@@ -75,7 +79,7 @@ from rayqueue.protocol.transactions import (
 from rayqueue.server.coordinator_runtime.records import encoded_size
 from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, CoordinatorShard, Request
 from rayqueue.server.coordinator_runtime.timers import TimerKey
-from rayqueue.server.groups import consumer_protocol, offsets
+from rayqueue.server.groups import consumer_protocol, offsets, stages
 from rayqueue.server.groups.assignors import Topics
 from rayqueue.server.groups.classic_group import STABLE, ClassicGroup, ShardContext
 from rayqueue.server.groups.group import ConsumerGroup, ShardState, check_id, fenced_instance_error
@@ -87,6 +91,8 @@ from rayqueue.server.groups.records import (
     OffsetKey,
     Record,
     ShareGroupKey,
+    StageKey,
+    StoredStage,
     by_topic,
     decode_record,
     encode_record,
@@ -123,6 +129,7 @@ class GroupCoordinatorConfig:
         max_write_bytes: The maximum size of the records of one request. The log would reject a much larger append,
             and that would unload the shard for all of its groups.
         expires_share_groups: Whether the cluster's feature level allows the record that starts their retention.
+        stores_stages: Whether it allows the record of a stage.
     """
 
     heartbeat_interval_ms: int = 5_000
@@ -142,6 +149,7 @@ class GroupCoordinatorConfig:
     max_metadata_bytes: int = 4096
     max_write_bytes: int = 5 << 20
     expires_share_groups: bool = True
+    stores_stages: bool = True
 
 
 # Events in addition to those of the runtime
@@ -339,6 +347,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         self._classic_groups: dict[str, ClassicGroup] = {}  # The classic groups that have members.
         self._next_assignment_ms: dict[str, int] = {}  # By group id.
         self._share_heartbeats_ms: dict[GroupMember, int] = {}  # The time of each share member's last heartbeat.
+        self._stage_reports_ms: dict[str, int] = {}  # The time of the last report of each stage, by group id.
         self._unverified: dict[int, UnverifiedCommit] = {}
         self._last_verification = 0
         # The remaining attributes describe the current step.
@@ -388,6 +397,8 @@ class GroupCoordinatorShard(CoordinatorShard):
             if group.classic.members:
                 with self._classic_group(group.group_id) as classic:
                     classic.resume()
+            if group.stage is not None:
+                self._stage_reports_ms[group.group_id] = self._now_ms
             topic_ids.update(partition.topic_id for partition in group.offsets)
         for share_group in self.state.share_groups.values():
             for member_id in share_group.members:
@@ -400,6 +411,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         self.state = ShardState()
         self._sessions.clear()
         self._share_heartbeats_ms.clear()
+        self._stage_reports_ms.clear()
         self._next_assignment_ms.clear()
         for classic in self._classic_groups.values():
             for call in classic.waiting_calls:
@@ -443,6 +455,8 @@ class GroupCoordinatorShard(CoordinatorShard):
                 self.state.replay(record)
                 if isinstance(key, GroupKey) and value is None:
                     self._next_assignment_ms.pop(key.group_id, None)
+                elif isinstance(key, StageKey) and value is None:
+                    del self._stage_reports_ms[key.group_id]
         self._append([encode_record(record) for record in records])
 
     def _write_if_small(self, records: list[Record], error_type: type[RayQueueError]) -> None:
@@ -519,6 +533,8 @@ class GroupCoordinatorShard(CoordinatorShard):
                 return offsets.fetch_offsets(self.state.group_or_empty(request.group_id), request)
             case DescribeGroupRequest():
                 return self._describe_group(self._existing_group(request.group_id))
+            case UpdateStageRequest():
+                return self._update_stage(request)
             case ListGroupsRequest():
                 listings = [
                     *map(_listing, self.state.groups.values()),
@@ -557,6 +573,35 @@ class GroupCoordinatorShard(CoordinatorShard):
         finally:
             if not self._classic_groups[group_id].stored.members:
                 del self._classic_groups[group_id]
+
+    # Stages
+
+    def _update_stage(self, request: UpdateStageRequest) -> UpdateStageResponse:
+        check_id("group id", request.group_id)
+        if not self._config.stores_stages:
+            raise UnsupportedVersion("The cluster stores stages only after 'rayqueue upgrade --finalize'.")
+        group = self.state.group_or_empty(request.group_id)
+        previous = group.stage
+        entry = stages.updated_entry(previous, request, self._wall_ms)
+        if entry is None:
+            return UpdateStageResponse(None)
+        if entry != previous:
+            self._write_if_small([(StageKey(group.group_id), StoredStage(entry))], RecordTooLarge)
+        deployment_id = entry.deployment.deployment_id
+        is_new_deployment = previous is None or previous.deployment.deployment_id != deployment_id
+        is_current_report = request.report is not None and request.deployment_id == deployment_id
+        if is_new_deployment or is_current_report:
+            self._stage_reports_ms[group.group_id] = self._now_ms
+        if is_current_report and (busy_actors := set(request.busy_actors)):
+            for member_id, member in group.members.items():
+                if member.ray_process.actor_id in busy_actors:
+                    self._renew_session(group, member_id)
+        return UpdateStageResponse(entry)
+
+    def _describe_stage(self, group: ConsumerGroup) -> DescribedStage | None:
+        if group.stage is None:
+            return None
+        return DescribedStage(group.stage, self._now_ms - self._stage_reports_ms[group.group_id])
 
     # Share groups
 
@@ -802,6 +847,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             group_type=listing.group_type,
             protocol_type=listing.protocol_type,
             assignment_epoch=group.metadata.assignment_epoch,
+            stage=self._describe_stage(group),
         )
 
     def _describe_member(self, group: ConsumerGroup, member_id: str) -> MemberDescription:
@@ -1137,6 +1183,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         for classic in self._classic_groups.values():
             classic.validate()
         assert self._next_assignment_ms.keys() <= groups.keys()
+        assert self._stage_reports_ms.keys() == {key for key in groups if groups[key].stage is not None}
         assert self._sessions.keys() == {(key, member_id) for key in groups for member_id in groups[key].members}
         assert all(("session", member) in self._timers.deadlines for member in self._sessions)
         deadline_ms = self.next_deadline_ms()

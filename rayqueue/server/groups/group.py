@@ -43,6 +43,7 @@ from rayqueue.errors import (
 )
 from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, JOIN_EPOCH, GroupHeartbeatRequest, GroupPartition
 from rayqueue.protocol.kafka_groups import KafkaHeartbeatRequest
+from rayqueue.protocol.stages import StageEntry
 from rayqueue.server.groups.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, MemberSubscription, Topics
 from rayqueue.server.groups.records import (
     ClassicAssignment,
@@ -66,6 +67,7 @@ from rayqueue.server.groups.records import (
     Record,
     ShareGroupKey,
     ShareMemberKey,
+    StageKey,
     SubscriptionKey,
     TargetAssignment,
     TargetAssignmentKey,
@@ -118,6 +120,7 @@ class ConsumerGroup:
         pending_offsets: The offsets of unfinished transactions.
         classic: The state of the classic protocol. It has no members while `members` has any.
         subscriptions: The initial partitions of each topic name and pattern that the group has subscribed to.
+        stage: The stage whose progress the group stores, or None.
         owners: An index of the member that owns each partition, whether it is assigned or being revoked.
         target_owners: An index of the member whose target assignment contains each partition.
         static_members: An index of the member id for each instance id.
@@ -133,6 +136,7 @@ class ConsumerGroup:
         self.pending_offsets: dict[PendingOffsetKey, PendingOffset] = {}
         self.classic = ClassicState()
         self.subscriptions: dict[str, InitialPartitions] = {}
+        self.stage: StageEntry | None = None
         self.owners: dict[GroupPartition, str] = {}
         self.target_owners: dict[GroupPartition, str] = {}
         self.static_members: dict[str, str] = {}
@@ -141,7 +145,9 @@ class ConsumerGroup:
     def exists(self) -> bool:
         """Whether the log has any live record of this group."""
         tables = self.members, self.target, self.current, self.offsets, self.pending_offsets, self.subscriptions
-        return self.metadata is not NO_METADATA or any(tables) or self.classic != ClassicState()
+        if self.metadata is not NO_METADATA or self.stage is not None:
+            return True
+        return any(tables) or self.classic != ClassicState()
 
     @property
     def group_type(self) -> str:
@@ -560,6 +566,8 @@ class ShardState:
                 group.subscriptions[key.expression] = value
             case GroupKey():
                 group.metadata = NO_METADATA if value is None else value
+            case StageKey():
+                group.stage = None if value is None else value.entry
             case ClassicGroupKey():
                 group.classic.metadata = value
             case ClassicMemberKey() if value is None:

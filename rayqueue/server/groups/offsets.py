@@ -45,6 +45,7 @@ from rayqueue.server.groups.records import (
     PendingOffset,
     PendingOffsetKey,
     Record,
+    StageKey,
     SubscriptionKey,
 )
 
@@ -304,7 +305,7 @@ def delete_offsets(group: ConsumerGroup, partitions: list[GroupPartition], names
 
 
 def delete_group(group: ConsumerGroup) -> list[Record]:
-    """Deletes a group with all its offsets.
+    """Deletes a group with all its offsets and its stage.
 
     Raises:
         GroupNotEmpty: The group has members, or offsets in an unfinished transaction.
@@ -321,6 +322,8 @@ def delete_group(group: ConsumerGroup) -> list[Record]:
         records.append((GroupKey(group.group_id), None))
     if group.classic.metadata is not None:
         records.append((ClassicGroupKey(group.group_id), None))
+    if group.stage is not None:
+        records.append((StageKey(group.group_id), None))
     return records
 
 
@@ -336,7 +339,7 @@ def subscription_tombstones(group: ConsumerGroup, expressions: Iterable[str]) ->
 
 def belongs_to_pipeline(group: ConsumerGroup) -> bool:
     """Returns whether a group stores the progress of a pipeline. Nothing in such a group expires."""
-    return any(pipeline_mark(stored.metadata) for stored in group.offsets.values())
+    return group.stage is not None or any(pipeline_mark(stored.metadata) for stored in group.offsets.values())
 
 
 def expired_subscriptions(group: ConsumerGroup, cutoff_ms: int) -> list[str]:

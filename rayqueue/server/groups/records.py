@@ -14,6 +14,7 @@
     ["classic", group id]                        ClassicGroupMetadata
     ["classic member", group id, member id]      ClassicMember
     ["classic assignment", group id, member id]  ClassicAssignment
+    ["stage", group id]                          StoredStage
     ["share", group id]                          ShareGroupMetadata or IdleShareGroup
     ["share member", group id, member id]        ShareMember
 
@@ -27,6 +28,7 @@ from collections.abc import Iterable, Mapping
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.protocol.groups import GroupPartition, RayProcess
 from rayqueue.protocol.kafka_groups import GroupProtocol
+from rayqueue.protocol.stages import StageEntry
 from rayqueue.server.coordinator_runtime.records import RecordCodec, StoredStruct
 
 VERSION = 0
@@ -84,6 +86,10 @@ class ClassicMemberKey(StoredStruct, tag="classic member", frozen=True):
 class ClassicAssignmentKey(StoredStruct, tag="classic assignment", frozen=True):
     group_id: str
     member_id: str
+
+
+class StageKey(StoredStruct, tag="stage", frozen=True):
+    group_id: str
 
 
 class ShareGroupKey(StoredStruct, tag="share", frozen=True):
@@ -277,6 +283,12 @@ class ClassicAssignment(StoredStruct, tag=VERSION, frozen=True):
     data: bytes
 
 
+class StoredStage(StoredStruct, tag=VERSION, frozen=True):
+    """The stage whose progress a group stores. The record needs feature level 2."""
+
+    entry: StageEntry
+
+
 class ShareGroupMetadata(StoredStruct, tag=VERSION, frozen=True):
     """Marks a group id as a share group. `epoch` increases with every change of the members or their assignments."""
 
@@ -323,6 +335,7 @@ Key = (
     | ClassicGroupKey
     | ClassicMemberKey
     | ClassicAssignmentKey
+    | StageKey
     | ShareGroupKey
     | ShareMemberKey
 )
@@ -337,6 +350,7 @@ Value = (
     | ClassicGroupMetadata
     | ClassicMember
     | ClassicAssignment
+    | StoredStage
     | ShareGroupMetadata
     | IdleShareGroup
     | ShareMember
@@ -358,6 +372,7 @@ _CODEC = RecordCodec(
         ClassicGroupKey: ClassicGroupMetadata,
         ClassicMemberKey: ClassicMember,
         ClassicAssignmentKey: ClassicAssignment,
+        StageKey: StoredStage,
         ShareGroupKey: ShareGroupMetadata | IdleShareGroup,
         ShareMemberKey: ShareMember,
     },

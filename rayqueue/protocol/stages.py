@@ -1,0 +1,133 @@
+"""What a group coordinator stores about the stage of a group, and the RPC that changes it.
+
+The entry exists from the first deployment of a stage until its group is deleted. Users write what the stage should do.
+The supervisor reads that every second, and writes what the stage does. Neither side needs to reach the other through
+Ray. The entry needs feature level 2, and the progress of the stage is in its offsets at every level.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from rayqueue.protocol.api import Api, Name, ShortList, TopicId
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+
+MAX_TRACEBACK_CHARACTERS = 16_384
+# A stage is not running if its supervisor has sent no report for this time.
+SUPERVISOR_TIMEOUT_MS = 20_000
+# A deployment never leaves these states, even if Ray restarts its supervisor.
+FINAL_STATES = ("stopped", "failed")
+
+WorkerCount = Annotated[int, msgspec.Meta(ge=1)]
+
+
+class Deployment(FrozenApiMessage, frozen=True):
+    """The arguments of one call of `map_topic`, as far as other clients need them.
+
+    Attributes:
+        deployment_id: A random string that identifies the call.
+        name: The name of the stage, or "".
+        dead_letter_topic: The topic for the failed records, or "".
+    """
+
+    deployment_id: Name
+    name: Name
+    source: Name
+    target: Name
+    dead_letter_topic: Name
+    min_workers: WorkerCount
+    max_workers: WorkerCount
+
+
+class StageReport(FrozenApiMessage, frozen=True):
+    """What the supervisor of a deployment has observed. The fields are those of `rayqueue.StageStatus`."""
+
+    state: Name = "starting"
+    reason: Name = ""
+    error: Annotated[str, msgspec.Meta(max_length=MAX_TRACEBACK_CHARACTERS)] = ""
+    pending_workers: int = 0
+    restarts: int = 0
+
+
+class LetterRange(FrozenApiMessage, frozen=True):
+    """The progress of resending in one partition of a dead-letter topic. Both offsets only increase.
+
+    Attributes:
+        start: The stage has finished the letters before this offset.
+        end: A user has asked the stage to process the letters before this offset.
+    """
+
+    topic_id: TopicId
+    partition: int
+    start: int
+    end: int
+
+
+class StageEntry(FrozenApiMessage, frozen=True):
+    """The stored state of a stage.
+
+    Attributes:
+        deployment: The latest deployment. Its limits for the workers are those of the latest scaling.
+        deployed_ms: The wall-clock time of that deployment.
+        report: The last report of its supervisor.
+        stop_timeout_ms: The time that the workers have to finish their batches if a user has stopped the deployment.
+            Otherwise None.
+        letters: The ranges of all dead-letter topics that the stage has had.
+    """
+
+    deployment: Deployment
+    deployed_ms: int
+    report: StageReport
+    stop_timeout_ms: int | None
+    letters: list[LetterRange]
+
+
+class DescribedStage(FrozenApiMessage, frozen=True):
+    """A stage in the description of its group.
+
+    Attributes:
+        since_report_ms: The time since the last report or deployment, or since the coordinator has loaded the group.
+    """
+
+    entry: StageEntry
+    since_report_ms: int
+
+
+class UpdateStageRequest(ApiMessage):
+    """Applies the changes that are present, in the order of the fields. Repeating a request has no further effect.
+
+    The error is `UnsupportedVersion` below feature level 2.
+
+    Attributes:
+        deployment: Creates the stage, or replaces its deployment. The error is `ConfigError` for another source.
+        only_if_missing: Whether to ignore `deployment` if the group has a stage.
+        deployment_id: The deployment that `report`, `busy_actors` and `stop_timeout_ms` are meant for. They are ignored
+            if another deployment has replaced it.
+        report: The supervisor's periodic report.
+        busy_actors: The Ray actors of the workers that are alive but cannot send heartbeats, because a call holds the
+            GIL. The coordinator renews their sessions.
+        stop_timeout_ms: Stops the deployment.
+        concurrency: The lowest and the highest number of workers.
+        letters: Offsets to which the stored ranges advance.
+    """
+
+    group_id: Name
+    deployment: Deployment | None = None
+    only_if_missing: bool = False
+    deployment_id: Name = ""
+    report: StageReport | None = None
+    busy_actors: ShortList[Name] = []
+    stop_timeout_ms: int | None = None
+    concurrency: tuple[WorkerCount, WorkerCount] | None = None
+    letters: ShortList[LetterRange] = []
+
+
+class UpdateStageResponse(ApiMessage):
+    """Contains the entry after the changes, or None if the group has no stage."""
+
+    entry: StageEntry | None
+
+
+UPDATE_STAGE = Api(10_307, "UpdateStage", UpdateStageRequest, UpdateStageResponse, min_version=2)

@@ -1,0 +1,56 @@
+"""The rules for changing the entry of a group's stage. `rayqueue.protocol.stages` describes the entry."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rayqueue.errors import ConfigError
+from rayqueue.protocol.stages import FINAL_STATES, Deployment, LetterRange, StageEntry, StageReport, UpdateStageRequest
+
+
+def updated_entry(entry: StageEntry | None, request: UpdateStageRequest, wall_ms: int) -> StageEntry | None:
+    """Returns the entry of a stage after a request. Only a deployment creates an entry.
+
+    Raises:
+        ConfigError: The request deploys the stage with another source, or its limits for the workers are reversed.
+    """
+    if request.deployment is not None and (entry is None or not request.only_if_missing):
+        entry = _deploy(entry, request.group_id, request.deployment, wall_ms)
+    if entry is None:
+        return None
+    if request.deployment_id == entry.deployment.deployment_id:
+        if request.report is not None and entry.report.state not in FINAL_STATES:
+            entry = replace(entry, report=request.report)
+        if request.stop_timeout_ms is not None:
+            entry = replace(entry, stop_timeout_ms=request.stop_timeout_ms)
+    if request.concurrency is not None:
+        minimum, maximum = request.concurrency
+        entry = replace(entry, deployment=replace(entry.deployment, min_workers=minimum, max_workers=maximum))
+    if entry.deployment.min_workers > entry.deployment.max_workers:
+        raise ConfigError("The lowest number of workers must not exceed the highest one.")
+    if request.letters:
+        entry = replace(entry, letters=_advance(entry.letters, request.letters))
+    return entry
+
+
+def _deploy(entry: StageEntry | None, group_id: str, deployment: Deployment, wall_ms: int) -> StageEntry:
+    if entry is None:
+        return StageEntry(deployment, wall_ms, StageReport(), None, [])
+    if deployment.deployment_id == entry.deployment.deployment_id:
+        return entry
+    if deployment.source != entry.deployment.source:
+        raise ConfigError(
+            f"The stage of group {group_id!r} reads {entry.deployment.source!r}, not {deployment.source!r}. Delete it "
+            "first, or choose another name and group."
+        )
+    return StageEntry(deployment, wall_ms, StageReport(), None, entry.letters)
+
+
+def _advance(stored: list[LetterRange], changes: list[LetterRange]) -> list[LetterRange]:
+    ranges = {(letters.topic_id, letters.partition): letters for letters in stored}
+    for change in changes:
+        key = change.topic_id, change.partition
+        previous = ranges.get(key, change)
+        start = max(previous.start, change.start)
+        ranges[key] = LetterRange(*key, start, max(start, previous.end, change.end))
+    return [ranges[key] for key in sorted(ranges)]
