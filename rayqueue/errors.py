@@ -167,9 +167,18 @@ class InvalidTimestamp(InvalidRecord):
 
 
 class SchemaMismatch(RayQueueError, ValueError):
-    """The data does not match the topic's Arrow schema."""
+    """The data does not match the topic's Arrow schema.
+
+    Attributes:
+        has_wrong_columns: Whether `produce_batch` has rejected the data regardless of its values, because it is no
+            table or has other columns than the topic.
+    """
 
     code = 1001
+
+    def __init__(self, *args: object, has_wrong_columns: bool = False) -> None:
+        super().__init__(*args)
+        self.has_wrong_columns = has_wrong_columns
 
 
 class IncompatibleSchema(SchemaMismatch):
@@ -563,7 +572,7 @@ class WriteFailed(RayQueueError):
 
 
 class StageFailed(RayQueueError):
-    """A stage of `map_topic` has stopped because of an error. Start it again to continue after its last commit."""
+    """A stage of `map_topic` has stopped because of an error. Deploy it again to continue after its last commit."""
 
     code = 1063
 

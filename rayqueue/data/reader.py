@@ -24,7 +24,7 @@ import pyarrow as pa
 
 from rayqueue.client.arguments import column_names
 from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
-from rayqueue.client.conversion.tables import TopicLayout
+from rayqueue.client.conversion.tables import PartitionRows, TopicLayout
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.config.clients import ConsumerConfig
@@ -182,6 +182,12 @@ class RangeReader(InternalConsumer):
         decoder = self._decoders.of_untyped(info.name, info.topic_id)
         self._with_schemas(decoder.add_schemas)
         return decoder
+
+    def decode(self, rows: PartitionRows) -> Iterator[PartitionRows]:
+        """Yields stored rows in the columns that this reader returns, or raises `UndecodableValue`."""
+        decoders = self.core.fetcher.decoders
+        decoder = None if decoders is None else decoders.of(rows.layout)
+        return iter([rows]) if decoder is None else rows.decode_in_steps(partial(self._with_schemas, decoder.decode))
 
     @property
     def _decoders(self) -> ValueDecoders:

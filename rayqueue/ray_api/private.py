@@ -193,6 +193,26 @@ def dashboard_url() -> str:
     return f"http://{address}" if address and "://" not in address else address
 
 
+# Ray's key-value store, which lives as long as the Ray cluster
+
+
+@_if_missing(None, "Ray cannot restart the supervisor of a stage whose function or arguments are large.")
+def store_value(key: bytes, value: bytes) -> Callable[[bytes], bytes | None] | None:
+    """Stores a value, and returns the function of Ray that reads it, so that a pickle can refer to that function."""
+    from ray.experimental.internal_kv import _internal_kv_get, _internal_kv_put
+
+    _internal_kv_put(key, value)
+    return _internal_kv_get
+
+
+@_if_missing(None, "The large arguments of a stage stay in Ray's memory after the stage has ended.")
+def delete_value(key: bytes) -> None:
+    """Deletes a value if it exists."""
+    from ray.experimental.internal_kv import _internal_kv_del
+
+    _internal_kv_del(key)
+
+
 # Ray Data
 
 

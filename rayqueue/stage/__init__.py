@@ -2,5 +2,5 @@
 
 One supervisor actor owns a pool of worker actors. Each worker is a member of the stage's consumer group, and has a
 transactional producer. It commits its output and its offsets together (KIP-447). The guarantee rests on those
-transactions alone, so the supervisor keeps no state that must survive it.
+transactions alone. The group coordinator stores which deployment is the current one, and what its supervisor reports.
 """

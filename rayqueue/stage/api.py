@@ -1,40 +1,41 @@
-"""`map_topic`, and the handle of a running stage."""
+"""`map_topic`, and the handle of a stage."""
 
 from __future__ import annotations
 
-import logging
 import math
 import time
+import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import replace
+from datetime import timedelta
 from typing import Any, get_args
 
 import ray
 
-from rayqueue.admin import AdminClient
-from rayqueue.client.arguments import column_names, positive_int, timeout_seconds
+from rayqueue.client.admin.stages import STOP_TIMEOUT_S
+from rayqueue.client.arguments import check_text, column_names, duration_ms, positive_int, timeout_seconds, worker_limits
 from rayqueue.config.clients import AdminConfig, ConsumerConfig, ProducerConfig
-from rayqueue.config.names import check_topic_name
-from rayqueue.data.connection import connect
-from rayqueue.data.reader import check_selection
+from rayqueue.config.names import MAX_ID_CHARACTERS, check_topic_name
+from rayqueue.config.settings import INT32_MAX
 from rayqueue.data.topic_range import OnMissing, ValueFormat, check_on_missing
-from rayqueue.errors import ConfigError, RequestTimeout, StageFailed, StageNotFound, TopicAlreadyExists
+from rayqueue.errors import ConfigError, RequestTimeout, StageFailed, StageNotFound
+from rayqueue.protocol.stages import FINAL_STATES
 from rayqueue.ray_api import ray_session
+from rayqueue.stage.cluster_client import StageClient
+from rayqueue.stage.deployment import POLL_INTERVAL_S, StageIdentity, Supervisor, deploy
+from rayqueue.stage.function import is_async
 from rayqueue.stage.spec import BatchFormat, StageSpec
-from rayqueue.stage.status import StageStatus
+from rayqueue.stage.status import StageStatus, status_from
 from rayqueue.stage.supervisor import StageSupervisor
 
-log = logging.getLogger("rayqueue.stage")
+Duration = float | str | timedelta
 
-NAMESPACE = "rayqueue-stages"
-POLL_INTERVAL_S = 0.2
-# Ray kills an actor in the background, so its old process can still respond for a while.
-KILL_TIMEOUT_S = 30.0
 # These settings would break the guarantee, or are arguments of `map_topic`.
 _RESERVED_SETTINGS = ("enable_auto_commit", "enable_auto_offset_store", "group_instance_id", "transactional_id")
 
 # Ray ends an actor when its last handle is collected, but a stage must run until it is stopped.
-_running: set[Stage] = set()
+_running: dict[str, Stage] = {}  # By deployment id.
 
 
 def map_topic(
@@ -42,44 +43,55 @@ def map_topic(
     source: str,
     target: str,
     *,
-    group_id: str,
+    group_id: str | None = None,
     batch_size: int = 1024,
     batch_format: BatchFormat = "pyarrow",
     columns: Sequence[str] | None = None,
     concurrency: int | tuple[int, int] = 1,
     num_cpus: float = 1,
     num_gpus: float = 0,
+    memory: float | None = None,
+    resources: Mapping[str, float] | None = None,
+    runtime_env: Mapping[str, Any] | None = None,
+    max_batches_in_flight: int = 1,
     fn_args: Iterable[Any] = (),
     fn_kwargs: Mapping[str, Any] | None = None,
     fn_constructor_args: Iterable[Any] = (),
     fn_constructor_kwargs: Mapping[str, Any] | None = None,
     max_retries: int = 3,
-    retry_delay: float = 0.1,
+    retry_delay: Duration = 0.1,
+    retry_exceptions: Sequence[type[BaseException]] = (ConnectionError, TimeoutError),
+    max_consecutive_failures: int | None = 100,
+    batch_timeout: Duration | None = None,
     dead_letter_topic: str | None = None,
+    keep_key_and_headers: bool = False,
     value_format: ValueFormat | None = None,
     on_missing: OnMissing = "error",
-    commit_interval: float = 0.1,
+    commit_interval: Duration = 0.1,
     name: str | None = None,
     ray_remote_args: Mapping[str, Any] | None = None,
     **settings: Any,
 ) -> Stage:
-    """Starts a stage that continuously applies a function to the records of one topic, and writes another topic.
+    """Deploys a stage that continuously applies a function to the records of one topic, and writes another topic.
 
     Readers of the target see the results of each record exactly once, even if workers, brokers or the driver die. The
     function itself can be called again for the same records, so its side effects can repeat.
 
-    The records of each partition are processed in order. Results with a key go to the key's partition. The other
-    results of one source partition all go to one partition of the target.
+    The results of each partition are written in order. Results with a key go to the key's partition. The other results
+    of one source partition all go to one partition of the target.
+
+    If the name or the group already has a stage, the call replaces it. The old workers have a minute to finish their
+    batches, and the new ones continue after those. A duration is a number of seconds, a `timedelta` or a text such as
+    `"5m"`.
 
     Args:
         fn: A function that takes a batch, or a class whose instances do. Each worker constructs the class once. It
             returns anything that `Producer.produce_batch` accepts, an iterator of those, or `None` for no rows. The
-            number of rows need not be that of the batch.
-        source: The topic to read.
+            number of rows need not be that of the batch. The function or `__call__` can be `async`.
+        source: The topic to read. The function receives the columns that the topic has during this call.
         target: The topic to write. It must exist.
-        group_id: The consumer group that stores the stage's progress. A new stage with the same group continues where
-            the previous one has stopped. Two stages that run with one group repeat no result, but they fence each
-            other's workers, and one of them can fail.
+        group_id: The consumer group that stores the stage's progress. The default is the group of the existing stage
+            with this name, or else the name. A stage without a name needs this argument.
         batch_size: The maximum number of records in a batch. All of them are from one partition.
         batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` for a dict of arrays
             whose first dimension is the number of records.
@@ -88,25 +100,37 @@ def map_topic(
             lags, and removes them when they are idle. One partition keeps at most one worker busy.
         num_cpus: The number of CPUs that Ray reserves for each worker.
         num_gpus: The number of GPUs that Ray reserves for each worker.
+        memory: The memory that Ray reserves for each worker, in bytes.
+        resources: The custom resources that Ray reserves for each worker.
+        runtime_env: Ray's runtime environment for the stage's actors.
+        max_batches_in_flight: The number of calls of an `async` function that one worker runs at once.
         fn_args: Further arguments of each call, after the batch.
         fn_kwargs: Keyword arguments of each call.
         fn_constructor_args: The arguments for the constructor of a class.
         fn_constructor_kwargs: Its keyword arguments.
         max_retries: How often a batch is tried again if the function raises an exception or returns invalid rows. After
             that, the stage divides the batch to find the records that fail.
-        retry_delay: The time before the first retry, in seconds. It doubles with each further one.
+        retry_delay: The time before the first retry. It doubles with each further one, up to 10 seconds.
+        retry_exceptions: The exceptions that show an outage of a service, also as the cause of another exception. The
+            stage retries for as long as it takes, unless other records succeed in the meantime.
+        max_consecutive_failures: The stage fails after this many records have failed in a row, because the function is
+            then probably at fault. `None` sets no limit.
+        batch_timeout: The time after which a call gets its worker replaced. A record fails if that happens four times.
+            `None` sets no limit.
         dead_letter_topic: The untyped topic that receives the failed records, with the headers of KIP-1191. It is
             created if necessary. Without it, the stage fails at the first such record, after it has committed the
             earlier ones.
+        keep_key_and_headers: Whether each result gets the key and the headers of its record, unless the function returns
+            such columns. The function must then return one row for each record, in the same order.
         value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
             JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
             `value_schema`, `on_bad_value` and `schema_registry_url` go with it. A value that cannot be decoded
             counts as a failed record.
         on_missing: What to do if retention deletes records that the stage has not read. With `"error"`, the stage
             fails. With `"earliest"`, it logs a warning and continues with the oldest record.
-        commit_interval: The time for which a worker collects results in one transaction, in seconds.
+        commit_interval: The time for which a worker collects results for one transaction.
         name: Makes the stage outlive this process. Any process can then find it with `get_stage`.
-        ray_remote_args: Further options for the workers' actors, such as `resources` or `runtime_env`.
+        ray_remote_args: Further options for the workers' actors, such as `accelerator_type`.
         **settings: Consumer and producer settings, such as `cluster`, `auto_offset_reset` or `compression_type`. A new
             group starts at the beginning of the source by default.
 
@@ -114,18 +138,21 @@ def map_topic(
         The handle of the stage. The call does not wait for the workers.
 
     Raises:
-        ConfigError: An argument or a setting is invalid, or a stage with the name is running.
+        ConfigError: An argument or a setting is invalid, or the function cannot be pickled. Or the stage exists with
+            another source, or its name belongs to a running stage of another group or cluster.
+        StageFailed: Ray cannot load the function, for example because a module is missing on a node.
         UnknownTopicOrPartition: The source or the target does not exist.
         SchemaMismatch: The source does not have one of the columns.
     """
-    minimum, maximum = _worker_limits(concurrency)
+    minimum, maximum = worker_limits(concurrency)
     connection, consumer_settings, producer_settings = _split_settings({"value_format": value_format, **settings})
+    optional = {"memory": memory, "resources": resources, "runtime_env": runtime_env}
     spec = StageSpec(
         fn=fn,
         source=source,
         target=target,
-        group_id=group_id,
-        name=name or "",
+        group_id=check_text(group_id or "", "group_id"),
+        name=check_text(name or "", "name"),
         batch_size=positive_int(batch_size, "batch_size"),
         batch_format=batch_format,
         columns=column_names(columns),
@@ -136,63 +163,94 @@ def map_topic(
         min_workers=minimum,
         max_workers=maximum,
         max_retries=int(_non_negative(max_retries, "max_retries")),
-        retry_delay=_non_negative(retry_delay, "retry_delay"),
+        retry_delay=_seconds(retry_delay, "retry_delay"),
         dead_letter_topic=dead_letter_topic,
         on_missing=on_missing,
-        commit_interval=_non_negative(commit_interval, "commit_interval"),
+        commit_interval=_seconds(commit_interval, "commit_interval"),
         connection=connection,
         consumer_settings=consumer_settings,
         producer_settings=producer_settings,
         actor_options={
             "num_cpus": _non_negative(num_cpus, "num_cpus"),
             "num_gpus": _non_negative(num_gpus, "num_gpus"),
+            **{option: value for option, value in optional.items() if value is not None},
             **(ray_remote_args or {}),
         },
+        batch_timeout=None if batch_timeout is None else _seconds(batch_timeout, "batch_timeout"),
+        retry_exceptions=_exception_types(retry_exceptions),
+        max_consecutive_failures=(
+            None
+            if max_consecutive_failures is None
+            else positive_int(max_consecutive_failures, "max_consecutive_failures")
+        ),
+        max_batches_in_flight=positive_int(max_batches_in_flight, "max_batches_in_flight"),
+        keep_key_and_headers=bool(keep_key_and_headers),
+        deployment_id=uuid.uuid4().hex,
     )
     _check_arguments(spec)
-    _prepare_topics(spec)
-    return _start(spec)
+    identity, supervisor = deploy(spec)
+    stage = Stage(supervisor and supervisor.actor, identity)
+    if not spec.name:
+        _running[identity.deployment_id] = stage
+    return stage
 
 
 def get_stage(name: str) -> Stage:
-    """Returns the handle of a stage that was started with a name.
+    """Returns the handle of a stage that was deployed with a name, and is running or has failed.
+
+    `AdminClient` also describes and deletes the stages that have been stopped or have ended with Ray.
 
     Raises:
         StageNotFound: The Ray cluster has no such stage.
         ClusterNotRunning: Ray is not running.
     """
     ray_session.attach()
-    try:
-        return Stage(ray.get_actor(name, NAMESPACE))
-    except ValueError:
-        raise StageNotFound(f"No stage has the name {name!r}. Start it with map_topic(..., name={name!r}).") from None
+    if (supervisor := Supervisor.find(name)) is None:
+        raise StageNotFound(
+            f"No running stage has the name {name!r}. Deploy it with map_topic(..., name={name!r}). "
+            "'rayqueue stage list' also shows the stopped stages."
+        )
+    return Stage(supervisor.actor, supervisor.identity())
 
 
 class Stage:
-    """The handle of a stage. The end of a `with` block stops the stage."""
+    """The handle of a stage. It stays valid when the stage is deployed again.
 
-    def __init__(self, supervisor: Any) -> None:
+    The end of a `with` block stops the stage, unless another deployment has replaced the one of this handle.
+    """
+
+    _identity: StageIdentity | None = None  # A pickle of release 0.2 lacks it.
+
+    def __init__(self, supervisor: Any, identity: StageIdentity | None = None) -> None:
         self._supervisor = supervisor
+        self._identity = identity
         self._final_status: StageStatus | None = None
 
     def status(self) -> StageStatus:
         """Returns the state of the stage, its workers and its progress.
 
         Raises:
-            StageNotFound: Another handle has stopped the stage.
+            StageNotFound: The stage has been deleted.
         """
-        return self._final_status or self._call("status")
+        if self._final_status is not None:
+            return self._final_status
+        if (supervisor := self._current_supervisor()) is not None:
+            with suppress(StageNotFound):
+                return supervisor.status()
+        with closing(self._connect()) as client:
+            return status_from(client.describe(self._stage.group_id))
 
     def wait(self, timeout: float | None = None, *, until_caught_up: bool = False) -> StageStatus:
-        """Waits until the stage has stopped, and returns its status. Ctrl-C ends only the wait.
+        """Waits until the stage has been stopped or replaced, and returns its status. Ctrl-C ends only the wait.
 
         Args:
             timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
-            until_caught_up: Whether to return as soon as the stage has committed all records of its source, and no
-                transaction is open there.
+            until_caught_up: Whether to return as soon as the stage runs and has committed all records of its source and
+                all resent dead letters, and no transaction is open in the source. This wait outlasts a replacement.
 
         Raises:
             StageFailed: The stage has failed. The message has the reason and its traceback.
+            StageNotFound: The stage has been deleted, or has ended with the process that started it.
             RequestTimeout: The time ran out.
         """
         seconds = timeout_seconds(timeout)
@@ -201,85 +259,112 @@ class Stage:
             status = self.status()
             if status.state == "failed":
                 raise StageFailed(status.error)
-            if status.state == "stopped" or (until_caught_up and status.lag == 0 and not status.is_blocked):
+            if status.state == "not running":
+                raise StageNotFound(f"The stage is not running. {status.reason}")
+            if status.state == "stopped" or (_is_caught_up(status) if until_caught_up else self._is_replaced(status)):
                 return status
             if time.monotonic() >= deadline_s:
                 raise RequestTimeout(f"The stage is still {status.state} after {seconds:g} s: {status}")
             time.sleep(POLL_INTERVAL_S)
 
-    def stop(self, timeout: float = 60.0) -> StageStatus:
+    def scale(self, concurrency: int | tuple[int, int]) -> None:
+        """Changes the number of workers until the stage is deployed again. The call does not wait for them.
+
+        The stage keeps the workers that have loaded their model, as far as the new limit allows.
+
+        Args:
+            concurrency: The number of workers, or the lowest and the highest number.
+
+        Raises:
+            ConfigError: `concurrency` is invalid, or the stage is not running.
+            StageNotFound: The stage has been deleted.
+            UnsupportedVersion: Release 0.2 runs the stage, or the cluster's upgrade from it was not finalized.
+        """
+        with closing(self._connect()) as client:
+            client.scale(self._stage.group_id, concurrency)
+
+    def stop(self, timeout: float = STOP_TIMEOUT_S) -> StageStatus:
         """Commits the current batches, ends the stage's actors, and returns the final status.
 
-        Further calls have no effect. The group keeps the progress, so you can start the stage again.
+        Further calls have no effect. The stage keeps its progress, so you can deploy it again. A stage that has failed
+        keeps that state, and `rayqueue status` keeps reporting it.
 
         Args:
             timeout: The time that the workers have to finish their batches, in seconds. After it, they are killed, and
-                the next start processes those batches again.
+                the next deployment processes those batches again.
 
         Raises:
-            StageNotFound: Another handle has stopped the stage.
+            StageNotFound: The stage has been deleted.
         """
+        timeout_ms = duration_ms(timeout, "timeout", INT32_MAX)
+        if self._final_status is None and (supervisor := self._current_supervisor()) is not None:
+            with suppress(StageNotFound):
+                self._final_status = supervisor.stop(timeout_ms / 1000)
         if self._final_status is None:
-            self._final_status = self._call("stop", _non_negative(timeout, "timeout"))
-            ray.kill(self._supervisor)
-            _running.discard(self)
+            with closing(self._connect()) as client:
+                stage = client.describe(self._stage.group_id)
+                if stage.state not in FINAL_STATES:
+                    stage = client.stop(stage.group_id, timeout_ms)
+            self._final_status = status_from(stage)
+        self._release()
         return self._final_status
 
-    def _call(self, method: str, *arguments: Any) -> StageStatus:
-        try:
-            return self._call_with_restart(method, *arguments)
-        except ray.exceptions.RayActorError as error:
-            if error.actor_init_failed:
-                raise StageFailed(f"Failed to start the stage: {error}") from error
-            raise StageNotFound("The stage has been stopped, or the process that started it has exited.") from error
+    def delete(self) -> None:
+        """Stops the stage, and deletes it with its progress. Its topics remain. Further calls have no effect.
 
-    def _call_with_restart(self, method: str, *arguments: Any) -> StageStatus:
-        """Calls the supervisor, and restarts it once with the installed release if it fails to import a module.
-
-        A supervisor of release 0.2 imports modules in its first call, and an upgrade may have removed them by then.
+        A new stage with the same name starts at the beginning of the source, and does not resend the old dead letters.
         """
-        deadline_s = None
-        while True:
-            try:
-                return ray.get(getattr(self._supervisor, method).remote(*arguments))
-            except ImportError as error:
-                if deadline_s is None:
-                    log.warning("Restarting the stage, because an upgrade has replaced the files of its release.")
-                    ray.kill(self._supervisor, no_restart=False)
-                    deadline_s = time.monotonic() + KILL_TIMEOUT_S
-                elif time.monotonic() >= deadline_s:
-                    raise StageFailed(f"The stage cannot import its code. Install rayqueue again. {error}") from error
-            time.sleep(POLL_INTERVAL_S)
+        if (supervisor := self._current_supervisor()) is not None:
+            with suppress(StageNotFound):
+                supervisor.stop(STOP_TIMEOUT_S)
+        with closing(self._connect()) as client:
+            client.delete(self._stage.group_id)
+        self._final_status = None
+        self._release()
+
+    @property
+    def _stage(self) -> StageIdentity:
+        if self._identity is None:
+            self._identity = Supervisor(self._supervisor).identity()
+        return self._identity
+
+    def _connect(self) -> StageClient:
+        return StageClient(self._stage.connection)
+
+    def _current_supervisor(self) -> Supervisor | None:
+        """Returns the supervisor that has the stage's name now, unless the name has passed to another stage."""
+        stage = self._stage
+        supervisor = Supervisor.find(stage.actor_name) if ray.is_initialized() else None
+        if supervisor is None or supervisor.actor == self._supervisor:
+            return supervisor
+        with suppress(StageNotFound, StageFailed):
+            other = supervisor.identity()
+            if other.group_id == stage.group_id and stage.cluster_id in (other.cluster_id, ""):
+                return supervisor
+        return None
+
+    def _is_replaced(self, status: StageStatus) -> bool:
+        supervisor = self._current_supervisor()
+        if supervisor is None:
+            return status.name != self._stage.name
+        return bool(supervisor.actor != self._supervisor)
+
+    def _release(self) -> None:
+        if self._identity is not None:
+            _running.pop(self._identity.deployment_id, None)
 
     def __enter__(self) -> Stage:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with suppress(StageNotFound):
-            self.stop()
+        if self._final_status is None and self._supervisor is not None:
+            with suppress(StageNotFound):
+                self._final_status = Supervisor(self._supervisor).stop(STOP_TIMEOUT_S)
+        self._release()
 
 
-def _start(spec: StageSpec) -> Stage:
-    if not ray.is_initialized() and not ray_session.try_attach():
-        ray.init()
-    options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
-    if spec.name:
-        _remove_failed_stage(spec.name)
-        options |= {"name": spec.name, "namespace": NAMESPACE, "lifetime": "detached"}
-    if "runtime_env" in spec.actor_options:  # The supervisor unpickles the function too.
-        options["runtime_env"] = spec.actor_options["runtime_env"]
-    stage = Stage(ray.remote(StageSupervisor).options(**options).remote(spec))
-    _running.add(stage)
-    return stage
-
-
-def _remove_failed_stage(name: str) -> None:
-    """Frees the name of a stage that has failed. A running stage keeps it."""
-    with suppress(StageNotFound):
-        previous = get_stage(name)
-        if previous.status().state not in ("failed", "stopped"):
-            raise ConfigError(f"The stage {name!r} is running. Call rayqueue.get_stage({name!r}).stop() first.")
-        previous.stop()
+def _is_caught_up(status: StageStatus) -> bool:
+    return status.state == "running" and status.lag == 0 and not status.is_blocked and not status.is_resending
 
 
 def _check_arguments(spec: StageSpec) -> None:
@@ -295,26 +380,21 @@ def _check_arguments(spec: StageSpec) -> None:
         check_topic_name(topic)
     if len(set(topics)) < len(topics):
         raise ConfigError("The source, the target and the dead-letter topic must be different topics.")
-    ConsumerConfig.parse({**spec.connection, **spec.consumer_settings, "group_id": spec.group_id})
-    ProducerConfig.parse({**spec.producer_settings, "transactional_id": spec.transactional_id(spec.max_workers)})
-    if not spec.group_id:
-        raise ConfigError("group_id must name the consumer group that stores the stage's progress.")
+    if not spec.label:
+        raise ConfigError("Pass name, or pass group_id for a stage that ends with this process.")
+    if len(spec.name) > MAX_ID_CHARACTERS:
+        raise ConfigError(f"name must have at most {MAX_ID_CHARACTERS} characters, not {len(spec.name)}.")
+    if spec.batch_timeout == 0:
+        raise ConfigError("batch_timeout must be positive, or None for no limit.")
+    if spec.max_batches_in_flight > 1 and not is_async(spec.fn):
+        raise ConfigError("max_batches_in_flight needs a function with `async def`. Raise concurrency instead.")
+    grouped = replace(spec, group_id=spec.group_id or spec.name)
+    ConsumerConfig.parse({**spec.connection, **spec.consumer_settings, "group_id": grouped.group_id})
+    ProducerConfig.parse({**spec.producer_settings, "transactional_id": grouped.transactional_id(spec.max_workers)})
     try:
         ray.remote(StageSupervisor).options(**spec.actor_options)
     except (TypeError, ValueError) as error:
         raise ConfigError(f"Ray rejects the options of the workers: {error}") from error
-
-
-def _prepare_topics(spec: StageSpec) -> None:
-    """Checks the topics in the caller's process, and creates the dead-letter topic."""
-    with connect(spec.connection) as (client, connection):
-        check_selection(client.topic(spec.source), spec.columns, spec.consumer_settings)
-        client.topic(spec.target, auto_create=True)
-        if spec.dead_letter_topic is not None:
-            with AdminClient(**connection) as admin, suppress(TopicAlreadyExists):
-                admin.create_topic(spec.dead_letter_topic, partitions=1)
-            if client.topic(spec.dead_letter_topic, refresh=True).typed:
-                raise ConfigError(f"The dead-letter topic {spec.dead_letter_topic!r} must be untyped.")
 
 
 def _split_settings(settings: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:
@@ -322,18 +402,21 @@ def _split_settings(settings: Mapping[str, Any]) -> tuple[dict[str, Any], dict[s
     connection = AdminConfig.normalize({name: value for name, value in settings.items() if AdminConfig.find(name)})
     others = {name: value for name, value in settings.items() if not AdminConfig.find(name)}
     producer = ProducerConfig.normalize({name: value for name, value in others.items() if ProducerConfig.find(name)})
-    consumer = ConsumerConfig.normalize({name: one for name, one in others.items() if not ProducerConfig.find(name)})
+    consumer = ConsumerConfig.normalize({name: value for name, value in others.items() if not ProducerConfig.find(name)})
     if reserved := [name for name in _RESERVED_SETTINGS if name in consumer or name in producer]:
         raise ConfigError(f"The stage chooses {reserved[0].replace('_', '.')} itself. Omit that setting.")
     return connection, consumer, producer
 
 
-def _worker_limits(concurrency: Any) -> tuple[int, int]:
-    limits = concurrency if isinstance(concurrency, tuple | list) and len(concurrency) == 2 else (concurrency,) * 2
-    minimum, maximum = (positive_int(limit, "concurrency") for limit in limits)
-    if minimum > maximum:
-        raise ConfigError(f"concurrency must be a number or (lowest, highest), not {concurrency!r}.")
-    return minimum, maximum
+def _exception_types(value: Any) -> tuple[type, ...]:
+    types = tuple(value) if isinstance(value, list | tuple | set) else (value,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in types):
+        raise ConfigError(f"retry_exceptions must be a list of exception classes, not {value!r}.")
+    return types
+
+
+def _seconds(value: Any, name: str) -> float:
+    return duration_ms(value, name, INT32_MAX) / 1000
 
 
 def _non_negative(value: Any, name: str) -> float:

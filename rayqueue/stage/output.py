@@ -1,40 +1,140 @@
-"""The producer of a stage's worker."""
+"""Validates the results of a stage's function, and writes them with the dead letters and the offsets."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sized
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
 
-from rayqueue.client.producer.accumulator import TopicBatch
+from rayqueue.client.producer.accumulator import ProducerTopic
+from rayqueue.errors import RecordTooLarge, SchemaMismatch
 from rayqueue.producer import InternalProducer
+from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
+from rayqueue.stage.batch import Batch
+from rayqueue.stage.spec import StageSpec
+from rayqueue.types import ConsumerGroupMetadata, TopicPartition
+
+
+class InvalidResult(Exception):
+    """The function has returned something that no record can be blamed for, so the deployment must change."""
+
+
+@dataclass
+class PendingOutput:
+    """What the next transaction writes. It stays in memory until then, so no transaction is open during a call.
+
+    Attributes:
+        results: The converted results, each with the partition of the source that it belongs to.
+        letters: The failed records. A text in place of the content is the reason why that is missing.
+        size: The memory of both, in bytes.
+    """
+
+    results: list[tuple[int, pa.RecordBatch]] = field(default_factory=list)
+    letters: list[tuple[Failure, RecordContent | str]] = field(default_factory=list)
+    size: int = 0
+
+    def add_results(self, partition: int, results: list[pa.RecordBatch]) -> None:
+        for result in results:
+            self.results.append((partition, result))
+            self.size += result.get_total_buffer_size()
+
+    def add_letter(self, failure: Failure, content: RecordContent | str) -> None:
+        self.letters.append((failure, content))
+        self.size += 0 if isinstance(content, str) else len(content.value or b"")
 
 
 class OutputProducer(InternalProducer):
-    """A producer that validates all results of a batch before it accepts any of them."""
+    """The transactional producer of a stage's worker."""
 
-    def prepare(self, topic: str, result: Any, source_partition: int) -> list[TopicBatch]:
-        """Converts what the user's function has returned, which may be None or an iterator of tables.
+    def __init__(self, spec: StageSpec, config: Mapping[str, Any]) -> None:
+        super().__init__(config)
+        self._spec = spec
+
+    def find_target(self) -> ProducerTopic:
+        """Returns the target, after looking it up if necessary."""
+        target: ProducerTopic = self.call_core(self.core.find_topic, self._spec.target)[0]
+        return target
+
+    def write(self, output: PendingOutput, offsets: list[TopicPartition], group: ConsumerGroupMetadata) -> None:
+        """Begins a transaction, and adds the output and the offsets. After an abort, the same arguments can be passed again.
 
         Rows without keys go to a partition that depends only on their source, so that they keep their order.
-        `append_table` adds the result to the open transaction.
+        """
+        target = self.find_target()
+        self.begin_transaction()
+        self.run_transactional(lambda manager: manager.keep_alive())  # A large result can take longer than the timeout.
+        for source_partition, result in output.results:
+            batches = self.core.route_table(target, result, None, source_partition % target.partition_count)
+            self.append_table(target.name, batches)
+        for failure, content in output.letters:
+            self._send_letter(failure, content)
+        self.send_offsets_to_transaction(offsets, group)
+
+    def _send_letter(self, failure: Failure, content: RecordContent | str) -> None:
+        assert self._spec.dead_letter_topic is not None
+        send = partial(self.produce, self._spec.dead_letter_topic)
+        try:
+            letter = build_dead_letter(failure, content)
+            send(letter.value, letter.key, headers=letter.headers)
+        except RecordTooLarge as reason:
+            send(None, headers=build_dead_letter(failure, str(reason)).headers)
+
+
+class ResultBuilder:
+    """Converts what one call returns to the columns of the target. It can run on the thread of the call."""
+
+    def __init__(self, producer: OutputProducer, target: ProducerTopic, batch: Batch) -> None:
+        self._producer = producer
+        self._target = target
+        self._batch = batch
+        self._results: list[pa.RecordBatch] = []
+        self._rows = 0
+
+    def add(self, part: Any) -> None:
+        """Adds None or a table.
 
         Raises:
-            RayQueueError: See `produce_batch`.
+            InvalidResult: The value is no table, or has the wrong columns.
+            RayQueueError: A value does not fit its column, or a row is too large.
         """
-        state, _ = self.call_core(self.core.find_topic, topic)
-        partition, batches = source_partition % state.partition_count, []
-        for part in result if isinstance(result, Iterator) else [result]:
-            if isinstance(part, Mapping):
-                part = {name: _as_array(column) for name, column in part.items()}
-            if part is not None:
-                batches += self.call_core(self.core.prepare_table, state, part, None, None, partition)
-        return batches
+        if _is_empty(part):
+            return
+        if isinstance(part, Mapping):
+            part = {name: _as_array(column) for name, column in part.items()}
+        inherited = self._batch.keys_and_headers
+        if inherited is not None:
+            inherited = inherited.slice(self._rows)
+        producer = self._producer
+        try:
+            result = producer.call_core(producer.core.convert_table, self._target, part, None, inherited)
+        except SchemaMismatch as error:
+            if error.has_wrong_columns:
+                raise InvalidResult(str(error)) from error
+            raise
+        if result.num_rows:
+            # Arrow may share the memory of a NumPy array that the function fills again in its next call.
+            self._results.append(pa.concat_batches([result]))
+            self._rows += result.num_rows
 
-    def keep_transaction_alive(self) -> None:
-        """Renews the timeout of the open transaction, so that a slow batch does not abort it."""
-        self.run_transactional(lambda manager: manager.keep_alive())
+    def finish(self) -> list[pa.RecordBatch]:
+        """Returns the results, or raises `InvalidResult` if they cannot inherit the keys and the headers."""
+        if self._batch.keys_and_headers is not None and self._rows not in (0, len(self._batch)):
+            raise InvalidResult(
+                f"keep_key_and_headers needs one row for each record, but the function has returned {self._rows} rows "
+                f"for {len(self._batch)} records. Omit that option, and return the key and the headers as columns."
+            )
+        return self._results
+
+
+def _is_empty(part: Any) -> bool:
+    """Returns whether a result has no rows. A table that was built from no rows often lacks its columns too."""
+    if isinstance(part, np.ndarray | str | bytes):
+        return False
+    return part is None or (isinstance(part, Sized) and len(part) == 0)
 
 
 def _as_array(column: Any) -> Any:

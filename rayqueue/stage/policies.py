@@ -1,10 +1,11 @@
-"""The supervisor's decisions, without I/O: how many workers to run, and which records kill their workers."""
+"""The supervisor's decisions, without I/O: how many workers to run, and what their failures mean."""
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import count, islice
 
 # A stage grows if its workers have been this busy, with at least one further batch for each, for this time.
 SCALE_UP_UTILIZATION = 0.8
@@ -39,6 +40,16 @@ class Autoscaler:
         self._underused_since_s: float | None = None
         self._needed = 0  # The most workers that were needed since `_underused_since_s`.
 
+    def set_limits(self, minimum: int, maximum: int) -> None:
+        """Changes the limits, and moves `target` only as far as they require."""
+        self._minimum, self._maximum = minimum, maximum
+        self.target = min(max(self.target, minimum), maximum)
+
+    @property
+    def is_fixed(self) -> bool:
+        """Whether the limits leave no choice."""
+        return self._minimum == self._maximum
+
     def observe(self, now_s: float, utilizations: Sequence[float], lag: int, partitions: int) -> None:
         """Updates `target`.
 
@@ -67,7 +78,7 @@ class Autoscaler:
         else:
             self._needed = max(self._needed, needed)
             if now_s - self._underused_since_s >= SCALE_DOWN_DELAY_S:
-                self.target, self._underused_since_s = self._needed, None
+                self.target, self._underused_since_s = min(max(self._needed, self._minimum), self.target), None
 
 
 class CrashTracker:
@@ -87,7 +98,10 @@ class CrashTracker:
         return now_s < self._suspicious_until_s
 
     def announce(self, slot: int, partition: int, offsets: Sequence[int]) -> int:
-        """Records the next batch of a worker, and returns the highest number of deaths among its records."""
+        """Records what a worker is processing, and returns the highest number of deaths among those records.
+
+        A worker of release 0.2 passes a partition and offsets. A later one passes 0 and the ids of the records.
+        """
         self._announced[slot] = partition, offsets
         return max((self._deaths[partition, offset] for offset in offsets), default=0) if self._deaths else 0
 
@@ -98,3 +112,34 @@ class CrashTracker:
         partition, offsets = self._announced.pop(slot, (0, ()))
         self._deaths.update((partition, offset) for offset in offsets)
         self._suspicious_until_s = now_s + SUSPICION_S
+
+
+class FailureStreak:
+    """Counts the records that the workers have given up since any of them has last succeeded."""
+
+    def __init__(self) -> None:
+        self._records: set[int] = set()  # A worker gives up a record again after an aborted transaction.
+        self._successes: dict[str, int] = {}  # By worker.
+
+    def observe(self, worker: str, successes: int) -> None:
+        """Records how many calls of a worker have succeeded so far. The numbers can arrive out of order."""
+        if successes > self._successes.get(worker, 0):
+            self._successes[worker] = successes
+            self._records.clear()
+
+    def add(self, worker: str, successes: int, record_id: int) -> int:
+        """Records a failure, and returns the length of the streak."""
+        self.observe(worker, successes)
+        self._records.add(record_id)
+        return len(self._records)
+
+    def forget(self, worker: str) -> None:
+        """Removes a worker that has ended. Its failures still count."""
+        self._successes.pop(worker, None)
+
+
+def choose_slots(is_ready: Mapping[int, bool], target: int) -> set[int]:
+    """Returns the slots that should have a worker. `is_ready` describes those that have one, which are kept first."""
+    slots = set(sorted(is_ready, key=lambda slot: (not is_ready[slot], slot))[:target])
+    unused = (slot for slot in count() if slot not in is_ready)
+    return slots | set(islice(unused, target - len(slots)))

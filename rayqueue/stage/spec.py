@@ -22,6 +22,12 @@ class StageSpec:
         consumer_settings: Further settings of each worker's consumer.
         producer_settings: Further settings of each worker's producer.
         actor_options: The options of each worker's actor.
+        deployment_id: A random string that identifies the call of `map_topic`. It is "" in release 0.2.
+        cluster_id: The id of the rayqueue cluster.
+        has_entry: Whether the group coordinator has stored the deployment, which needs feature level 2.
+        source_id: The id of the source at the time of the deployment.
+        schema_version: The version of its schema at that time, or None if it is untyped.
+        decoded_schema: The serialized columns that `value_format` gave at that time, or None if there were none.
     """
 
     fn: Callable[..., Any]
@@ -47,6 +53,23 @@ class StageSpec:
     consumer_settings: Mapping[str, Any] = field(default_factory=dict)
     producer_settings: Mapping[str, Any] = field(default_factory=dict)
     actor_options: Mapping[str, Any] = field(default_factory=dict)
+    # A pickle of release 0.2 lacks the following fields, so each default must be a class attribute.
+    batch_timeout: float | None = None
+    retry_exceptions: tuple[type, ...] = (ConnectionError, TimeoutError)
+    max_consecutive_failures: int | None = 100
+    max_batches_in_flight: int = 1
+    keep_key_and_headers: bool = False
+    deployment_id: str = ""
+    cluster_id: str = ""
+    has_entry: bool = False
+    source_id: bytes = b""
+    schema_version: int | None = None
+    decoded_schema: bytes | None = None
+
+    @property
+    def label(self) -> str:
+        """The name of the stage in messages and commands."""
+        return self.name or self.group_id
 
     def transactional_id(self, slot: int) -> str:
         """Returns the id of a worker's producer. A replacement has the same id, so it fences its predecessor."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
-from typing import Any, Literal
+from dataclasses import asdict, dataclass, fields
+from typing import Any
 
-StageState = Literal["starting", "running", "stopping", "stopped", "failed"]
+from rayqueue.client.admin.stages import StageDescription, StageState
 
 
 @dataclass(frozen=True)
@@ -13,20 +13,32 @@ class StageStatus:
     """The state of a stage at one moment. The numbers of records count what its group has ever committed.
 
     Attributes:
-        name: The name of a detached stage, or "".
+        name: The name of the stage, or "".
         group_id: The consumer group that stores its progress.
         source: The topic that it reads.
         target: The topic that it writes.
-        state: `"starting"` while no worker is ready, and then `"running"`, `"stopping"`, `"stopped"` or `"failed"`.
+        state: One of these values:
+
+            * `"starting"`: No worker is ready yet.
+            * `"waiting"`: No worker is ready, because Ray lacks the resources.
+            * `"running"`: The workers process the records, or wait for some.
+            * `"retrying"`: A service or the cluster is unavailable, or workers keep dying. The stage keeps trying.
+            * `"stalled"`: A call has been running for `max_poll_interval_ms`, which is five minutes by default.
+            * `"stopping"` or `"stopped"`: A user has stopped the stage.
+            * `"failed"`: An error has ended the stage. It continues when you deploy it again.
+            * `"not running"`: Its actors have ended with Ray or with the process that started them.
         workers: The number of workers that are processing records.
         pending_workers: The number of workers that wait for Ray's resources or are constructing the class.
         restarts: The number of workers that have died and were replaced.
         lag: The number of records that wait in the source, or `None` if the cluster did not respond.
         is_blocked: Whether an open transaction in the source holds back further records, which `lag` does not count.
-        records_in: The number of records that it has processed, including the dead letters.
+        records_in: The number of the source's records that it has processed, including the dead letters.
         records_out: The number of records that it has written to the target.
-        dead_letters: The number of records that it has sent to the dead-letter topic.
-        error: The reason why it has failed, with the traceback. Otherwise the reason why a worker last died, or "".
+        dead_letters: The number of letters that it has written to the dead-letter topic.
+        error: The reason why it has failed, with the traceback. Otherwise the last error of a call or a worker, or "".
+        reason: Why the stage is in its state, or why some of its workers do not run. Otherwise "".
+        resent: The number of dead letters that it has processed again.
+        is_resending: Whether dead letters were resent and still wait for the stage.
     """
 
     name: str
@@ -43,7 +55,15 @@ class StageStatus:
     records_out: int = 0
     dead_letters: int = 0
     error: str = ""
+    reason: str = ""
+    resent: int = 0
+    is_resending: bool = False
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
         return asdict(self)
+
+
+def status_from(description: StageDescription) -> StageStatus:
+    """Returns the status of a stage according to the cluster."""
+    return StageStatus(**{field.name: getattr(description, field.name) for field in fields(StageStatus)})

@@ -1,138 +1,148 @@
 """The loop of a stage's worker, which does not depend on Ray.
 
-The worker reads a batch, calls the user's function, and adds the result to its open transaction. It commits the
-transaction together with its offsets after `commit_interval`, and before it gives up a partition. After any failure of
-a transaction, it aborts and continues from the group's offsets.
+The loop reads batches, starts the calls that `CallSchedule` chooses, and collects their results in the order of the
+records. It writes them in one short transaction with its offsets after `commit_interval`, and before it gives up a
+partition. A transaction that fails is repeated with the same results for as long as the worker owns their partitions.
+Otherwise the worker continues from the group's offsets.
 """
 
 from __future__ import annotations
 
-import inspect
 import logging
+import math
+import queue
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property, partial
-from itertools import pairwise
-from typing import Any, NamedTuple
-
-import numpy as np
-import pyarrow as pa
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, fields
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 from rayqueue._internal.backoff import doubled
+from rayqueue._internal.error_text import summary
 from rayqueue.client.admin.stages import StageProgress
 from rayqueue.client.consumer.options import ConsumerOptions
-from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns
-from rayqueue.client.conversion.tables import TopicLayout, to_dataframe
-from rayqueue.client.producer.accumulator import TopicBatch
-from rayqueue.config.clients import ConsumerConfig
 from rayqueue.consumer import Consumer, InternalConsumer
 from rayqueue.data.connection import connect
-from rayqueue.data.record_consumer import RecordConsumer
 from rayqueue.errors import (
+    ClusterNotRunning,
     CommitOutcomeUnknown,
     OffsetOutOfRange,
+    PartitionNotOwned,
     ProducerFenced,
     RayQueueError,
-    RecordTooLarge,
-    RequestTimeout,
     StageFailed,
+    StaleMemberEpoch,
     TransactionAbortable,
     UndecodableValue,
+    UnknownMember,
     UnknownTopicOrPartition,
+    Wakeup,
 )
-from rayqueue.format.json.json_columns import encode_json
-from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter, error_report, error_text
-from rayqueue.record_text.printed_records import table_records
-from rayqueue.stage.output import OutputProducer
+from rayqueue.protocol.dead_letters import Failure, RecordContent, error_report, error_text
+from rayqueue.stage.batch import RESENT_LANE, Batch
+from rayqueue.stage.function import UserFunction, is_environment_error
+from rayqueue.stage.output import InvalidResult, OutputProducer, PendingOutput, ResultBuilder
+from rayqueue.stage.policies import SUSPICION_S, FailureStreak
+from rayqueue.stage.resending import Resender, ResendPosition
+from rayqueue.stage.schedule import MAX_RETRY_DELAY_S, Call, CallSchedule
+from rayqueue.stage.source import RecordReader, StageInput
 from rayqueue.stage.spec import StageSpec
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.stage")
 
-# The transaction of a dead worker blocks the target's readers for at most this time. A live worker renews it.
+T = TypeVar("T")
+
+# The transaction of a worker that dies while it commits blocks the target's readers for at most this time.
 TRANSACTION_TIMEOUT_MS = 20_000
 MAX_POLL_S = 0.25  # A waiting worker notices a request to stop after this time.
-MAX_RETRY_DELAY_S = 60.0
 MIN_RECOVERY_DELAY_S = 0.05
-MAX_RECOVERY_DELAY_S = 5.0
-READ_RECORD_TIMEOUT_S = 30.0
+# A worker commits before `commit_interval` has passed if it holds this much output.
+MAX_PENDING_BYTES = 16 << 20
 # A failed worker waits this long for a partition, with whose offset it stores the reason.
 ASSIGNMENT_TIMEOUT_S = 10.0
-# A batch is divided after this many workers have died on it. A single record fails after twice as many.
-DEATHS_TO_ISOLATE = 2
+# A loop that wakes up this late has been blocked by a call that holds the GIL.
+BLOCKED_LOOP_S = 1.0
+RESEND_CHECK_INTERVAL_S = 1.0
 
-# Reports the partition and the offsets of the next batch, and returns how many workers have died on one of its records.
+# The group rejects the offsets of a member that has lost their partitions with these errors.
+_OWNERSHIP_ERRORS = (PartitionNotOwned, StaleMemberEpoch, UnknownMember)
+
+# Reports the records of the running calls, and returns how many workers have died on one. See `CrashTracker.announce`.
 Announce = Callable[[int, Sequence[int]], int]
-
-_CONVERTERS: dict[str, Callable[[pa.Table], Any]] = {
-    "pyarrow": lambda table: table,
-    "pandas": to_dataframe,
-    "numpy": partial(convert_columns, column_to_numpy),
-}
-
-
-class Batch(NamedTuple):
-    """Consecutive records of one partition. `table` has the columns that the user's function receives."""
-
-    partition: int
-    offsets: np.ndarray[Any, np.dtype[np.int64]]
-    table: pa.Table
-
-    def slice(self, start: int, end: int) -> Batch:
-        return Batch(self.partition, self.offsets[start:end], self.table.slice(start, end - start))
+# Receives the number of successful calls and the id of a failed record. See `FailureStreak.add`.
+CountFailure = Callable[[int, int], int]
 
 
 class WorkerReport(NamedTuple):
-    """The state of a worker.
-
-    Attributes:
-        is_ready: Whether it has constructed the user's class and has connected.
-        idle_s: The time that it has spent waiting for records since it became ready, in seconds.
-        ready_s: The time since then.
-    """
+    """The state of a worker of release 0.2. The fields are the first ones of `WorkerState`."""
 
     is_ready: bool = False
     idle_s: float = 0.0
     ready_s: float = 0.0
 
 
+@dataclass(frozen=True)
+class WorkerState:
+    """The state of a worker. All times are in seconds.
+
+    Attributes:
+        is_ready: Whether it has constructed the user's class and has connected.
+        idle_s: The time that it has spent waiting for records or for a retry since it became ready.
+        ready_s: The time since then.
+        successes: The number of calls whose results it has added to its output.
+        call_s: The age of its oldest running call, or 0.
+        overdue_records: The ids of that call's records if it has exceeded `batch_timeout`.
+        problem: Why it keeps retrying, or "".
+        error: The last error with its traceback, or "".
+    """
+
+    is_ready: bool = False
+    idle_s: float = 0.0
+    ready_s: float = 0.0
+    successes: int = 0
+    call_s: float = 0.0
+    overdue_records: Sequence[int] = ()
+    problem: str = ""
+    error: str = ""
+
+    @staticmethod
+    def of(report: Any) -> WorkerState:
+        """Converts the report of a worker of any release."""
+        names = [field.name for field in fields(WorkerState) if hasattr(report, field.name)]
+        return WorkerState(**{name: getattr(report, name) for name in names})
+
+
+@dataclass
+class _Counts:
+    """What the next transaction adds to the figures of a partition."""
+
+    records_in: int = 0
+    records_out: int = 0
+    dead_letters: int = 0
+    resent: int = 0
+
+
 class _Stopped(Exception):
     """The worker was asked to stop while it was waiting for a retry."""
 
 
-class _RecordFailed(Exception):
-    """A record has failed, and the stage has no dead-letter topic."""
-
-    def __init__(self, batch: Batch, error: BaseException) -> None:
-        self.batch = batch
-        self.error = error
-
-
-class _SourceLayouts:
-    """Creates the layouts of the source topic.
+class _DeploymentFailed(Exception):
+    """The stage must stop at a batch, and commit everything before it.
 
     Attributes:
-        has_all_columns: Whether the default columns of the tables include all metadata columns.
+        reason: One line with the cause.
+        advice: What the user must do.
     """
 
-    def __init__(self, allow_pickle: bool) -> None:
-        self.has_all_columns = False
-        self._allow_pickle = allow_pickle
-
-    def create(self, topic: TopicInfo, **options: Any) -> TopicLayout:
-        if self.has_all_columns:
-            return _CompleteLayout(topic, **options)
-        return TopicLayout(topic, allow_pickle=self._allow_pickle, **options)
-
-
-class _CompleteLayout(TopicLayout):
-    @cached_property
-    def table_schema(self) -> pa.Schema:
-        default = super().table_schema
-        return pa.schema([*default, *(field for field in self.extra_fields() if field.name not in default.names)])
+    def __init__(self, batch: Batch, reason: str, advice: str, error: BaseException) -> None:
+        self.batch = batch
+        self.reason = reason
+        self.advice = advice
+        self.error = error
 
 
 class StageWorker:
@@ -141,65 +151,98 @@ class StageWorker:
     Args:
         spec: The stage.
         slot: The number of the worker within the stage.
-        announce: Reports a batch while `announces_batches` is set.
+        announce: Reports the first call, and every call while `announces_batches` is set.
+        count_failure: Reports a failed record, and returns how many have failed in a row in the whole stage.
 
     Attributes:
-        announces_batches: Whether to call `announce` before each batch. Any thread may assign it.
+        announces_batches: Whether to call `announce` before each call. Any thread may assign it.
     """
 
-    def __init__(self, spec: StageSpec, slot: int, announce: Announce) -> None:
+    _consumer: InternalConsumer
+    _producer: OutputProducer
+    _input: StageInput
+
+    def __init__(
+        self, spec: StageSpec, slot: int, announce: Announce, count_failure: CountFailure = lambda *_: 0
+    ) -> None:
         self.announces_batches = False
         self._spec = spec
+        self._slot = slot
         self._announce = announce
-        self._convert = _CONVERTERS[spec.batch_format]
+        self._count_failure = count_failure
         self._stopping = threading.Event()
-        self._function: Any = spec.fn
-        settings = {"auto_offset_reset": "earliest", "client_id": "rayqueue-stage", **spec.consumer_settings}
-        config = dict(**spec.connection, **settings, group_id=spec.group_id, enable_auto_commit=False)
-        self._layouts = _SourceLayouts(ConsumerConfig.parse(config).allow_pickle)
-        # `auto_offset_reset` applies only to partitions without a committed offset.
-        out_of_range_reset = "none" if spec.on_missing == "error" else "earliest"
-        self._consumer = InternalConsumer(ConsumerOptions(self._layouts.create, out_of_range_reset), config)
-        settings = {"transaction_timeout_ms": TRANSACTION_TIMEOUT_MS, **spec.producer_settings}
-        config = dict(**spec.connection, **settings, transactional_id=spec.transactional_id(slot))
-        self._producer = OutputProducer(config)
-        self._columns: list[str] | None = None
+        self._function = UserFunction(spec)
+        self._schedule = CallSchedule(spec.max_batches_in_flight, spec.max_retries, spec.retry_delay)
+        self._ended: queue.SimpleQueue[tuple[Call, ResultBuilder, BaseException | None]] = queue.SimpleQueue()
+        self._records = RecordReader(spec.source, spec.connection)
+        self._streak = FailureStreak()
+        self._has_called = False
+        self._is_polling = False
+        self._is_paused = False
+        self._commits_before_calls_until_s = -math.inf
+        # These attributes describe the work since the last commit.
+        self._output = PendingOutput()
+        self._counts: dict[int, _Counts] = {}  # By partition.
+        self._commit_at_s = math.inf
+        self._needs_rewind = False
+        self._rewinds = 0
+        self._committed: dict[int, tuple[int | None, StageProgress]] = {}  # By partition.
+        # These attributes describe the resending of dead letters.
+        self._resender: Resender | None = None
+        self._resend_end: ResendPosition | None = None  # The end of the letters that are not committed yet.
+        self._resend_check_s = -math.inf
+        self._resend_problem = ""
+        # Other threads read the remaining attributes for `report`.
         self._ready_at_s: float | None = None
         self._idle_s = 0.0
         self._waiting_since_s: float | None = None
-        self._is_in_transaction = False
-        self._commit_at_s: float | None = None  # It is set while there is uncommitted work.
-        self._progress: dict[int, StageProgress] = {}  # By partition, including the open transaction.
-        self._processed: dict[int, int] = {}  # The offset after the last record that the open transaction covers.
-        self._committed: dict[int, int | None] = {}
-        self._needs_rewind = False
+        self._successes = 0
+        self._problem = ""
+        self._environment_problem = ""
+        self._error = ""
 
     # Other threads call these methods.
 
     def stop(self) -> None:
-        """Makes `run` commit and return after the current batch."""
+        """Makes `run` commit and return after the running calls."""
         self._stopping.set()
 
-    def report(self) -> WorkerReport:
+    def report(self) -> WorkerState:
+        problem = self._problem or self._environment_problem or self._resend_problem
         if self._ready_at_s is None:
-            return WorkerReport()
-        now_s, waiting_since_s = time.monotonic(), self._waiting_since_s
-        idle_s = self._idle_s + (0.0 if waiting_since_s is None else now_s - waiting_since_s)
-        return WorkerReport(True, idle_s, now_s - self._ready_at_s)
+            return WorkerState(problem=problem, error=self._error)
+        now_s, waiting_since_s, running = time.monotonic(), self._waiting_since_s, self._schedule.running
+        call_s = now_s - running[0].started_s if running else 0.0
+        is_overdue = self._spec.batch_timeout is not None and call_s > self._spec.batch_timeout
+        return WorkerState(
+            is_ready=True,
+            idle_s=self._idle_s + (0.0 if waiting_since_s is None else now_s - waiting_since_s),
+            ready_s=now_s - self._ready_at_s,
+            successes=self._successes,
+            call_s=call_s,
+            overdue_records=running[0].batch.record_ids() if is_overdue else (),
+            problem=problem,
+            error=self._error,
+        )
 
-    # The loop
+    def _on_call_ended(self, call: Call, results: ResultBuilder, error: BaseException | None) -> None:
+        self._ended.put((call, results, error))
+        if self._is_polling:
+            self._consumer.wakeup()
+
+    # Starting
 
     def run(self) -> None:
         """Processes records until `stop` is called. It waits for as long as the cluster is unavailable.
 
         Raises:
-            StageFailed: The class cannot be constructed, a record has failed, or the stage cannot continue.
+            StageFailed: The class cannot be constructed, a record has failed, or the stage cannot continue. The first
+                line of the message has the cause and the way out, and the traceback follows it.
             ProducerFenced: Another worker has taken the slot.
         """
         try:
-            with self._consumer, self._producer:
-                # The predecessor's transaction blocks readers, so it is aborted before a model is loaded.
-                self._retry(self._producer.init_transactions)
+            with closing(self._function), closing(self._records), ExitStack() as clients:
+                self._connect(clients)
                 try:
                     self._construct()
                     self._retry(self._subscribe)
@@ -217,208 +260,262 @@ class StageWorker:
             raise ProducerFenced(str(error)) from error
         except (StageFailed, ProducerFenced):
             raise
+        except _DeploymentFailed as failure:
+            raise StageFailed(f"{failure.reason}. {failure.advice}\n{_describe(failure.error)}") from failure.error
         except Exception as error:
-            raise StageFailed(f"The stage cannot continue.\n{_describe(error)}") from error
+            raise StageFailed(f"The stage cannot continue: {summary(error)}.\n{_describe(error)}") from error
+
+    def _connect(self, clients: ExitStack) -> None:
+        spec = self._spec
+        settings = {"transaction_timeout_ms": TRANSACTION_TIMEOUT_MS, **spec.producer_settings}
+        config = dict(**spec.connection, **settings, transactional_id=spec.transactional_id(self._slot))
+        self._producer = clients.enter_context(self._retry(partial(OutputProducer, spec, config)))
+        # The predecessor's transaction blocks readers, so it is aborted before a model is loaded.
+        self._retry(self._producer.init_transactions)
+        self._input = self._retry(self._find_input)
+        settings = {"auto_offset_reset": "earliest", "client_id": "rayqueue-stage", **spec.consumer_settings}
+        config = dict(**spec.connection, **settings, group_id=spec.group_id, enable_auto_commit=False)
+        options = ConsumerOptions(
+            create_layout=self._input.create_layout,
+            # `auto_offset_reset` applies only to partitions without a committed offset.
+            out_of_range_reset="none" if spec.on_missing == "error" else "earliest",
+            is_supervised=spec.has_entry,
+        )
+        self._consumer = clients.enter_context(self._retry(partial(InternalConsumer, options, config)))
+        if spec.has_entry and spec.dead_letter_topic is not None:
+            self._resender = Resender(spec, self._input, self._consumer)
+
+    def _find_input(self) -> StageInput:
+        with connect(self._spec.connection) as (client, _):
+            source = client.topic(self._spec.source)
+        is_fixed = self._spec.decoded_schema is not None
+        return StageInput(self._spec, source, self._producer.find_target().schema.declared if is_fixed else ())
 
     def _construct(self) -> None:
-        spec = self._spec
-        if inspect.isclass(spec.fn):
-            try:
-                self._function = spec.fn(*spec.fn_constructor_args, **spec.fn_constructor_kwargs)
-            except Exception as error:
-                raise StageFailed(f"Failed to construct {spec.fn.__name__}.\n{_describe(error)}") from error
+        """Waits for the constructor. An error of the environment is retried, because a worker can start at any time."""
+        spec, failures = self._spec, 0
+        outcomes: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
+        while True:
+            self._function.construct(outcomes.put)
+            if (error := outcomes.get()) is None:
+                self._problem = ""
+                return
+            cause = f"Failed to construct {spec.fn.__name__}: {summary(error)}."
+            if not is_environment_error(error, spec.retry_exceptions):
+                raise StageFailed(f"{cause} Fix the class, and deploy the stage again.\n{_describe(error)}") from error
+            self._report_problem(cause, error)
+            self._pause(doubled(spec.retry_delay, failures, max(spec.retry_delay, MAX_RETRY_DELAY_S)))
+            failures += 1
 
     def _subscribe(self) -> None:
-        if self._spec.columns is not None:
-            with connect(self._spec.connection) as (client, _):
-                info = client.topic(self._spec.source)
-            if info.typed or self._spec.consumer_settings.get("value_format") is None:
-                names = TopicLayout(info).metadata_columns
-                self._columns = list(dict.fromkeys([names.topic, names.partition, names.offset, *self._spec.columns]))
-            else:  # The names of the position columns depend on the decoded ones, which can still change.
-                self._layouts.has_all_columns = True
+        self._producer.find_target()
         self._consumer.subscribe(self._spec.source, on_revoke=self._on_revoke, on_lost=self._on_lost)
 
+    # The loop
+
     def _process_until_stopped(self) -> None:
-        failures = 0
         while True:
             try:
                 if self._needs_rewind:
                     self._rewind()
                 if self._stopping.is_set():
-                    self._commit()
+                    self._finish_calls()
                     return
                 self._step()
+            except _DeploymentFailed as failure:
+                self._stop_at(failure)
+                raise
             except RayQueueError as error:
                 if not _is_transient(error):
                     raise
-                log.warning("The stage %r continues from its last commit after this error: %s", self._label, error)
+                log.warning("The stage %r continues from its last commit after this error: %s", self._spec.label, error)
                 self._needs_rewind = True
-                self._pause(doubled(MIN_RECOVERY_DELAY_S, failures, MAX_RECOVERY_DELAY_S))
-                failures += 1
-            else:
-                failures = failures if self._is_in_transaction else 0
+                self._pause(doubled(MIN_RECOVERY_DELAY_S, self._rewinds, MAX_RETRY_DELAY_S))
+                self._rewinds += 1
 
     def _step(self) -> None:
-        """Processes the next records, and commits if that is due."""
+        """Handles what has happened since the last step, starts the calls that are due, and waits for one event."""
+        self._collect(0.0)
+        self._take_resent_letters()
+        self._start_calls()
+        self._release()  # A record on which workers have died is given up without a call.
+        now_s = time.monotonic()
+        timeout = max(0.0, min(MAX_POLL_S, self._commit_at_s - now_s, self._schedule.next_due_s() - now_s))
+        wants_records = self._schedule.wants_records()
+        if self._schedule.running and not wants_records:
+            self._collect(timeout)
+        else:
+            self._poll(timeout, wants_records)
+
+    def _poll(self, timeout: float, wants_records: bool) -> None:
+        """Reads the next records. A worker that wants none still polls, so that it takes part in rebalances."""
+        if self._is_paused or not wants_records:
+            (self._consumer.resume if wants_records else self._consumer.pause)(self._consumer.assignment())
+            self._is_paused = not wants_records
         self._waiting_since_s = started_s = time.monotonic()
-        timeout = MAX_POLL_S
-        if self._commit_at_s is not None:
-            timeout = min(timeout, max(0.0, self._commit_at_s - started_s))
+        self._is_polling = True
         try:
-            table = self._consumer.consume_arrow(self._spec.batch_size, timeout, self._columns)
+            timeout = timeout if self._ended.empty() else 0.0
+            table = self._consumer.consume_arrow(self._spec.batch_size, timeout, self._input.columns)
+        except Wakeup:
+            return  # A call has ended.
         except OffsetOutOfRange as error:
             raise StageFailed(
-                "The source no longer has the stage's next record. To continue with its oldest record, start the stage "
-                f"with on_missing='earliest'. The consumer reported: {error}"
+                "The source no longer has the stage's next record. To continue with its oldest record, deploy the "
+                f"stage with on_missing='earliest'.\n{_describe(error)}"
             ) from error
-        except UndecodableValue as error:
-            self._skip(error)
+        except UndecodableValue as error:  # Decoding the record again would have the same result.
+            self._schedule.add(Batch.unreadable(error.partition, error.offset), error)
+            self._consumer.seek(TopicPartition(error.topic, error.partition, error.offset + 1))
             return
         finally:
+            self._is_polling = False
             self._waiting_since_s, self._idle_s = None, self._idle_s + time.monotonic() - started_s
-        if self._needs_rewind:  # A callback has found that the transaction cannot commit.
-            return
-        if table.num_rows and self._commit_at_s is None:
-            self._commit_at_s = time.monotonic() + self._spec.commit_interval
-        try:
-            for batch in self._batches(table):
-                self._process(batch, self._spec.max_retries)
-        except _RecordFailed as failure:
-            self._stop_at(failure)
-        if self._commit_at_s is None or time.monotonic() >= self._commit_at_s:
+        for batch in self._input.batches(table):
+            self._schedule.add(batch)
+        if not table.num_rows and self._commit_at_s == math.inf and not self._needs_rewind:
+            self._commit()  # The positions of new partitions and those after markers are progress too.
+
+    # Calls
+
+    def _start_calls(self) -> None:
+        schedule = self._schedule
+        while (call := schedule.next_call(time.monotonic())) is not None:
+            # The first announcement shows that a worker is ready, even if the call then holds the GIL.
+            if self.announces_batches or not self._has_called:
+                record_ids = [number for each in (*schedule.running, call) for number in each.batch.record_ids()]
+                if not schedule.admit(call, self._announce(0, record_ids)):
+                    continue
+            if self._counts and (call.deaths or time.monotonic() < self._commits_before_calls_until_s):
+                self._commit()
+            results = ResultBuilder(self._producer, self._retry(self._producer.find_target), call.batch)
+            self._has_called = True
+            schedule.start(call, time.monotonic())
+            self._function.call(call.batch.table, results.add, partial(self._on_call_ended, call, results))
+
+    def _collect(self, timeout: float) -> None:
+        """Waits for a call to end, handles all that have ended, and commits if that is due."""
+        deadline_s = time.monotonic() + timeout
+        ended = []
+        with suppress(queue.Empty):
+            ended.append(self._ended.get(timeout > 0, timeout))
+            while True:
+                ended.append(self._ended.get_nowait())
+        if (now_s := time.monotonic()) - deadline_s >= BLOCKED_LOOP_S:
+            self._commits_before_calls_until_s = now_s + SUSPICION_S
+        for call, results, error in [outcome for outcome in ended if self._schedule.end(outcome[0])]:
+            self._handle_outcome(call, results, error)
+        self._release()
+        if time.monotonic() >= self._commit_at_s:
             self._commit()
 
-    def _batches(self, table: pa.Table) -> Iterator[Batch]:
-        """Divides a table into its runs of one partition."""
-        if not table.num_rows:
-            return
-        partitions, offsets = table.column(1).to_numpy(), table.column(2).to_numpy()
-        if self._spec.columns is not None:
-            table = table.select(self._spec.columns)
-        bounds = [0, *(np.flatnonzero(np.diff(partitions)) + 1).tolist(), len(partitions)]
-        for start, end in pairwise(bounds):
-            yield Batch(int(partitions[start]), offsets, table).slice(start, end)
+    def _handle_outcome(self, call: Call, results: ResultBuilder, error: BaseException | None) -> None:
+        spec, schedule = self._spec, self._schedule
+        try:
+            if error is None:
+                schedule.succeed(call, results.finish())
+        except InvalidResult as invalid:
+            error = invalid
+        if isinstance(error, InvalidResult):
+            reason = f"The function's result does not fit the target. {str(error).rstrip('.')}"
+            advice = "Fix the function or the target, and deploy the stage again."
+            raise _DeploymentFailed(call.batch, reason, advice, error.__cause__ or error)
+        if error is not None:
+            self._error = _describe(error)
+            if not call.is_part:
+                log.warning("A call of the stage %r has failed: %s", spec.label, error_text(error))
+            if is_environment_error(error, spec.retry_exceptions):
+                schedule.fail_in_environment(call, error, time.monotonic())
+                if schedule.is_outage:
+                    self._environment_problem = f"The calls of its function fail with {summary(error)}."
+            else:
+                schedule.fail(call, error, time.monotonic())
+        if not schedule.is_outage:
+            self._environment_problem = ""
 
-    # Batches
+    def _finish_calls(self) -> None:
+        """Waits for the running calls, so that none of them is repeated, and commits."""
+        while self._schedule.running:
+            self._collect(max(0.0, min(MAX_POLL_S, self._commit_at_s - time.monotonic())))
+        self._release()
+        self._commit()
 
-    def _process(self, batch: Batch, retries: int) -> None:
-        """Adds the results of a batch to the transaction. If it keeps failing, its halves are processed in order."""
-        count = len(batch.offsets)
-        deaths = self._announce(batch.partition, batch.offsets.tolist()) if self.announces_batches else 0
-        if deaths >= 2 * DEATHS_TO_ISOLATE and count == 1:
-            self._give_up(batch, RuntimeError(f"{deaths} workers have died while they processed the record."), deaths)
-            return
-        if deaths >= DEATHS_TO_ISOLATE and count > 1:
-            for start in range(count):
-                self._process(batch.slice(start, start + 1), retries)
-            return
-        result = self._call_with_retries(batch, retries)
-        if not isinstance(result, Exception):
-            self._begin()
-            self._producer.append_table(self._spec.target, result)
-            self._count(batch, records_out=sum(one.count for one in result))
-        elif count == 1:
-            self._give_up(batch, result, self._spec.max_retries + 1)
+    # Finished batches
+
+    def _release(self) -> None:
+        """Adds the batches to the output that are finished and follow no unfinished one."""
+        while (call := self._schedule.next_finished()) is not None:
+            if call.results is not None:
+                self._successes += 1
+                self._output.add_results(call.batch.partition, call.results)
+                self._finish(call).records_out += sum(result.num_rows for result in call.results)
+            else:
+                assert call.error is not None
+                self._give_up(call, call.error)
+
+    def _finish(self, call: Call) -> _Counts:
+        """Moves past a batch whose output has been added, and returns the figures that count that output."""
+        self._schedule.remove(call)
+        batch = call.batch
+        # Partition 0 stores everything about resent letters, because the worker may own no other partition.
+        counts = self._counts.setdefault(0 if batch.letters else batch.partition, _Counts())
+        if batch.letters:
+            counts.resent += len(batch)
         else:
-            self._process(batch.slice(0, count // 2), 0)
-            self._process(batch.slice(count // 2, count), 0)
+            counts.records_in += len(batch)
+        due_s = min(call.started_s, time.monotonic()) + self._spec.commit_interval
+        self._commit_at_s = min(self._commit_at_s, due_s if self._output.size < MAX_PENDING_BYTES else -math.inf)
+        return counts
 
-    def _call_with_retries(self, batch: Batch, retries: int) -> list[TopicBatch] | Exception:
-        """Returns the validated results of the user's function, or the error of its last attempt."""
-        spec, attempt = self._spec, 0
-        self._retry(partial(self._producer.prepare, spec.target, None, 0))  # A failed lookup is not the batch's fault.
-        while True:
-            try:
-                result = self._function(self._convert(batch.table), *spec.fn_args, **spec.fn_kwargs)
-                return self._producer.prepare(spec.target, result, batch.partition)
-            except Exception as error:
-                if attempt >= retries:
-                    return error
-                log.warning("A batch of the stage %r has failed. Retrying: %s", self._label, error_text(error))
-            self._pause(doubled(spec.retry_delay, attempt, max(spec.retry_delay, MAX_RETRY_DELAY_S)))
-            attempt += 1
-
-    def _count(self, batch: Batch, records_out: int = 0, dead_letters: int = 0) -> None:
-        progress = self._progress_of(batch.partition)
-        progress.records_in += len(batch.offsets)
-        progress.records_out += records_out
-        progress.dead_letters += dead_letters
-        self._processed[batch.partition] = int(batch.offsets[-1]) + 1
-
-    def _progress_of(self, partition: int) -> StageProgress:
-        """Returns the figures of a partition whose position is known, so that no transaction can still change them."""
-        if partition not in self._progress:
-            spec = self._spec
-            (committed,) = self._consumer.committed([(spec.source, partition)])
-            old = StageProgress.decode(committed.metadata) or StageProgress(spec.target)
-            self._progress[partition] = StageProgress(
-                spec.target, spec.name, old.records_in, old.records_out, old.dead_letters
-            )
-            self._committed[partition] = committed.offset if self._progress[partition] == old else None
-        return self._progress[partition]
-
-    # Failed records
-
-    def _skip(self, error: UndecodableValue) -> None:
-        """Gives up the record at which a partition has stopped. Decoding it again would have the same result."""
-        if self._needs_rewind:
-            return
-        try:
-            self._give_up(Batch(error.partition, np.array([error.offset]), pa.table({})), error, 1)
-        except _RecordFailed as failure:
-            self._stop_at(failure)
-        self._consumer.seek(TopicPartition(error.topic, error.partition, error.offset + 1))
-        if self._commit_at_s is None:
-            self._commit_at_s = time.monotonic() + self._spec.commit_interval
-        elif time.monotonic() >= self._commit_at_s:
-            self._commit()
-
-    def _give_up(self, batch: Batch, error: Exception, attempts: int) -> None:
-        """Adds the dead letter of one record to the transaction, with the headers of KIP-1191."""
-        spec, offset = self._spec, int(batch.offsets[0])
+    def _give_up(self, call: Call, error: BaseException) -> None:
+        """Adds the dead letter of one record to the output, with the headers of KIP-1191."""
+        spec, batch, offset = self._spec, call.batch, int(call.batch.offsets[0])
+        self._error = _describe(error)
+        place = f"offset {offset} of {spec.source}-{batch.partition}"
         if spec.dead_letter_topic is None:
-            raise _RecordFailed(batch, error)
-        failure = Failure(spec.group_id, spec.source, batch.partition, offset, attempts, error_report(error))
-        self._begin()
-        send = partial(self._producer.produce, spec.dead_letter_topic)
+            advice = "Fix the function and deploy the stage again, or pass dead_letter_topic to skip such records."
+            raise _DeploymentFailed(batch, f"The record at {place} has failed: {summary(error)}", advice, error)
+        remaining = self._remaining_failures(batch)
+        if remaining >= 0:
+            content: RecordContent | str
+            if batch.letters:
+                (letter,) = batch.letters
+                content, timestamp_ms = RecordContent(letter.key, letter.value, letter.headers), letter.source_timestamp
+            else:
+                content, timestamp_ms = self._retry(partial(self._records.read, batch.partition, offset))
+            attempts, report = max(1, call.attempts), error_report(error)
+            failure = Failure(spec.group_id, spec.source, batch.partition, offset, attempts, report, timestamp_ms)
+            self._output.add_letter(failure, content)
+            self._finish(call).dead_letters += 1
+        if remaining <= 0:
+            reason = (
+                f"{spec.max_consecutive_failures} records have failed in a row (max_consecutive_failures), the last "
+                f"one at {place}: {summary(error)}"
+            )
+            advice = "Fix the function, deploy the stage again, and resend its dead letters."
+            raise _DeploymentFailed(batch, reason, advice, error)
+
+    def _remaining_failures(self, batch: Batch) -> float:
+        """Counts a failed record, and returns how many more may follow it. A letter that fails again does not count."""
+        limit = self._spec.max_consecutive_failures
+        if limit is None or batch.letters:
+            return math.inf
+        (record_id,) = batch.record_ids()
+        # A worker whose node is broken fails alone, and a faulty function fails in all workers.
+        own = self._streak.add("", self._successes, record_id)
+        return limit - max(own, self._count_failure(self._successes, record_id))
+
+    def _stop_at(self, failure: _DeploymentFailed) -> None:
+        """Commits the work before a failed batch, so that the next deployment begins with that batch."""
         try:
-            letter = build_dead_letter(failure, self._read_record(batch.partition, offset))
-            send(letter.value, letter.key, headers=letter.headers)
-        except (RecordTooLarge, OffsetOutOfRange) as reason:
-            send(None, headers=build_dead_letter(failure, str(reason)).headers)
-        self._count(batch, dead_letters=1)
-
-    def _read_record(self, partition: int, offset: int) -> RecordContent:
-        """Returns the key, the value and the headers of a record, which its batch may lack. A typed value is JSON."""
-        settings = {**self._spec.connection, "auto_offset_reset": "none", "isolation_level": "read_uncommitted"}
-        with RecordConsumer(settings) as reader:
-            reader.assign([TopicPartition(self._spec.source, partition, offset)])
-            record = next(table_records(reader.consume_arrow(1, READ_RECORD_TIMEOUT_S)), None)
-        if record is None:
-            raise RequestTimeout(f"Failed to read offset {offset} of {self._spec.source}-{partition} again in time.")
-        if record.offset != offset:
-            raise OffsetOutOfRange("Compaction has removed the record.")
-        value = record.whole_value
-        key = record.key if isinstance(record.key, bytes) else None  # The value has the key column.
-        if value is not None and not isinstance(value, bytes):
-            value = encode_json(value)
-        return RecordContent(key, value, record.headers or [])
-
-    def _stop_at(self, failure: _RecordFailed) -> None:
-        """Commits the work before a failed record, so that the next start of the stage begins with that record."""
-        partition, offset = failure.batch.partition, int(failure.batch.offsets[0])
-        reason = f"The record at offset {offset} of {self._spec.source}-{partition} has failed"
-        self._commit_failure(partition, offset, f"{reason}: {error_text(failure.error)}")
-        raise StageFailed(
-            f"{reason}. Fix the function and start the stage again, or pass dead_letter_topic to skip such records.\n"
-            f"{_describe(failure.error)}"
-        ) from failure.error
+            self._commit(errors={0 if failure.batch.letters else failure.batch.partition: failure.reason})
+        except RayQueueError as error:
+            log.warning("The stage %r failed to commit its last results: %s", self._spec.label, error)
 
     def _store_failure(self, error: Exception) -> None:
-        """Stores the reason why the stage cannot continue in its group, where monitoring finds it. No offset moves."""
-        if any(progress.error for progress in self._progress.values()):
-            return  # `_stop_at` has stored it.
+        """Stores why a stage without an entry cannot continue in its group, where monitoring finds it."""
+        if self._spec.has_entry or isinstance(error, _DeploymentFailed):
+            return
         cause = error.__cause__ if isinstance(error, StageFailed) else error
         consumer, deadline_s = self._consumer, time.monotonic() + ASSIGNMENT_TIMEOUT_S
         self._needs_rewind = True
@@ -429,85 +526,169 @@ class StageWorker:
                 consumer.consume_arrow(1, MAX_POLL_S)
             self._rewind()
             for partition in consumer.assignment()[:1]:
-                reason = f"The stage cannot continue: {error_text(cause)}"
-                self._commit_failure(partition.partition, consumer.position(partition), reason)
+                consumer.position(partition)
+                self._commit(errors={partition.partition: f"The stage cannot continue: {error_text(cause)}"})
         except (RayQueueError, _Stopped) as other:
-            log.warning("Failed to store the error of the stage %r in its group: %s", self._label, error_text(other))
+            log.warning("Failed to store the error of the stage %r in its group: %s", self._spec.label, other)
 
-    def _commit_failure(self, partition: int, offset: int, reason: str) -> None:
-        """Commits the open transaction, and stores the reason with the offset at which a partition stops."""
-        self._progress_of(partition).error = error_text(reason)
-        self._committed[partition], self._processed[partition] = None, offset
-        self._commit(self._processed)
+    # Resent dead letters
+
+    def _take_resent_letters(self) -> None:
+        """Adds the next resent letters to the schedule, if this worker owns partition 0 and has committed the others."""
+        if self._resender is None or self._resend_end is not None or time.monotonic() < self._resend_check_s:
+            return
+        self._resend_check_s = time.monotonic() + RESEND_CHECK_INTERVAL_S
+        if 0 not in self._positions():
+            self._resend_problem = ""
+            return
+        try:
+            letters = self._resender.take(self._committed_progress(0)[1].resend_position)
+        except RayQueueError as error:  # The records of the source must not wait for the letters.
+            self._resend_check_s = time.monotonic() + MAX_RETRY_DELAY_S
+            self._resend_problem = f"It cannot read the dead letters that were resent: {summary(error)}."
+            log.warning("The stage %r tries again later. %s", self._spec.label, self._resend_problem)
+            return
+        self._resend_problem = ""
+        if letters is not None:
+            self._resend_end, self._resend_check_s = letters.end, -math.inf
+            for batch, batch_error in letters.batches:
+                self._schedule.add(batch, batch_error)
+            if not letters.batches:
+                self._commit_at_s = -math.inf
+
+    def _resend_position(self) -> ResendPosition | None:
+        """Returns the position after the letters that have been released, or None if there are no letters."""
+        if self._resend_end is None:
+            return None
+        topic_id, partition, end = self._resend_end
+        return topic_id, partition, self._schedule.positions().get(RESENT_LANE, end)
 
     # Transactions
 
-    def _begin(self) -> None:
-        if not self._is_in_transaction:
-            self._producer.begin_transaction()
-            self._is_in_transaction = True
-            self._producer.keep_transaction_alive()
+    def _positions(self) -> dict[int, int]:
+        """Returns the offset after the released records, for each partition whose position is known."""
+        waiting = self._schedule.positions()
+        positions = self._consumer.consumer_group_metadata().positions
+        return {tp.partition: waiting.get(tp.partition, tp.offset) for tp in positions if tp.offset is not None}
 
-    def _commit(self, positions: dict[int, int] | None = None) -> None:
-        """Commits the open transaction with the offsets that have changed. The default is the consumer's positions."""
-        group = self._consumer.consumer_group_metadata()
-        if positions is None:
-            positions = {one.partition: one.offset for one in group.positions if one.offset is not None}
-        offsets = []
-        for partition, offset in positions.items():
-            progress = self._progress_of(partition)
-            if offset != self._committed[partition]:
-                offsets.append(TopicPartition(self._spec.source, partition, offset, progress.encode()))
-        if offsets or self._is_in_transaction:
-            self._begin()
-            self._producer.send_offsets_to_transaction(offsets, group)
-            self._retry(self._producer.commit_transaction)
-            self._committed.update((one.partition, one.offset) for one in offsets)
-        self._is_in_transaction, self._commit_at_s, self._processed = False, None, {}
+    def _committed_progress(self, partition: int) -> tuple[int | None, StageProgress]:
+        """Returns the commit of a partition whose position is known, so that no transaction can still change it."""
+        if partition not in self._committed:
+            (committed,) = self._consumer.committed([(self._spec.source, partition)])
+            self._committed[partition] = committed.offset, StageProgress.decode(committed.metadata) or StageProgress("")
+        return self._committed[partition]
+
+    def _next_progress(self, partition: int, error: str) -> StageProgress:
+        (_, old), counts = self._committed_progress(partition), self._counts.get(partition, _Counts())
+        resend_position = self._resend_position() if partition == 0 else None
+        return StageProgress(
+            target=self._spec.target,
+            name=self._spec.name,
+            records_in=old.records_in + counts.records_in,
+            records_out=old.records_out + counts.records_out,
+            dead_letters=old.dead_letters + counts.dead_letters,
+            error=error_text(error),
+            resent=old.resent + counts.resent,
+            resend_position=resend_position or old.resend_position,
+        )
+
+    def _commit(self, errors: dict[int, str] | None = None) -> None:
+        """Commits the output with the offsets that have changed. `errors` are stored with their partitions' offsets."""
+        if self._needs_rewind:
+            return
+        commits = {}
+        for partition, offset in self._positions().items():
+            self._retry(partial(self._committed_progress, partition))
+            commit = offset, self._next_progress(partition, (errors or {}).get(partition, ""))
+            if commit != self._committed[partition]:
+                commits[partition] = commit
+        if not self._counts.keys() <= commits.keys():
+            raise TransactionAbortable("The worker has lost a partition whose results it has not committed.")
+        if commits:
+            source = self._spec.source
+            offsets = [TopicPartition(source, number, at, progress.encode()) for number, (at, progress) in commits.items()]
+            self._run_transaction(offsets)
+            self._committed.update(commits)
+            self._rewinds = 0
+        if RESENT_LANE not in self._schedule.positions():
+            self._resend_end = None
+        self._output, self._counts, self._commit_at_s = PendingOutput(), {}, math.inf
+
+    def _run_transaction(self, offsets: list[TopicPartition]) -> None:
+        """Repeats the transaction until it commits, so that no call is repeated because of the cluster."""
+        failures = 0
+        while True:
+            try:
+                self._producer.write(self._output, offsets, self._consumer.consumer_group_metadata())
+                self._retry(self._producer.commit_transaction)
+            except RayQueueError as error:
+                if not _is_transient(error) or isinstance(error.__cause__, _OWNERSHIP_ERRORS):
+                    raise
+                self._report_problem(f"It cannot commit its results: {summary(error.__cause__ or error)}.", error)
+            else:
+                self._problem = ""
+                return
+            self._retry(self._producer.abort_transaction)
+            self._pause(doubled(MIN_RECOVERY_DELAY_S, failures, MAX_RETRY_DELAY_S))
+            failures += 1
 
     def _rewind(self) -> None:
-        """Aborts the open transaction, and continues from the group's offsets."""
+        """Discards all uncommitted work, and continues from the group's offsets."""
         self._retry(self._producer.abort_transaction)
         self._consumer.seek_to_committed()
-        self._is_in_transaction = self._needs_rewind = False
-        self._commit_at_s, self._processed, self._progress, self._committed = None, {}, {}, {}
+        for lane in self._schedule.positions():
+            self._schedule.drop(lane)
+        self._output, self._counts, self._commit_at_s, self._committed = PendingOutput(), {}, math.inf, {}
+        self._resend_end, self._needs_rewind = None, False
+        self._problem = self._environment_problem = ""
 
     def _on_revoke(self, _: Consumer, partitions: list[TopicPartition]) -> None:
         try:
             if not self._needs_rewind:
-                self._commit()
+                self._finish_calls()
+        except _DeploymentFailed:
+            self._needs_rewind = True  # The owner of the batch's partition meets the same failure again.
         except RayQueueError as error:  # If the error is permanent, the rewind or the next commit raises it again.
-            log.warning("The stage %r failed to commit before a rebalance: %s", self._label, error)
+            log.warning("The stage %r failed to commit before a rebalance: %s", self._spec.label, error)
             self._needs_rewind = True
         for partition in partitions:
-            self._progress.pop(partition.partition, None)
+            self._schedule.drop(partition.partition)
+            self._committed.pop(partition.partition, None)
+            if partition.partition == 0:
+                self._schedule.drop(RESENT_LANE)
+                self._resend_end = None
+        if not self._schedule.is_outage:
+            self._environment_problem = ""
 
     def _on_lost(self, _: Consumer, __: list[TopicPartition]) -> None:
         self._needs_rewind = True
 
     # Waiting
 
-    def _retry(self, call: Callable[[], object]) -> None:
-        """Repeats a call until it succeeds or fails with an error that is not retriable."""
+    def _retry(self, call: Callable[[], T]) -> T:
+        """Repeats a call of a client for as long as the cluster is unavailable, and returns its result."""
         failures = 0
         while True:
             try:
-                call()
-                return
+                result = call()
             except RayQueueError as error:
-                if not error.retriable:
+                if not (error.retriable or isinstance(error, ClusterNotRunning)):
                     raise
-                log.warning("The stage %r is waiting for the cluster: %s", self._label, error)
-            self._pause(doubled(MIN_RECOVERY_DELAY_S, failures, MAX_RECOVERY_DELAY_S))
+                self._report_problem(f"It is waiting for the cluster: {summary(error)}.", error)
+            else:
+                if failures:
+                    self._problem = ""
+                return result
+            self._pause(doubled(MIN_RECOVERY_DELAY_S, failures, MAX_RETRY_DELAY_S))
             failures += 1
+
+    def _report_problem(self, problem: str, error: BaseException) -> None:
+        self._problem, self._error = problem, _describe(error)
+        log.warning("The stage %r tries again. %s", self._spec.label, problem)
 
     def _pause(self, seconds: float) -> None:
         if self._stopping.wait(seconds):
             raise _Stopped
-
-    @property
-    def _label(self) -> str:
-        return self._spec.name or self._spec.group_id
 
 
 def _is_transient(error: RayQueueError) -> bool:
@@ -519,4 +700,4 @@ def _is_transient(error: RayQueueError) -> bool:
 
 
 def _describe(error: BaseException) -> str:
-    return "".join(traceback.format_exception(error)).rstrip()
+    return "".join(traceback.format_exception(error)).rstrip().encode(errors="backslashreplace").decode()

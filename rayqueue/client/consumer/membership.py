@@ -141,6 +141,7 @@ class GroupMembership:
         on_change: Called on the scheduler when the consumer has one of these steps to do, and when the result of
             `is_settled` may have changed. It must only set a flag and wake the consumer.
         describe_lag: Returns a phrase about the consumer's lag, for the warning about `max.poll.interval.ms`.
+        is_supervised: See `ConsumerOptions`.
 
     Attributes:
         member_id: The id that this consumer has generated for itself (KIP-1082).
@@ -163,8 +164,10 @@ class GroupMembership:
         config: ConsumerConfig,
         on_change: Callable[[], object],
         describe_lag: Callable[[], str] = str,
+        is_supervised: bool = False,
     ) -> None:
         assert config.group_id is not None
+        self._is_supervised = is_supervised
         self.group_id = config.group_id
         self.member_id = str(uuid.uuid4())
         self.coordinator = CoordinatorConnection(metadata, config.group_id)
@@ -534,7 +537,8 @@ class GroupMembership:
             # The session counts from the time of sending, so that it ends here before it ends on the coordinator.
             remaining = self._unanswered_since + self._session_timeout_ms / 1000 - self._scheduler.now()
             reason = "the coordinator did not respond within session.timeout.ms."
-            self._set_timer(remaining, partial(self._rejoin, reason, 0.0))
+            if not self._is_supervised:
+                self._set_timer(remaining, partial(self._rejoin, reason, 0.0))
             self._unanswered_since = None
         self._heartbeat_interval = min(self._config.heartbeat_interval_ms, response.heartbeat_interval_ms) / 1000
         self._wakeup.set_result(None)
@@ -566,7 +570,8 @@ class GroupMembership:
             due = scheduler.now() + interval
             await scheduler.sleep(interval)
             now = scheduler.now()
-            self.progress.on_tick(now - due, now)
+            if not self._is_supervised:
+                self.progress.on_tick(now - due, now)
             if self.progress.session_timeout_ms != self._session_timeout_ms:
                 self._must_send_subscription = True
                 self._heartbeat_now()

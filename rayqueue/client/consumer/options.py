@@ -17,11 +17,14 @@ class ConsumerOptions:
             `shows_rescued` as a keyword argument. The default is a `TopicLayout` that follows `allow.pickle`.
         out_of_range_reset: Replaces `auto.offset.reset` for a position that is outside its log.
         watermarks_only: Whether to follow the high watermarks without fetching records.
+        is_supervised: Whether another process renews the member's session while a call holds the GIL. The member then
+            keeps its partitions until the coordinator rejects it, so it must write only in transactions.
     """
 
     create_layout: Callable[..., TopicLayout] | None = None
     out_of_range_reset: str | None = None
     watermarks_only: bool = False
+    is_supervised: bool = False
 
 
 DEFAULT_OPTIONS = ConsumerOptions()

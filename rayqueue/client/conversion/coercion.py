@@ -770,6 +770,10 @@ def _equal_columns(left: pa.ChunkedArray, right: pa.ChunkedArray) -> bool:
 # Tables
 
 
+def _wrong_columns(message: str) -> SchemaMismatch:
+    return SchemaMismatch(message, has_wrong_columns=True)
+
+
 class TableConverter:
     """Converts the data of `produce_batch` to a record batch that the log can store.
 
@@ -801,13 +805,15 @@ class TableConverter:
         self._key_serializer = None if schema.key_column else key_serializer
         self._value_serializer = None if schema.typed else value_serializer
 
-    def convert(self, data: Any, now_ms: int, key_column: str | None = None) -> pa.RecordBatch:
+    def convert(self, data: Any, now_ms: int, key_column: str | None = None, inherited: pa.Table | None = None) -> pa.RecordBatch:
         """Returns the rows as one record batch. Arrow data of the right type is not copied, and all other data is.
 
         Args:
             data: Any data that `Producer.produce_batch` accepts.
             now_ms: The timestamp for rows that have none.
             key_column: For an untyped topic, the column that contains the keys. Integers become 8 big-endian bytes.
+            inherited: The columns `key` and `headers` for data that lacks them. The rows match by their position. A
+                table with too few rows is ignored, and so is the key for a topic with a key column.
 
         Raises:
             SchemaMismatch: A column is missing, is unknown, occurs twice or cannot be converted without loss.
@@ -826,6 +832,8 @@ class TableConverter:
             with _explaining_conflicts(self._topic):
                 fields, translated = self._former_names.translate_columns(list(table.schema), table.columns)
             table = type(table).from_arrays(translated, schema=pa.schema(fields))
+        if inherited is not None and inherited.num_rows >= rows:
+            table = self._with_inherited(table, inherited.slice(0, rows))
         columns = self._select_columns(table, key_column)
         timestamps = self._timestamps(columns.get(self._timestamp_column), rows, now_ms)
         names = self._metadata_columns
@@ -840,7 +848,7 @@ class TableConverter:
                 given = table.field(name) if self._typed else pa.field(name, column.type)
                 return _combine_chunks(cast_column(column, given, kind, self._topic))
             if not kind.field.nullable:
-                raise SchemaMismatch(f"The table lacks column {name!r} ({kind.storage}) of topic {self._topic!r}.")
+                raise _wrong_columns(f"The table lacks column {name!r} ({kind.storage}) of topic {self._topic!r}.")
             cached = not self._typed and rows <= _MAX_CACHED_NULL_ROWS
             return _cached_nulls(rows, name) if cached else nulls(rows, kind.storage)
 
@@ -860,6 +868,17 @@ class TableConverter:
         if given & {names.rescued_value, names.rescued_error}:
             given |= {names.rescued_value, names.rescued_error}
         return self._with_system_columns(arrays, timestamps, {name: convert(name, True) for name in given})
+
+    def _with_inherited(self, table: pa.Table | pa.RecordBatch, inherited: pa.Table) -> pa.Table:
+        names = self._metadata_columns
+        columns = {names.headers: inherited["headers"]}
+        if not self.schema.key_column:
+            columns[names.key] = inherited["key"]
+        extended = pa.Table.from_batches([table]) if isinstance(table, pa.RecordBatch) else table
+        for name, column in columns.items():
+            if name not in table.schema.names:
+                extended = extended.append_column(name, column)
+        return extended
 
     def _with_system_columns(
         self, arrays: list[pa.Array], timestamps: pa.Array, system: dict[str, pa.Array]
@@ -899,7 +918,7 @@ class TableConverter:
             else:
                 self._check_range_index(table)
                 return table
-        raise SchemaMismatch(
+        raise _wrong_columns(
             "produce_batch() takes a pyarrow Table or RecordBatch, a DataFrame, a dict of NumPy arrays or a list of "
             f"dicts, not this {type(data).__name__}. Use pa.table() for a dict of lists, produce() for a single "
             "record, or write_topic() for a Ray dataset."
@@ -1028,7 +1047,7 @@ class TableConverter:
         names: dict[str, None] = {}
         for row in rows:
             if not isinstance(row, Mapping):
-                raise SchemaMismatch(
+                raise _wrong_columns(
                     f"The list for produce_batch() must contain dicts, not {type(row).__name__}. Use produce() for a "
                     "single record."
                 )
@@ -1069,13 +1088,13 @@ class TableConverter:
                 self._report_ignored_column(name, table.schema.names)
                 continue
             if name in columns:
-                raise SchemaMismatch(f"The table has two columns named {name!r}. Rename one of them.")
+                raise _wrong_columns(f"The table has two columns named {name!r}. Rename one of them.")
             columns[name] = column if isinstance(column, pa.ChunkedArray) else pa.chunked_array([column])
         if not self._typed:
             if key_column is not None and key_column != "key":
                 self._move_key_column(columns, key_column)
             if "value" not in columns:
-                raise SchemaMismatch(
+                raise _wrong_columns(
                     f"Topic {self._topic!r} is untyped, so the table must have a column named 'value'. To store your "
                     "own columns, create a topic with a schema."
                 )
@@ -1083,7 +1102,7 @@ class TableConverter:
         if unknown:
             hint = "" if self._typed else " (an untyped topic has only key, value, headers and timestamp)"
             advice = "add it with `rayqueue topic alter-schema`" if self._typed else "create a topic that has it"
-            raise SchemaMismatch(
+            raise _wrong_columns(
                 f"Topic {self._topic!r} has no column {min(unknown)!r}{hint}. Drop the column, or {advice}."
             )
         return columns

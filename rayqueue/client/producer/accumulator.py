@@ -193,7 +193,7 @@ class ProducerTopic:
         self._needs_tombstone_partition = is_compacted and self.partition_column not in (None, info.key_column)
         self.info = info
 
-    def convert_table(self, data: Any, key_column: str | None = None) -> pa.RecordBatch:
+    def convert_table(self, data: Any, key_column: str | None = None, inherited: pa.Table | None = None) -> pa.RecordBatch:
         """Converts and validates the data of `Producer.produce_batch`. This method does not need the lock."""
         if self.typed and key_column is not None and not self._is_key_column(key_column):
             raise SchemaMismatch(
@@ -201,7 +201,7 @@ class ProducerTopic:
                 f"{key_column!r}. Omit key_column."
             )
         converter = self._converter
-        table = converter.convert(data, time.time_ns() // 1_000_000, key_column)
+        table = converter.convert(data, time.time_ns() // 1_000_000, key_column, inherited)
         for columns in converter.schema.limited_columns(table):
             check_row_sizes(columns, self.max_message_bytes, self.name)
         return table

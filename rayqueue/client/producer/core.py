@@ -303,26 +303,30 @@ class ProducerCore:
     # Tables. These methods do not take the lock, so they can run on any thread.
 
     def prepare_table(
-        self,
-        topic: ProducerTopic,
-        data: Any,
-        key_column: str | None,
-        partition: int | None,
-        default_partition: int | None = None,
+        self, topic: ProducerTopic, data: Any, key_column: str | None, partition: int | None
     ) -> list[TopicBatch]:
         """Converts the data of `Producer.produce_batch` to topic batches, which the caller partitions and appends.
-
-        If no row has a key, a `default_partition` replaces the partitioner's choice.
 
         Raises:
             WouldBlock: The data does not match the schema, which may be outdated.
         """
+        return self.route_table(topic, self.convert_table(topic, data, key_column), partition)
+
+    def convert_table(
+        self, topic: ProducerTopic, data: Any, key_column: str | None, inherited: pa.Table | None = None
+    ) -> pa.RecordBatch:
+        """Runs the first half of `prepare_table`. See `TableConverter.convert`."""
         version = topic.schema.version
         try:
-            table = topic.convert_table(data, key_column)
+            return topic.convert_table(data, key_column, inherited)
         except _REJECTIONS as error:
             self._check_for_newer_metadata(topic, version, data, error)
             raise
+
+    def route_table(
+        self, topic: ProducerTopic, table: pa.RecordBatch, partition: int | None, default_partition: int | None = None
+    ) -> list[TopicBatch]:
+        """Runs the second half. If no row has a key, a `default_partition` replaces the partitioner's choice."""
         if partition is not None or not table.num_rows:
             return self.split_table(topic, table, partition)
         if topic.typed and topic.layout_of(table).attributes & HAS_TOMBSTONES:

@@ -1,0 +1,82 @@
+"""The requests with which a stage's handle and its supervisor reach the rayqueue cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.config.clients import AdminConfig
+from rayqueue.errors import StageNotFound
+from rayqueue.protocol.api import MAX_NAME_CHARACTERS
+from rayqueue.protocol.stages import MAX_TRACEBACK_CHARACTERS, Deployment, StageEntry, StageReport, UpdateStageRequest
+from rayqueue.stage.spec import StageSpec
+
+
+class StageClient:
+    """Works like the stage methods of `AdminClient`, but identifies a stage only by its group.
+
+    Any thread may use it. Each `timeout` is in seconds, and `None` means `request.timeout.ms`.
+    """
+
+    def __init__(self, connection: Mapping[str, Any]) -> None:
+        self._driver = BlockingDriver(AdminConfig.parse(connection), "rayqueue-stage")
+        self._driver.manage(self)
+        self._admin = AdminCore(self._driver.metadata)
+
+    def close(self) -> None:
+        self._driver.close()
+
+    def find(self, group_id: str, timeout: float | None = None) -> StageDescription | None:
+        """Returns the stage of a group, or None."""
+        return self._driver.run(self._driver.metadata.with_default_timeout(self._admin.find_stage(group_id), timeout))
+
+    def partition_count(self, topic: str) -> int:
+        """Returns the number of partitions that a topic had in the last response, or 0."""
+        info = self._driver.metadata.topics.get(topic)
+        return 0 if info is None else len(info.partitions)
+
+    def describe(self, group_id: str) -> StageDescription:
+        """Returns the stage of a group, or raises `StageNotFound`."""
+        if (stage := self.find(group_id)) is None:
+            raise StageNotFound(f"The stage of group {group_id!r} has been deleted.")
+        return stage
+
+    def find_named(self, name: str) -> StageDescription | None:
+        """Returns the stage with a name, or None."""
+        try:
+            stage = self._driver.run(self._admin.describe_stage(name))
+        except StageNotFound:
+            return None
+        return stage if stage.name == name else None
+
+    def update(self, request: UpdateStageRequest, timeout: float | None = None) -> StageEntry | None:
+        """Changes the entry of a stage, and returns it."""
+        return self._driver.run(self._driver.metadata.with_default_timeout(self._admin.update_stage(request), timeout))
+
+    def scale(self, group_id: str, concurrency: Any) -> None:
+        self._driver.run(self._admin.scale_described_stage(self.describe(group_id), concurrency))
+
+    def stop(self, group_id: str, timeout_ms: int) -> StageDescription:
+        return self._driver.run(self._admin.stop_described_stage(self.describe(group_id), timeout_ms))
+
+    def delete(self, group_id: str) -> None:
+        """Deletes the stage of a group, if there is one."""
+        if (stage := self.find(group_id)) is not None:
+            self._driver.run(self._admin.delete_described_stage(stage))
+
+
+def deployment_of(spec: StageSpec, deployment_id: str) -> Deployment:
+    """Returns the part of a spec that the cluster stores."""
+    topics = spec.source, spec.target, spec.dead_letter_topic or ""
+    return Deployment(deployment_id, spec.name, *topics, spec.min_workers, spec.max_workers)
+
+
+def stage_report(state: str, reason: str, error: str, pending_workers: int = 0, restarts: int = 0) -> StageReport:
+    """Returns a report whose texts fit into a request. A long error keeps its start and the end of its traceback."""
+    if len(error) > MAX_TRACEBACK_CHARACTERS:
+        kept = MAX_TRACEBACK_CHARACTERS // 2 - 8
+        error = f"{error[:kept]}\n...\n{error[-kept:]}"
+    return StageReport(state, reason[:MAX_NAME_CHARACTERS], error, pending_workers, restarts)

@@ -1,0 +1,318 @@
+"""Deploys a stage: checks its topics, stores the deployment, and replaces the previous supervisor.
+
+Several processes can deploy one stage at once. The group coordinator stores the last of their deployments, and Ray lets
+only one actor have a name. A process ends a supervisor only if its own deployment was still the stored one after it had
+found that supervisor. It therefore never ends the supervisor of a later deployment, which is created only after that
+deployment has been stored. A supervisor that no process ends reads the entry, and ends itself.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import closing, suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import ray
+
+from rayqueue.admin import AdminClient
+from rayqueue.client.admin.queues import is_queue
+from rayqueue.client.admin.stages import INACTIVE_STATES, STOP_TIMEOUT_S, StageDescription
+from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.config.topic import MAX_RECORD_BYTES
+from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
+from rayqueue.data.reader import check_selection
+from rayqueue.errors import (
+    ConfigError,
+    RayQueueError,
+    StageFailed,
+    StageNotFound,
+    TopicAlreadyExists,
+    UnknownTopicOrPartition,
+    UnsupportedVersion,
+)
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.replica import LATEST_TIMESTAMP
+from rayqueue.protocol.stages import LetterRange, UpdateStageRequest
+from rayqueue.ray_api import ray_session
+from rayqueue.stage import stored_spec
+from rayqueue.stage.cluster_client import StageClient, deployment_of, stage_report
+from rayqueue.stage.source import find_decoded_schema
+from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.status import StageStatus
+from rayqueue.stage.supervisor import StageSupervisor, last_line
+
+log = logging.getLogger("rayqueue.stage")
+
+NAMESPACE = "rayqueue-stages"
+POLL_INTERVAL_S = 0.2
+# Ray kills an actor in the background, so its old process can still respond for a while.
+KILL_TIMEOUT_S = 30.0
+
+
+class StageIdentity(NamedTuple):
+    """The stage that a supervisor runs. A supervisor of release 0.2 has "" as its last two fields."""
+
+    name: str
+    group_id: str
+    connection: ConnectionSettings
+    cluster_id: str
+    deployment_id: str
+
+    @staticmethod
+    def of(spec: StageSpec) -> StageIdentity:
+        return StageIdentity(spec.name, spec.group_id, dict(spec.connection), spec.cluster_id, spec.deployment_id)
+
+    @property
+    def actor_name(self) -> str:
+        """The name of the supervisor. A stage without a name needs one too, so that its successor finds it."""
+        return self.name or f"group {self.group_id} of cluster {self.cluster_id}"
+
+
+class Supervisor:
+    """Calls the supervisor of a stage, which can run any release. Every method can raise `StageNotFound`."""
+
+    def __init__(self, actor: Any) -> None:
+        self.actor = actor
+
+    @staticmethod
+    def find(actor_name: str) -> Supervisor | None:
+        try:
+            return Supervisor(ray.get_actor(actor_name, NAMESPACE))
+        except ValueError:
+            return None
+
+    def identity(self, timeout: float | None = None) -> StageIdentity:
+        def read(supervisor: Any) -> list[Any]:  # It is pickled by value, and returns only built-in types.
+            names = "name", "group_id", "connection", "cluster_id", "deployment_id"
+            return [getattr(supervisor._spec, name, "") for name in names]
+
+        return StageIdentity(*self._call("__ray_call__", read, timeout=timeout))
+
+    def status(self) -> StageStatus:
+        status: StageStatus = self._call("status")
+        return status
+
+    def stop(self, timeout: float) -> StageStatus:
+        """Lets the workers commit, and ends the supervisor. One that does not respond is killed with its workers."""
+        deployment_id = ""
+        try:
+            deployment_id = self.identity(timeout + KILL_TIMEOUT_S).deployment_id
+            status: StageStatus = self._call("stop", timeout, timeout=timeout + KILL_TIMEOUT_S)
+        except (StageFailed, ray.exceptions.GetTimeoutError) as error:
+            self.kill(deployment_id)
+            raise StageNotFound(f"The supervisor of the stage did not respond, and has been killed: {error}") from error
+        self.kill(deployment_id)
+        return status
+
+    def kill(self, deployment_id: str) -> None:
+        ray.kill(self.actor)
+        stored_spec.forget(deployment_id)
+
+    def _call(self, method: str, *arguments: Any, timeout: float | None = None) -> Any:
+        try:
+            return self._call_with_restart(method, arguments, timeout)
+        except ray.exceptions.RuntimeEnvSetupError as error:
+            raise StageFailed(f"Failed to install the runtime_env of the stage: {last_line(error)}\n{error}") from error
+        except ray.exceptions.RayActorError as error:
+            if error.actor_init_failed:
+                raise StageFailed(f"Failed to start the stage: {last_line(error)}\n{error}") from error
+            raise StageNotFound("The stage has been stopped, or the process that started it has exited.") from error
+
+    def _call_with_restart(self, method: str, arguments: tuple[Any, ...], timeout: float | None) -> Any:
+        """Calls the supervisor, and restarts it once with the installed release if it fails to import a module.
+
+        A supervisor of release 0.2 imports modules in its first call, and an upgrade may have removed them by then.
+        """
+        deadline_s = None
+        while True:
+            try:
+                return ray.get(getattr(self.actor, method).remote(*arguments), timeout=timeout)
+            except ImportError as error:
+                if deadline_s is None:
+                    log.warning("Restarting the stage, because an upgrade has replaced the files of its release.")
+                    ray.kill(self.actor, no_restart=False)
+                    deadline_s = time.monotonic() + KILL_TIMEOUT_S
+                elif time.monotonic() >= deadline_s:
+                    raise StageFailed(f"The stage cannot import its code. Install rayqueue again. {error}") from error
+            time.sleep(POLL_INTERVAL_S)
+
+
+def deploy(spec: StageSpec) -> tuple[StageIdentity, Supervisor | None]:
+    """Deploys a stage whose `group_id` may be "". The supervisor is None if a later deployment has replaced this one.
+
+    No error about the arguments or the topics disturbs the deployment that is running.
+    """
+    with connect(spec.connection) as (metadata, connection), closing(StageClient(spec.connection)) as client:
+        spec = _with_source(spec, metadata, connection)
+        _check_writable(metadata.topic(spec.target, auto_create=True), "target")
+        if not ray.is_initialized() and not ray_session.try_attach():
+            ray.init()
+        size = stored_spec.pickled_size(spec)
+        spec, previous = _find_previous(spec, client)
+        old_letters = _prepare_dead_letter_topic(spec, metadata, connection)
+        spec = _store(spec, client, [] if previous else old_letters)
+        try:
+            return StageIdentity.of(spec), _replace_supervisor(spec, size, client, previous)
+        except (ConfigError, StageFailed) as error:
+            _store_failure(spec, client, str(error))
+            raise
+
+
+# Checks
+
+
+def _with_source(spec: StageSpec, metadata: MetadataClient, connection: ConnectionSettings) -> StageSpec:
+    """Checks the source, and fixes the columns that the function receives."""
+    source = metadata.topic(spec.source)
+    if is_queue(source):
+        raise ConfigError(f"The source {source.name!r} is a queue, which deletes its items. Pass a topic.")
+    check_selection(source, spec.columns, spec.consumer_settings)
+    version = source.schema.version if source.typed else None
+    spec = replace(spec, cluster_id=metadata.metadata.cluster_id, source_id=source.topic_id, schema_version=version)
+    return replace(spec, decoded_schema=find_decoded_schema(spec, metadata, connection))
+
+
+def _check_writable(topic: TopicInfo, role: str) -> None:
+    if is_queue(topic):
+        raise ConfigError(f"The {role} {topic.name!r} is a queue, which rejects transactions. Pass a topic.")
+    if topic.is_read_only or topic.name in INTERNAL_TOPICS:
+        raise ConfigError(f"The {role} {topic.name!r} is read-only. Pass another topic.")
+
+
+def _prepare_dead_letter_topic(
+    spec: StageSpec, metadata: MetadataClient, connection: ConnectionSettings
+) -> list[LetterRange]:
+    """Creates the dead-letter topic if necessary. Returns the ranges that skip the letters which it already has."""
+    name = spec.dead_letter_topic
+    if name is None:
+        return []
+    try:
+        topic = metadata.topic(name, refresh=True)
+    except UnknownTopicOrPartition:
+        # A letter must wait until someone repairs the function, and its JSON can be larger than its record.
+        source_limit = int(metadata.topic(spec.source).configs["max.message.bytes"])
+        config = {"retention.ms": -1, "max.message.bytes": min(4 * source_limit, max(source_limit, MAX_RECORD_BYTES))}
+        with AdminClient(**connection) as admin, suppress(TopicAlreadyExists):
+            admin.create_topic(name, partitions=1, config=config)
+        topic = metadata.topic(name, refresh=True)
+    _check_writable(topic, "dead-letter topic")
+    if topic.typed:
+        raise ConfigError(f"The dead-letter topic {name!r} must be untyped.")
+    ends = metadata.list_offsets(name, dict.fromkeys(range(len(topic.partitions)), LATEST_TIMESTAMP))
+    return [LetterRange(topic.topic_id, partition, end, end) for partition, end in ends.items() if end]
+
+
+def _find_previous(spec: StageSpec, client: StageClient) -> tuple[StageSpec, StageDescription | None]:
+    """Chooses the group, and returns the stage that the group has. Raises `ConfigError` if it cannot be replaced."""
+    named = client.find_named(spec.name) if spec.name else None
+    spec = replace(spec, group_id=spec.group_id or (spec.name if named is None else named.group_id))
+    previous = named if named is not None and named.group_id == spec.group_id else client.find(spec.group_id)
+    for stage in filter(None, (named, previous)):
+        if stage.source != spec.source:
+            raise ConfigError(
+                f"The stage {stage.label!r} reads {stage.source!r}, not {spec.source!r}. Choose another name and "
+                f"group, or delete the stage with 'rayqueue stage delete {stage.label}'."
+            )
+    if (supervisor := Supervisor.find(StageIdentity.of(spec).actor_name)) is not None:
+        _check_replaceable(spec, supervisor)
+    return spec, previous
+
+
+def _check_replaceable(spec: StageSpec, supervisor: Supervisor) -> None:
+    """Raises `ConfigError` if a supervisor with the stage's name runs another stage. Ray's names span all clusters."""
+    with suppress(StageNotFound, StageFailed, ray.exceptions.GetTimeoutError):
+        other = supervisor.identity(KILL_TIMEOUT_S)
+        is_same_cluster = other.cluster_id in (spec.cluster_id, "")
+        if (is_same_cluster and other.group_id == spec.group_id) or supervisor.status().state in INACTIVE_STATES:
+            return
+        owner = f"the group {other.group_id!r}" if is_same_cluster else "another rayqueue cluster"
+        raise ConfigError(
+            f"The name {spec.name!r} belongs to a running stage of {owner}. Choose another name, or stop that stage."
+        )
+
+
+# Replacing
+
+
+def _store(spec: StageSpec, client: StageClient, old_letters: list[LetterRange]) -> StageSpec:
+    """Makes the deployment the stage's current one, if the cluster's feature level allows that."""
+    deployment = deployment_of(spec, spec.deployment_id)
+    try:
+        previous = client.update(UpdateStageRequest(spec.group_id))
+    except UnsupportedVersion:
+        return spec
+    client.update(UpdateStageRequest(spec.group_id, deployment, letters=old_letters if previous is None else []))
+    if previous is not None:
+        stored_spec.forget(previous.deployment.deployment_id)
+    return replace(spec, has_entry=True)
+
+
+def _is_current(spec: StageSpec, client: StageClient) -> bool:
+    if not spec.has_entry:
+        return True
+    entry = client.update(UpdateStageRequest(spec.group_id))
+    return entry is not None and entry.deployment.deployment_id == spec.deployment_id
+
+
+def _replace_supervisor(
+    spec: StageSpec, size: int, client: StageClient, previous: StageDescription | None
+) -> Supervisor | None:
+    identity = StageIdentity.of(spec)
+    # The group's previous deployment can have had another name, or none.
+    names = {identity.actor_name, identity._replace(name="" if previous is None else previous.name).actor_name}
+    while True:
+        found = {name: supervisor for name in names if (supervisor := Supervisor.find(name)) is not None}
+        if not _is_current(spec, client):
+            return None
+        for name, supervisor in found.items():
+            try:
+                _check_replaceable(spec, supervisor)
+            except ConfigError:
+                if name == identity.actor_name:
+                    raise
+                continue  # The previous name has passed to another stage.
+            log.info("Replacing the stage %r. Its workers finish their batches first.", spec.label)
+            with suppress(StageNotFound):
+                supervisor.stop(STOP_TIMEOUT_S)
+        if (supervisor := _create_supervisor(spec, size)) is not None:
+            break
+        time.sleep(POLL_INTERVAL_S)
+    try:
+        supervisor.identity()  # This raises the error of a function that the supervisor cannot unpickle.
+    except StageNotFound:
+        return None
+    except StageFailed:
+        supervisor.kill(spec.deployment_id)
+        if _is_current(spec, client):
+            raise
+        return None
+    return supervisor
+
+
+def _create_supervisor(spec: StageSpec, size: int) -> Supervisor | None:
+    """Returns None if another actor has the name."""
+    options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
+    options |= {"name": StageIdentity.of(spec).actor_name, "namespace": NAMESPACE}
+    if spec.name:
+        options["lifetime"] = "detached"
+    if "runtime_env" in spec.actor_options:  # The supervisor unpickles the function too.
+        options["runtime_env"] = spec.actor_options["runtime_env"]
+    try:
+        return Supervisor(ray.remote(StageSupervisor).options(**options).remote(stored_spec.as_argument(spec, size)))
+    except ray.exceptions.ActorAlreadyExistsError:
+        stored_spec.forget(spec.deployment_id)
+        return None
+    except ValueError as error:
+        raise ConfigError(f"Ray rejects the options of the stage: {error}") from error
+
+
+def _store_failure(spec: StageSpec, client: StageClient, error: str) -> None:
+    if not spec.has_entry:
+        return
+    report = stage_report("failed", error.partition("\n")[0], error)
+    try:
+        client.update(UpdateStageRequest(spec.group_id, deployment_id=spec.deployment_id, report=report))
+    except RayQueueError as other:
+        log.warning("Failed to store the error of the stage %r: %s", spec.label, other)

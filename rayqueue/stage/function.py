@@ -1,0 +1,159 @@
+"""Runs the user's function on another thread than the worker's loop, which can therefore commit while a call hangs.
+
+A class is constructed on the thread that calls it, and an `async` class inside its event loop. The thread is a daemon,
+because Python cannot end a call that hangs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import queue
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+
+from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns
+from rayqueue.client.conversion.tables import to_dataframe
+from rayqueue.errors import RayQueueError
+from rayqueue.stage.spec import StageSpec
+
+# Receives one table of a call's result, on the thread of the call.
+AddResult = Callable[[Any], None]
+# Receives the exception of a call or None, on the same thread.
+OnEnd = Callable[[BaseException | None], None]
+
+_CONVERTERS: dict[str, Callable[[pa.Table], Any]] = {
+    "pyarrow": lambda table: table,
+    "pandas": to_dataframe,
+    "numpy": partial(convert_columns, column_to_numpy),
+}
+
+
+def is_async(fn: Callable[..., Any]) -> bool:
+    """Returns whether a function, or the `__call__` of a class or an object, is declared with `async def`."""
+    while isinstance(fn, partial):
+        fn = fn.func
+    owner = fn if inspect.isclass(fn) else type(fn)
+    candidates = (fn, owner.__call__)
+    return any(inspect.iscoroutinefunction(call) or inspect.isasyncgenfunction(call) for call in candidates)
+
+
+def is_environment_error(error: BaseException, retry_exceptions: Sequence[type[BaseException]]) -> bool:
+    """Returns whether an exception, or one that has led to it, is in `retry_exceptions` or is a fault of the cluster.
+
+    HTTP libraries raise their own classes, and some suppress the context. The chain still contains the socket's error.
+    """
+    pending, seen = [error], set()
+    while pending:
+        current = pending.pop()
+        if id(current) in seen:
+            continue
+        seen.add(id(current))
+        if isinstance(current, tuple(retry_exceptions)) or (isinstance(current, RayQueueError) and current.retriable):
+            return True
+        pending += [cause for cause in (current.__cause__, current.__context__) if cause is not None]
+        if isinstance(current, BaseExceptionGroup):
+            pending += current.exceptions
+    return False
+
+
+class UserFunction:
+    """The function of a stage, or the instance of its class. No method waits for the user's code."""
+
+    def __init__(self, spec: StageSpec) -> None:
+        self._spec = spec
+        self._convert = _CONVERTERS[spec.batch_format]
+        self._function: Any = spec.fn
+        self._is_async = is_async(spec.fn)
+        self._loop = asyncio.new_event_loop()
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._tasks: set[asyncio.Task[None]] = set()
+        threading.Thread(target=self._serve, name="rayqueue-stage-function", daemon=True).start()
+
+    def construct(self, on_end: OnEnd) -> None:
+        """Constructs the class, if the stage has one."""
+        self._submit(partial(_report, self._construct, on_end))
+
+    def call(self, table: pa.Table, add_result: AddResult, on_end: OnEnd) -> None:
+        """Starts a call. A function that is not `async` runs one call at a time."""
+        if self._is_async:
+            self._submit(partial(self._start_task, table, add_result, on_end))
+        else:
+            self._submit(partial(_report, partial(self._call, table, add_result), on_end))
+
+    def close(self) -> None:
+        """Ends the thread after the current call, and cancels the calls of an `async` function."""
+        if self._is_async:
+            self._loop.call_soon_threadsafe(self._loop.stop)
+        else:
+            self._jobs.put(None)
+
+    def _submit(self, job: Callable[[], None]) -> None:
+        if self._is_async:
+            self._loop.call_soon_threadsafe(job)
+        else:
+            self._jobs.put(job)
+
+    # The remaining methods run on the function's thread.
+
+    def _serve(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            if self._is_async:
+                runner.get_loop().run_forever()
+            else:
+                while (job := self._jobs.get()) is not None:
+                    job()
+
+    def _construct(self) -> None:
+        spec = self._spec
+        if inspect.isclass(spec.fn):
+            self._function = spec.fn(*spec.fn_constructor_args, **spec.fn_constructor_kwargs)
+
+    def _invoke(self, table: pa.Table) -> Any:
+        return self._function(self._convert(table), *self._spec.fn_args, **self._spec.fn_kwargs)
+
+    def _call(self, table: pa.Table, add_result: AddResult) -> None:
+        result = self._invoke(table)
+        if inspect.isawaitable(result) or isinstance(result, AsyncIterator):  # A lambda can wrap an `async` function.
+            self._loop.run_until_complete(_await_result(result, add_result))
+        else:
+            _add_parts(result, add_result)
+
+    def _start_task(self, table: pa.Table, add_result: AddResult, on_end: OnEnd) -> None:
+        task = self._loop.create_task(self._call_async(table, add_result, on_end))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _call_async(self, table: pa.Table, add_result: AddResult, on_end: OnEnd) -> None:
+        try:
+            await _await_result(self._invoke(table), add_result)
+        except BaseException as error:  # The user's code can also raise `SystemExit` or `CancelledError`.
+            on_end(error)
+        else:
+            on_end(None)
+
+
+def _report(job: Callable[[], None], on_end: OnEnd) -> None:
+    try:
+        job()
+    except BaseException as error:
+        on_end(error)
+    else:
+        on_end(None)
+
+
+async def _await_result(result: Any, add_result: AddResult) -> None:
+    if isinstance(result, AsyncIterator):
+        async for part in result:
+            add_result(part)
+    else:
+        _add_parts(await result, add_result)
+
+
+def _add_parts(result: Any, add_result: AddResult) -> None:
+    for part in result if isinstance(result, Iterator) else [result]:
+        add_result(part)

@@ -1,0 +1,165 @@
+"""Turns the dead letters that a user has resent into batches for the stage's function.
+
+The entry of the stage has the requested range of each partition of the dead-letter topic. The worker that owns
+partition 0 of the source takes a part of a range, and commits its position with the results, in the metadata of that
+partition's offset. The group therefore fences it like any other progress. The worker copies the position into the
+entry before it takes further letters, so one position is enough.
+
+A record is rebuilt from its letter, because retention may have deleted it from the source.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import groupby, islice
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.admin.queues import DeadLetter
+from rayqueue.client.consumer.options import ConsumerOptions
+from rayqueue.client.conversion.tables import PartitionRows, TableBuilder
+from rayqueue.config.topic import TopicConfig
+from rayqueue.consumer import Consumer, InternalConsumer
+from rayqueue.data.reader import RangeReader
+from rayqueue.dead_letters import read_letters
+from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch, UndecodableValue
+from rayqueue.format.log.projection import projection
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.kafka.json_records import JsonCodec
+from rayqueue.protocol.stages import LetterRange, UpdateStageRequest
+from rayqueue.stage.batch import Batch
+from rayqueue.stage.source import StageInput, decoding_settings
+from rayqueue.stage.spec import StageSpec
+from rayqueue.types import TIMESTAMP_CREATE_TIME, TopicPartition
+
+# The id of a dead-letter topic in hexadecimal digits, a partition and an offset.
+ResendPosition = tuple[str, int, int]
+# A batch, and the error if its only letter cannot be converted to the function's columns.
+ResentBatch = tuple[Batch, Exception | None]
+
+
+class ResentLetters(NamedTuple):
+    """Consecutive letters of one partition of the dead-letter topic, and the position after them."""
+
+    batches: list[ResentBatch]
+    end: ResendPosition
+
+
+class Resender:
+    """Finds the resent letters of a stage that has a dead-letter topic.
+
+    Args:
+        spec: The stage.
+        stage_input: Selects the columns for the function.
+        member: The worker's consumer, whose connections the requests use.
+    """
+
+    def __init__(self, spec: StageSpec, stage_input: StageInput, member: InternalConsumer) -> None:
+        self._spec = spec
+        self._input = stage_input
+        self._member = member
+        self._admin = AdminCore(member.core.metadata)
+        self._stored_position: ResendPosition | None = None
+
+    def take(self, committed: ResendPosition | None) -> ResentLetters | None:
+        """Returns the next letters after the committed position, or None if no request is waiting."""
+        spec = self._spec
+        finished = []
+        if committed is not None and committed != self._stored_position:
+            topic_id, partition, offset = committed
+            finished.append(LetterRange(bytes.fromhex(topic_id), partition, offset, offset))
+        entry = self._member.driver.run(self._admin.update_stage(UpdateStageRequest(spec.group_id, letters=finished)))
+        self._stored_position = committed
+        waiting = [letters for letters in (entry.letters if entry else ()) if letters.start < letters.end]
+        if not waiting:
+            return None
+        assert spec.dead_letter_topic is not None
+        topic = self._look_up(spec.dead_letter_topic)
+        requested = waiting[0]
+        letters, end = [], requested.end
+        if requested.topic_id == topic.topic_id:  # Otherwise the request was made for a topic that has been replaced.
+            letters, end = self._read(topic.name, requested)
+        return ResentLetters(self._convert(letters), (requested.topic_id.hex(), requested.partition, end))
+
+    def _look_up(self, topic: str) -> TopicInfo:
+        metadata = self._member.core.metadata
+        return self._member.driver.run(metadata.with_default_timeout(metadata.topic(topic, refresh=True)))
+
+    def _read(self, topic: str, requested: LetterRange) -> tuple[list[DeadLetter], int]:
+        """Returns the first letters of the stage in a range, and the offset after them."""
+        spec = self._spec
+        limit = spec.batch_size * spec.max_batches_in_flight
+        with Consumer(spec.connection, auto_offset_reset="earliest") as consumer:
+            start = TopicPartition(topic, requested.partition, requested.start)
+            found = read_letters(consumer, start, requested.end, lambda: None)
+            own = (letter for letter in found if letter.group == spec.group_id and letter.omitted is None)
+            letters = list(islice(own, limit))
+        return letters, letters[-1].offset + 1 if len(letters) == limit else requested.end
+
+    def _convert(self, letters: list[DeadLetter]) -> list[ResentBatch]:
+        if not letters:
+            return []
+        source, batch_size = self._look_up(self._spec.source), self._spec.batch_size
+        options = ConsumerOptions(create_layout=self._input.create_layout)
+        batches: list[ResentBatch] = []
+        with closing(RangeReader(decoding_settings(self._spec), options=options)) as reader:
+            for _, run in groupby(letters, _partition_of):
+                while part := tuple(islice(run, batch_size)):
+                    batches += self._convert_or_divide(reader, source, part)
+        return batches
+
+    def _convert_or_divide(
+        self, reader: RangeReader, source: TopicInfo, letters: tuple[DeadLetter, ...]
+    ) -> list[ResentBatch]:
+        try:
+            return [(batch, None) for batch in self._to_batches(reader, source, letters)]
+        except (InvalidRecord, RecordTooLarge, SchemaMismatch, UndecodableValue) as error:
+            if len(letters) == 1:
+                return [(Batch.unreadable(_partition_of(letters[0]), _offset_of(letters[0]), letters), error)]
+        middle = len(letters) // 2
+        first = self._convert_or_divide(reader, source, letters[:middle])
+        return first + self._convert_or_divide(reader, source, letters[middle:])
+
+    def _to_batches(self, reader: RangeReader, source: TopicInfo, letters: tuple[DeadLetter, ...]) -> Iterator[Batch]:
+        """Converts letters as if a Kafka client had produced them to the source, and a worker had read them."""
+        layout = self._input.create_layout(source)
+        records = _to_records(letters)
+        if source.typed:
+            current = layout.schemas.current
+            stored = JsonCodec(current).to_batch(records, TopicConfig.parse(source.configs))
+            records = projection(current, current.attributes_of(stored), layout.schema, layout.stored_columns).apply(
+                stored
+            )
+        offsets = np.array([_offset_of(letter) for letter in letters], np.int64)
+        rows = PartitionRows(layout, _partition_of(letters[0]), TIMESTAMP_CREATE_TIME, [records], offsets)
+        start = 0
+        for decoded in reader.decode(rows):
+            table = TableBuilder().build([decoded], self._input.columns)
+            yield self._input.batch(table, letters[start : start + table.num_rows])
+            start += table.num_rows
+
+
+def _to_records(letters: tuple[DeadLetter, ...]) -> pa.RecordBatch:
+    """Returns the content of letters with the columns of an untyped topic."""
+    rows = []
+    for letter in letters:
+        timestamp = letter.timestamp if letter.source_timestamp is None else letter.source_timestamp
+        rows.append((letter.key, letter.value, letter.headers or None, timestamp % 2**63))
+    columns = zip(zip(*rows, strict=True), DEFAULT_SCHEMA.types, strict=True)
+    return pa.record_batch([pa.array(values, kind) for values, kind in columns], schema=DEFAULT_SCHEMA)
+
+
+# Any writer of the dead-letter topic can forge the headers, so their numbers may exceed the types of the columns.
+
+
+def _partition_of(letter: DeadLetter) -> int:
+    return (letter.source_partition or 0) % 2**31
+
+
+def _offset_of(letter: DeadLetter) -> int:
+    return (letter.source_offset or 0) % 2**63

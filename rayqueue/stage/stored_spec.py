@@ -1,0 +1,72 @@
+"""Passes a stage's `StageSpec` to its supervisor in a form that outlives the process that deploys it.
+
+Ray restarts an actor with its original arguments. It moves a large argument, such as a model, to its object store,
+where the argument ends with its owner. A large spec therefore goes to Ray's key-value store, where Ray Serve also keeps
+its deployments. The supervisor's argument is then a small object that is unpickled as the spec, in any release.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Callable
+from typing import Any
+
+import ray
+from ray import cloudpickle
+
+from rayqueue._internal.error_text import summary
+from rayqueue.errors import ConfigError
+from rayqueue.ray_api import private
+from rayqueue.stage.spec import StageSpec
+
+MAX_INLINE_BYTES = 64 << 10  # Ray's limit for an argument is 100 KiB.
+
+
+class _MeasuringPickler(cloudpickle.CloudPickler):  # type: ignore[misc]
+    """Skips Ray's references, because pickling one outside of Ray keeps its object for the life of the process."""
+
+    def persistent_id(self, value: object) -> str | None:
+        return "reference" if isinstance(value, ray.ObjectRef | ray.actor.ActorHandle) else None
+
+
+class _Call:
+    """Is unpickled as the result of a function."""
+
+    def __init__(self, function: Callable[[Any], Any], argument: Any) -> None:
+        self._function = function
+        self._argument = argument
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._function, (self._argument,)
+
+
+def pickled_size(spec: StageSpec) -> int:
+    """Returns the size of a spec in bytes, or raises `ConfigError` if it cannot be pickled."""
+    file = io.BytesIO()
+    try:
+        _MeasuringPickler(file).dump(spec)
+    except Exception as error:
+        raise ConfigError(
+            f"The function or its arguments cannot be pickled, so Ray cannot send them to the workers: {summary(error)}. "
+            "Pass a class, and create connections, locks and models in its constructor."
+        ) from error
+    return file.tell()
+
+
+def as_argument(spec: StageSpec, size: int) -> object:
+    """Returns the argument for the supervisor's constructor. `size` is the result of `pickled_size`."""
+    if size <= MAX_INLINE_BYTES:
+        return spec
+    key = _key(spec.deployment_id)
+    read_value = private.store_value(key, cloudpickle.dumps(spec))
+    return spec if read_value is None else _Call(pickle.loads, _Call(read_value, key))
+
+
+def forget(deployment_id: str) -> None:
+    """Deletes the spec of a deployment whose supervisor will not start again."""
+    private.delete_value(_key(deployment_id))
+
+
+def _key(deployment_id: str) -> bytes:
+    return f"rayqueue-stage:{deployment_id}".encode()
