@@ -31,7 +31,7 @@ from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendRes
 from rayqueue.client.admin.restores import RestoredPartition, StoredTopic, TopicRestore
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
-from rayqueue.client.admin.stages import STOP_TIMEOUT_S, StageDescription
+from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.client.admin.subjects import SubjectDescription, SubjectSummary, SubjectVersionDescription
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import PartitionLike, PartitionMap
@@ -41,6 +41,7 @@ from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.dead_letters import DeadLetterCalls
 from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
+from rayqueue.health.stages import StageDescription
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
 from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.acls import Acl
@@ -834,6 +835,7 @@ class AdminClient:
         Raises:
             StageNotFound: There is no such stage.
             GroupNotEmpty: The stage was deployed again during the call.
+            RequestTimeout: The stage was still stopping long after `timeout`. The request remains stored.
             UnsupportedVersion: Release 0.2 runs the stage, or the cluster's upgrade from it was not finalized.
         """
         return self._run(AdminCore.stop_stage, name, timeout)

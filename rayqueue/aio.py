@@ -41,7 +41,7 @@ from rayqueue.client.admin.queues import DeadLetter, QueueDescription, ResendRes
 from rayqueue.client.admin.restores import StoredTopic, TopicRestore
 from rayqueue.client.admin.schema_changes import FieldPath, FieldType, SchemaEdit, SchemaVersion
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry
-from rayqueue.client.admin.stages import STOP_TIMEOUT_S, StageDescription
+from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.client.admin.subjects import SubjectDescription, SubjectSummary
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import (
@@ -82,6 +82,7 @@ from rayqueue.client.share.fetcher import Demand
 from rayqueue.config.clients import AdminConfig, ConsumerConfig, ShareConsumerConfig
 from rayqueue.dead_letters import DeadLetterCalls
 from rayqueue.errors import ClientClosed, RayQueueError
+from rayqueue.health.stages import StageDescription
 from rayqueue.health.status import ClusterStatus
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
 from rayqueue.schema_registry.schemas import ResolvedSchema

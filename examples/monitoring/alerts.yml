@@ -209,7 +209,17 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The stage of group {{ $labels.consumergroup }} has stopped at a record of {{ $labels.source }}."
+          summary: "The stage of group {{ $labels.consumergroup }} has failed."
+          description: "Run 'rayqueue stage describe {{ $labels.consumergroup }}' to see the reason and the traceback."
+
+      - alert: RayqueueStageProblem
+        expr: rayqueue_stage_problem{kind!="failed"} == 1
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The stage of group {{ $labels.consumergroup }} is {{ $labels.kind }}."
+          description: "Run 'rayqueue stage describe {{ $labels.consumergroup }}' to see the reason and the way out."
 
       - alert: RayqueueStageGivesUpRecords
         expr: increase(rayqueue_stage_dead_letters_total[15m]) > 0
@@ -217,3 +227,4 @@ groups:
           severity: warning
         annotations:
           summary: "The stage of group {{ $labels.consumergroup }} has given up records of {{ $labels.source }}."
+          description: "Run 'rayqueue stage dead-letters {{ $labels.consumergroup }}' to see their errors."

@@ -1,4 +1,4 @@
-"""Shortens error messages."""
+"""Shortens error messages, and escapes them for a terminal."""
 
 from __future__ import annotations
 
@@ -24,3 +24,10 @@ def summary(error: BaseException) -> str:
     text = traceback.format_exception_only(error)[0].removeprefix("rayqueue.errors.")
     # The error can come from the user's code, so its message may not be valid Unicode.
     return text.partition("\n")[0][:500].encode(errors="replace").decode().rstrip(".")
+
+
+def printable(text: str) -> str:
+    """Escapes the line breaks in a text from another client, and the characters that could control a terminal."""
+    if text.isprintable():
+        return text
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)

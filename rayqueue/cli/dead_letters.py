@@ -1,17 +1,21 @@
-"""The commands `dead-letters` and `resend`, which both `rayqueue queue` and `rayqueue group` have."""
+"""The commands `dead-letters` and `resend`, which `rayqueue queue`, `rayqueue group` and `rayqueue stage` share."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from rayqueue._internal.error_text import printable
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option
+from rayqueue.errors import StageNotFound
 
 if TYPE_CHECKING:
-    from rayqueue.admin import DeadLetter
+    from rayqueue.admin import AdminClient, DeadLetter
+    from rayqueue.health.stages import StageDescription
 
 PREVIEW_CHARACTERS = 60
 ERROR_CHARACTERS = 120
@@ -35,7 +39,7 @@ TRACEBACK_LINE_CHARACTERS = 1_000
 def list_dead_letters(
     name: str, count: int, with_tracebacks: bool, as_json: bool, connection: ConnectionOptions
 ) -> None:
-    """Show the dead letters of a queue or a share group.
+    """Show the dead letters of a queue, a share group or a stage.
 
     The command shows the oldest ones that have not been resent, with their source and their last error. It does not
     remove them. It never unpickles, so a pickled item appears as bytes with its size. The table shortens values and
@@ -46,9 +50,10 @@ def list_dead_letters(
     \b
         rayqueue queue dead-letters thumbnails --traceback
         rayqueue group dead-letters models -n 100 --json | jq -r '.[].error'
+        rayqueue stage dead-letters embed
     """
     with connection.admin() as admin:
-        letters = admin.list_dead_letters(name, count + 1)
+        letters = admin.list_dead_letters(_owner(admin, name), count + 1)
     if as_json:
         output.write_json([letter.to_dict() for letter in letters[:count]])
     elif not letters:
@@ -62,6 +67,16 @@ def list_dead_letters(
             output.info("Pass --traceback to see where the errors were raised.")
     if len(letters) > count:
         output.info("There are more dead letters. Pass a higher --count to see them.")
+
+
+def _owner(admin: AdminClient, name: str) -> str:
+    """Return the name to pass to the admin client. There, a queue or a share group hides a stage with its name."""
+    parent = click.get_current_context().parent
+    if parent is None or parent.command.name != "stage":
+        return name
+    group_id = admin.describe_stage(name).group_id
+    # Another stage can have that group id as its name.
+    return group_id if group_id == name or admin.describe_stage(group_id).group_id == group_id else name
 
 
 def _print_tracebacks(letters: list[DeadLetter]) -> None:
@@ -94,7 +109,7 @@ def _preview(value: bytes | None) -> str | None:
 
 def _printable(text: str, limit: int) -> str:
     """Shorten a text from a record, and escape the characters that could control the terminal."""
-    escaped = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text[: limit + 1])
+    escaped = printable(text[: limit + 1])
     return escaped if len(escaped) <= limit else escaped[: limit - 3] + "..."
 
 
@@ -111,25 +126,31 @@ def _printable(text: str, limit: int) -> str:
 @json_option
 @connection_options
 def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
-    """Send the dead letters of a queue or a share group again.
+    """Send the dead letters of a queue, a share group or a stage again.
 
-    Each dead letter is appended to the queue or the partition from which it came, with its key, value and headers.
-    Every group that reads the topic receives it. The command waits while a queue is full. After Ctrl-C, the next run
-    continues, and can repeat up to 500 records.
+    A dead letter of a queue or a share group is appended to the queue or the partition from which it came, with its
+    key, value and headers. Every group that reads the topic receives it. The command waits while a queue is full. After
+    Ctrl-C, the next run continues, and can repeat up to 500 records.
+
+    A stage processes each of its dead letters exactly once more, and nothing is added to its source. The command stores
+    the request and does not wait. A stage that is not running follows it after its next deployment.
 
     Examples:
 
     \b
         rayqueue queue resend thumbnails
         rayqueue group resend models -n 10 --yes
+        rayqueue stage resend embed
     """
     resent = 0
     with connection.admin() as admin:
-        is_queue = name in admin.list_queues()
-        total = admin.describe_queue(name).dead_letters if is_queue else None
+        owner = _owner(admin, name)
+        is_queue = owner in admin.list_queues()
+        stage = None if is_queue else _stage_with_letters(admin, owner)
+        total = admin.describe_queue(owner).dead_letters if is_queue else None
         total = min((limit for limit in (total, count) if limit is not None), default=None)
-        if not yes and admin.list_dead_letters(name, 1):
-            _confirm_resend(name, is_queue, total)
+        if not yes and admin.list_dead_letters(owner, 1):
+            _confirm_resend(name, is_queue, stage, total)
         try:
             with progress_bar("Resending", total) as advance:
 
@@ -138,13 +159,15 @@ def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: C
                     resent += letters
                     advance(letters)
 
-                result = admin.resend_dead_letters(name, count, on_progress)
+                result = admin.resend_dead_letters(owner, count, on_progress)
         except BaseException:
             if resent:
                 output.info(
                     f"Stopped after {output.count_text(resent, 'dead letter')}. Run the command again to continue."
                 )
             raise
+    if stage is not None and result.resent and stage.state != "running":
+        output.info(f"The stage is {printable(stage.state)}. The request is stored, and waits until the stage runs.")
     if as_json:
         output.write_json(result.to_dict())
         return
@@ -153,8 +176,24 @@ def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: C
         output.info(f"Warning: Skipped {output.count_text(skipped, 'dead letter')}. {_printable(reason, 400)}")
 
 
-def _confirm_resend(name: str, is_queue: bool, total: int | None) -> None:
-    if not is_queue:
+def _stage_with_letters(admin: AdminClient, name: str) -> StageDescription | None:
+    """Return the stage whose dead letters wait under a name, or None if a share group's do, or none."""
+    for letter in admin.list_dead_letters(name, 1):
+        with suppress(StageNotFound):
+            stage = admin.describe_stage(name)
+            return stage if stage.group_id == letter.group else None
+    return None
+
+
+def _confirm_resend(name: str, is_queue: bool, stage: StageDescription | None, total: int | None) -> None:
+    if stage is not None:
+        output.info(
+            printable(
+                f"The stage processes the letters again, and writes their results to {stage.target} after newer ones. "
+                f"Nothing is added to {stage.source}."
+            )
+        )
+    elif not is_queue:
         output.info("The records are appended to their topics, so every group that reads those topics receives them.")
     letters = "all dead letters" if total is None else f"up to {output.count_text(total, 'dead letter')}"
     confirm(f"Resend {letters} of {name}?", "Nothing was resent. Pass --yes to resend without confirmation.")

@@ -11,6 +11,8 @@ from typing import IO, Any
 
 import click
 
+from rayqueue._internal.error_text import printable
+
 _reserved: IO[str] | None = None
 
 
@@ -95,7 +97,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], right: Containe
         rows: The cells. `None` is printed as "-".
         right: The headings of the columns to align right.
     """
-    lines = [list(columns), *(["-" if cell is None else str(cell) for cell in row] for row in rows)]
+    lines = [list(columns), *(["-" if cell is None else printable(str(cell)) for cell in row] for row in rows)]
     widths = [max(map(len, cells)) for cells in zip(*lines, strict=True)]
     for line in lines:
         cells = zip(columns, line, widths, strict=True)

@@ -1,22 +1,42 @@
-"""The `rayqueue stage` commands that show and stop the stages of `map_topic`."""
+"""The `rayqueue stage` commands that show, scale, stop, delete and repair the stages of `map_topic`."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
 
+from rayqueue._internal.error_text import printable
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
+from rayqueue.cli.dead_letters import list_dead_letters, resend
+from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option
+from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound, UnsupportedVersion
 
 if TYPE_CHECKING:
-    from rayqueue.admin import StageDescription
+    from rayqueue.admin import AdminClient
+    from rayqueue.client.admin.descriptions import GroupDescription
+    from rayqueue.health.stages import StageDescription
+    from rayqueue.stage.status import StageStatus
+
+STOP_TIMEOUT_S = 60
 
 
 @click.group("stage")
 def stage_commands() -> None:
-    """Show and stop the stages of map_topic."""
+    """Show, scale, stop and delete the stages of map_topic.
+
+    NAME is the name of a stage or the id of its group.
+    """
+
+
+stage_commands.add_command(list_dead_letters)
+stage_commands.add_command(resend)
 
 
 @stage_commands.command("list")
@@ -25,7 +45,8 @@ def stage_commands() -> None:
 def list_stages(as_json: bool, connection: ConnectionOptions) -> None:
     """List stages with their state, lag and numbers of records.
 
-    A stage appears after its first commit, and stays until you delete its consumer group.
+    A stage appears when it is deployed, and stays until you delete it. DEAD-LETTERS counts the letters that it has not
+    processed again.
 
     Examples:
 
@@ -47,12 +68,15 @@ def _print_stages(stages: Sequence[StageDescription]) -> None:
     numeric = ("WORKERS", "LAG", "IN", "OUT", "DEAD-LETTERS")
     rows = [
         (
-            *(stage.group_id, stage.name or None, stage.state, stage.source, stage.target),
-            *(stage.workers, stage.lag, stage.records_in, stage.records_out, stage.dead_letters),
+            *(stage.group_id, stage.name or None, stage.state, stage.source, stage.target or None),
+            *(stage.workers, stage.lag, stage.records_in, stage.records_out, stage.waiting_dead_letters),
         )
         for stage in stages
     ]
     output.table(("GROUP", "NAME", "STATE", "SOURCE", "TARGET", *numeric), rows, right=numeric)
+    for stage in stages:
+        if stage.reason:
+            output.info(printable(f"{stage.label}: {stage.reason}"))
 
 
 @stage_commands.command()
@@ -60,9 +84,10 @@ def _print_stages(stages: Sequence[StageDescription]) -> None:
 @json_option
 @connection_options
 def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
-    """Show a stage, and the error at which it has failed.
+    """Show a stage with its state, its workers and its last error.
 
-    NAME is the name of the stage or the id of its group. 'rayqueue group describe' shows its workers and partitions.
+    If the stage has a problem, the command shows the reason and the way out. The last error remains after the stage has
+    recovered, until you deploy it again.
 
     Examples:
 
@@ -71,12 +96,100 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
     """
     with connection.admin() as admin:
         stage = admin.describe_stage(name)
+        group = admin.describe_group(stage.group_id)
     if as_json:
-        output.write_json(stage.to_dict())
+        output.write_json({**stage.to_dict(), "members": group.to_dict()["members"]})
         return
-    _print_stages([stage])
+    _print_fields(stage)
+    if group.members:
+        _print_workers(group)
     if stage.error:
-        output.write(f"\n{stage.error}")
+        output.write("\nLast error:")
+        for line in stage.error.rstrip().split("\n"):
+            output.write(f"  {printable(line)}")
+    _print_advice(stage, group, shlex.quote(name))
+
+
+def _print_fields(stage: StageDescription) -> None:
+    workers = f"{stage.workers} running, {stage.pending_workers} pending, {stage.restarts} replaced"
+    lag = output.count_text(stage.lag, "record")
+    letters = f"{stage.waiting_dead_letters:,} waiting, {stage.resent:,} processed again"
+    fields = {
+        "Name": stage.name,
+        "Group": stage.group_id,
+        "State": stage.state,
+        "Reason": stage.reason,
+        "Deployed": output.time_text(stage.deployed_ms),
+        "Source": stage.source,
+        "Target": stage.target,
+        "Concurrency": stage.concurrency and _concurrency_text(*stage.concurrency),
+        "Workers": workers,
+        "Lag": f"{lag}, and an open transaction holds back more" if stage.is_blocked else lag,
+        "Records": f"{stage.records_in:,} in, {stage.records_out:,} out",
+        "Dead-letter topic": stage.dead_letter_topic,
+        "Dead letters": letters if stage.dead_letter_topic or stage.dead_letters else "",
+    }
+    for label, value in fields.items():
+        if value:
+            output.write(f"{label:<19}{printable(value)}")
+
+
+def _concurrency_text(minimum: int, maximum: int) -> str:
+    return str(minimum) if minimum == maximum else f"{minimum} to {maximum}"
+
+
+def _print_workers(group: GroupDescription) -> None:
+    from rayqueue.client.admin.descriptions import format_partitions
+
+    rows = []
+    for member in group.members:
+        partitions = format_partitions(member.assignment) or None
+        lags = [offset.lag for offset in group.offsets if offset.member_id == member.member_id]
+        lag = None if None in lags else sum(filter(None, lags))
+        rows.append((member.client_id, member.host, member.ray_actor_id or None, lag, partitions))
+    output.write("")
+    output.table(("WORKER", "HOST", "RAY-ACTOR", "LAG", "PARTITIONS"), rows, right=("LAG",))
+
+
+def _print_advice(stage: StageDescription, group: GroupDescription, argument: str) -> None:
+    """Print the finding and the notes of `rayqueue status`, without the reason and the error that are shown above."""
+    from rayqueue.client.admin.group_findings import stage_finding, stage_problem
+    from rayqueue.health.stages import stage_notes
+
+    stage = replace(stage, reason="", error="")
+    if problem := stage_problem(stage, group):
+        output.write(f"\n{stage_finding(stage, group, problem, argument)}")
+    for note in stage_notes(stage, argument):
+        output.write(f"\n{note}")
+
+
+@stage_commands.command()
+@click.argument("name")
+@click.argument("minimum", metavar="N", type=click.IntRange(min=1))
+@click.argument("maximum", metavar="[MAX]", type=click.IntRange(min=1), required=False)
+@json_option
+@connection_options
+def scale(name: str, minimum: int, maximum: int | None, as_json: bool, connection: ConnectionOptions) -> None:
+    """Change the number of a stage's workers.
+
+    With MAX, the stage has between N and MAX workers, depending on its lag. It keeps the workers that have loaded their
+    model. The command does not wait for new workers, and the next deployment sets the number again.
+
+    Examples:
+
+    \b
+        rayqueue stage scale embed 4
+        rayqueue stage scale embed 2 8
+    """
+    maximum = maximum or minimum
+    if maximum < minimum:
+        raise click.UsageError(f"MAX must be at least {minimum}, not {maximum}.")
+    with connection.admin() as admin:
+        admin.scale_stage(name, (minimum, maximum))
+    if as_json:
+        output.write_json({"name": name, "concurrency": [minimum, maximum]})
+    else:
+        output.write(f"Set the concurrency of stage {name} to {_concurrency_text(minimum, maximum)}.")
 
 
 @stage_commands.command()
@@ -84,30 +197,122 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
 @click.option(
     "--timeout",
     type=click.FloatRange(min=0),
-    default=60,
+    default=STOP_TIMEOUT_S,
     show_default=True,
     metavar="SECONDS",
     help="Time that the workers have to commit their current batches before they are killed.",
 )
 @json_option
-def stop(name: str, timeout: float, as_json: bool) -> None:
-    """Stop a stage that was started with a name.
+@connection_options
+def stop(name: str, timeout: float, as_json: bool, connection: ConnectionOptions) -> None:
+    """Stop a stage and keep its progress.
 
-    The command connects to Ray. The stage's group keeps the progress, so a stage that you start again continues where
-    this one has stopped. A stage without a name ends with the process that started it.
+    The next deployment continues where this one has stopped. A stage that has failed or is not running also becomes
+    stopped, so that 'rayqueue status' no longer reports it.
+
+    The command stops a named stage through Ray if release 0.2 has deployed it, or if the upgrade from that release is
+    not finalized. It also does so if the cluster is unreachable, unless you pass --bootstrap-servers or --name.
 
     Examples:
 
     \b
         rayqueue stage stop embed
     """
+    stopped: StageDescription | StageStatus | None
+    with _explaining_interrupt():
+        try:
+            with connection.admin() as admin:
+                stopped = _stop(admin, name, timeout)
+        except (BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound):
+            # The local Ray cluster can have a stage with this name that belongs to another rayqueue cluster.
+            if _has_chosen_cluster() or (stopped := _stop_through_ray(name, timeout)) is None:
+                raise
+    if as_json:
+        output.write_json(stopped.to_dict())
+    else:
+        output.write(f"Stopped stage {name}. It has processed {output.count_text(stopped.records_in, 'record')}.")
+
+
+def _stop(admin: AdminClient, name: str, timeout_s: float) -> StageDescription | StageStatus:
+    try:
+        return admin.stop_stage(name, timeout_s)
+    except UnsupportedVersion:  # The cluster stores only the offsets of this stage.
+        stage = admin.describe_stage(name)
+    if stage.name and (status := _stop_through_ray(stage.name, timeout_s, stage.group_id)):
+        return status
+    if stage.state == "stopped":
+        return stage
+    if stage.state == "failed":
+        advice = f"Deploy it again with map_topic, or run 'rayqueue stage delete {shlex.quote(name)}'."
+    elif stage.name:
+        advice = "Run the command on a node of its Ray cluster."
+    else:
+        advice = "Call stop() on its handle, or end the process that has started it."
+    raise UnsupportedVersion(f"Cannot stop the stage {name!r}, because the cluster stores only its offsets. {advice}")
+
+
+def _stop_through_ray(name: str, timeout_s: float, group_id: str | None = None) -> StageStatus | None:
+    """Stop a named stage through its supervisor. Return None if Ray has no such stage, or it has another group."""
+    if find_spec("ray") is None:
+        return None
     output.reserve_stdout()
     import rayqueue
     from rayqueue.ray_api import ray_session
 
-    with ray_session.attached():
-        status = rayqueue.get_stage(name).stop(timeout)
+    try:
+        with ray_session.attached():
+            stage = rayqueue.get_stage(name)
+            return stage.stop(timeout_s) if group_id is None or stage.status().group_id == group_id else None
+    except (ClusterNotRunning, StageNotFound):
+        return None
+
+
+def _has_chosen_cluster() -> bool:
+    sources = map(click.get_current_context().get_parameter_source, ("bootstrap_servers", "cluster"))
+    return ParameterSource.COMMANDLINE in sources
+
+
+@contextmanager
+def _explaining_interrupt() -> Iterator[None]:
+    try:
+        yield
+    except KeyboardInterrupt:
+        output.info("The command was interrupted, but the stage may still stop. Run the command again to continue.")
+        raise
+
+
+@stage_commands.command()
+@click.argument("name")
+@click.option("-y", "--yes", is_flag=True, help="Delete without asking for confirmation.")
+@json_option
+@connection_options
+def delete(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
+    """Stop a stage, and permanently delete its progress.
+
+    Its topics remain. A new stage with the same name starts at the beginning of the source, so it writes every result
+    again.
+
+    Examples:
+
+    \b
+        rayqueue stage delete embed
+        rayqueue stage delete embed --yes
+    """
+    with connection.admin() as admin:
+        stage = admin.describe_stage(name)
+        if not yes:
+            records = output.count_text(stage.records_in, "record")
+            output.info(printable(f"The stage of group {stage.group_id} is {stage.state} after {records}."))
+            output.info("If you deploy it again after the deletion, it processes its source from the beginning.")
+            confirm(
+                f"Permanently delete stage {name} with its progress?",
+                "Nothing was deleted. Pass --yes to delete without confirmation.",
+            )
+        with _explaining_interrupt():
+            if stage.concurrency is None and stage.state == "running":  # Only Ray can stop a stage without an entry.
+                _stop(admin, name, STOP_TIMEOUT_S)
+            admin.delete_stage(name)
     if as_json:
-        output.write_json(status.to_dict())
+        output.write_json({"deleted": [name]})
     else:
-        output.write(f"Stopped stage {name}. It has processed {output.count_text(status.records_in, 'record')}.")
+        output.write(f"Deleted stage {name}.")

@@ -32,7 +32,7 @@ _EVENT_STREAM: ContextVar[web.StreamResponse | None] = ContextVar("event stream"
 
 # The first matching entry applies. Other errors are 503 if they are retriable, and 400 otherwise.
 _STATUSES: tuple[tuple[tuple[type[RayQueueError], ...], int], ...] = (
-    ((errors.UnknownTopicOrPartition, errors.GroupNotFound, errors.OffsetOutOfRange), 404),
+    ((errors.UnknownTopicOrPartition, errors.GroupNotFound, errors.StageNotFound, errors.OffsetOutOfRange), 404),
     ((errors.UserNotFound, errors.SubjectNotFound, errors.SubjectVersionNotFound, errors.SchemaNotFound), 404),
     ((errors.AuthorizationError,), 403),
     ((errors.TopicAlreadyExists, errors.GroupNotEmpty, errors.UserAlreadyExists), 409),

@@ -12,18 +12,19 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any
+from typing import Any, get_args
 
 from aiohttp import web
 from prometheus_client import Metric, generate_latest
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
-from rayqueue.client.admin.stages import StageDescription
+from rayqueue.client.admin.group_findings import stage_problem
 from rayqueue.client.admin.transactions import HANGING
 from rayqueue.console.sample import BrokerSample, Sample, TieringSample, add_known
 from rayqueue.console.visibility import visible_sample
 from rayqueue.console.visitor import on_cluster, requires
+from rayqueue.health.stages import StageDescription, StageState
 from rayqueue.health.status import PartitionStatus
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.groups import SHARE_GROUP
@@ -174,6 +175,18 @@ def _stage(name: str, help: str, value: Callable[[StageDescription], float | Non
         return (((stage.group_id, stage.source, stage.target), value(stage)) for stage in sample.stages)
 
     return Family(name, kind, ("consumergroup", "source", "target"), help, rows)
+
+
+def _stage_states(sample: Sample) -> Rows:
+    for stage in sample.stages:
+        for state in get_args(StageState):
+            yield (stage.group_id, stage.source, stage.target, state), stage.state == state
+
+
+def _stage_problems(sample: Sample) -> Rows:
+    for stage in sample.stages:
+        if problem := stage_problem(stage, sample.groups[stage.group_id].description):
+            yield (stage.group_id, stage.source, stage.target, problem), 1
 
 
 def _process(name: str, kind: str, labels: tuple[str, ...], help: str, own: Callable[[ProcessMetrics], Rows]) -> Family:
@@ -523,6 +536,26 @@ RAYQUEUE_FAMILIES = (
     ),
     _stage("rayqueue_stage_workers", "Number of workers in the group of the stage.", lambda stage: stage.workers),
     _stage(
+        "rayqueue_stage_pending_workers",
+        "Number of workers that wait for Ray's resources or are constructing the class.",
+        lambda stage: stage.pending_workers,
+    ),
+    Family(
+        "rayqueue_stage_state",
+        "gauge",
+        ("consumergroup", "source", "target", "state"),
+        "1 for the current state of the stage, and 0 for the other states.",
+        _stage_states,
+    ),
+    Family(
+        "rayqueue_stage_problem",
+        "gauge",
+        ("consumergroup", "source", "target", "kind"),
+        "1 for each stage that `rayqueue status` reports. The kind is its state, or `overtaken` if retention has "
+        "deleted the records at which it would continue.",
+        _stage_problems,
+    ),
+    _stage(
         "rayqueue_stage_failed",
         "1 if an error has ended the stage, otherwise 0.",
         lambda stage: stage.state == "failed",
@@ -544,6 +577,11 @@ RAYQUEUE_FAMILIES = (
         "Records that the stage has sent to its dead-letter topic.",
         lambda stage: stage.dead_letters,
         kind="counter",
+    ),
+    _stage(
+        "rayqueue_stage_waiting_dead_letters",
+        "Number of dead letters that the stage has not processed again.",
+        lambda stage: stage.waiting_dead_letters,
     ),
     _process(
         "rayqueue_request_duration_seconds",

@@ -164,7 +164,7 @@ class TopicReader(RangeReader):
         return [result.offset for result in results]
 
     def locate_dead_letters(self, group_id: str) -> DeadLetterBacklog:
-        """Returns the offsets of the dead letters of a queue or a share group that have not been resent."""
+        """Returns the offsets of the dead letters of a queue, a share group or a stage that have not been resent."""
         locate = AdminCore(self.core.metadata).locate_dead_letters
         return self.driver.run(self.core.within(LOOKUP_TIMEOUT_S, locate, group_id))
 

@@ -9,8 +9,8 @@ from typing import NamedTuple
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription
 from rayqueue.client.admin.queues import QueueDescription
-from rayqueue.client.admin.stages import StageDescription
 from rayqueue.client.admin.transactions import TransactionDescription
+from rayqueue.health.stages import StageDescription
 from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.health import Process
@@ -164,7 +164,6 @@ class Sample:
         groups: The consumer groups and share groups by id, in sorted order.
         queues: The queues by name, in sorted order, without their dead-letter queues.
         share_problems: The problems of the queues and the share groups.
-        stages: The stages of `map_topic`, in the order of their groups.
         transactions: The open transactions, oldest first.
         transactions_complete: False if transactions may be missing, because their coordinator did not respond.
         groups_complete: False if groups may be missing, because their coordinator did not respond.
@@ -183,7 +182,6 @@ class Sample:
     groups: dict[str, GroupSample]
     queues: dict[str, QueueDescription]
     share_problems: list[ShareProblemSample]
-    stages: list[StageDescription]
     transactions: list[TransactionDescription]
     transactions_complete: bool
     groups_complete: bool
@@ -192,6 +190,11 @@ class Sample:
     skipped: descriptions.Skipped
     offline_replicas: dict[int, int]
     registry_size: RegistrySize
+
+    @property
+    def stages(self) -> list[StageDescription]:
+        """The stages of `map_topic`, in the order of their groups."""
+        return self.status.stages
 
     @property
     def health(self) -> str:

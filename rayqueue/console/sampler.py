@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from aiohttp import web
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.admin import descriptions, queues, stages, transactions
+from rayqueue.client.admin import descriptions, queues, transactions
 from rayqueue.client.admin.descriptions import (
     INTERNAL_PREFIX,
     BrokerDescription,
@@ -26,7 +26,7 @@ from rayqueue.client.admin.descriptions import (
     RecordKey,
     TopicDescription,
 )
-from rayqueue.client.admin.group_findings import group_findings
+from rayqueue.client.admin.group_findings import add_groups
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.console.context import CONTEXT, ConsoleContext
@@ -193,8 +193,7 @@ class Sampler:
                     tiering[topic] = dataclasses.replace(tiering[topic], offsets_delay_s=delay_s)
 
         open_transactions, transactions_complete = view.open_transactions(responses, time_ms)
-        status = view.status(responses)
-        status = dataclasses.replace(status, findings=[*status.findings, *group_findings(described)])
+        status = add_groups(view.status(responses), described)
         rates = self._traffic.rates(responses)
         internal = {topic.topic_id for topic in view.topics.values() if topic.name.startswith(INTERNAL_PREFIX)}
         totals = {
@@ -213,7 +212,6 @@ class Sampler:
                 for q in view.queues
             },
             share_problems=view.share_problems(responses),
-            stages=list(filter(None, map(stages.describe_stage, described))),
             transactions=open_transactions,
             transactions_complete=transactions_complete,
             groups_complete=is_complete,

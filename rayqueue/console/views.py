@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import aclosing
-from dataclasses import asdict, fields, replace
+from dataclasses import asdict, replace
 from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter
@@ -24,9 +24,9 @@ from rayqueue.client.admin.descriptions import (
     describe_partition,
     number_spans,
 )
+from rayqueue.client.admin.group_findings import stage_finding, stage_problem
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, is_queue, resend_group_name
 from rayqueue.client.admin.settings import describe_group_config, describe_topic_config
-from rayqueue.client.admin.stages import StageDescription
 from rayqueue.client.admin.transactions import HANGING, TransactionDescription
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.console.context import CONTEXT
@@ -42,9 +42,10 @@ from rayqueue.console.security import not_a_write
 from rayqueue.console.visibility import Visibility, visible_sample, without_figure
 from rayqueue.console.visitor import VISITOR, on_cluster, on_id, on_topic, requires
 from rayqueue.dead_letters import read_dead_letters
-from rayqueue.errors import GroupCoordinatorNotAvailable, GroupNotFound, UnknownTopicOrPartition
+from rayqueue.errors import GroupCoordinatorNotAvailable, GroupNotFound, StageNotFound, UnknownTopicOrPartition
 from rayqueue.format.schema.log_schema import field_tree
 from rayqueue.format.schema.type_text import parse_schema
+from rayqueue.health.stages import StageDescription, command_argument, find_stage, stage_notes
 from rayqueue.health.status import LONG_TRANSACTION_S, PartitionStatus
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.groups import SHARE_GROUP
@@ -542,8 +543,12 @@ async def delete_queue(request: web.Request) -> web.Response:
 @requires(_dead_letter_needs)
 async def list_dead_letters(request: web.Request) -> web.Response:
     """Returns the first dead letters of a queue or a share group that have not been resent, with truncated values."""
+    return await _list_dead_letters(request, await _resend_needs(request))
+
+
+async def _list_dead_letters(request: web.Request, resend_needs: list[Action]) -> web.Response:
     group_id = read_id(request)
-    may_resend = all(VISITOR.get().may(*action) for action in await _resend_needs(request))
+    may_resend = all(VISITOR.get().may(*action) for action in resend_needs)
 
     def read(reader: TopicReader) -> Generator[web.Response]:
         backlog = reader.locate_dead_letters(group_id)
@@ -590,8 +595,20 @@ async def resend_dead_letters(request: web.Request) -> web.Response:
 
 # Stages and transactions
 
-_STAGE_COLUMNS = {field.name: attrgetter(field.name) for field in fields(StageDescription)}
+_STAGE_COLUMNS = {
+    name: attrgetter(name)
+    for name in (
+        *("label", "state", "source", "target", "workers"),
+        *("lag", "records_in", "records_out", "waiting_dead_letters"),
+    )
+}
 _TRANSACTION_COLUMNS = {name: attrgetter(name) for name in ("transactional_id", "state", "age_s", "timeout_s")}
+
+
+def _summarize_stage(sample: Sample, stage: StageDescription) -> Json:
+    group = sample.groups[stage.group_id]
+    problem = stage_problem(stage, group.description)
+    return {**stage.to_dict(), "label": stage.label, "problem": problem, "consume_rate": group.consume_rate}
 
 
 @routes.get("/api/stages")
@@ -601,8 +618,80 @@ async def list_stages(request: web.Request) -> web.Response:
     listing, sample = read_query(request, Listing), await visible_sample(request)
     search = listing.search.lower()
     stages = [stage for stage in sample.stages if search in stage.group_id.lower() or search in stage.name.lower()]
-    page = page_of(sort_rows(stages, listing, _STAGE_COLUMNS), listing, StageDescription.to_dict)
+    page = page_of(sort_rows(stages, listing, _STAGE_COLUMNS), listing, partial(_summarize_stage, sample))
     return json_response({**page, "complete": sample.groups_complete})
+
+
+def _requested_stage(request: web.Request, sample: Sample) -> StageDescription:
+    group_id = read_id(request)
+    for stage in sample.stages:
+        if stage.group_id == group_id:
+            return stage
+    if not sample.groups_complete:
+        raise GroupCoordinatorNotAvailable(f"The coordinator of group {group_id!r} may be down. Retry later.")
+    raise StageNotFound(f"Group {group_id!r} has no stage whose source and target you may describe.")
+
+
+@routes.get("/api/stage")
+@requires(on_id(Operation.DESCRIBE, GROUP))
+async def describe_stage(request: web.Request) -> web.Response:
+    """Returns the stage of a group with its finding, its workers and its history."""
+    sample = await visible_sample(request)
+    stage = _requested_stage(request, sample)
+    group, history = sample.groups[stage.group_id], request.app[SAMPLER].history.group(stage.group_id)
+    argument, problem = command_argument(stage, sample.stages), stage_problem(stage, group.description)
+    letters = _stage_letter_topic(sample, stage.group_id)
+    return json_response(
+        {
+            **_summarize_stage(sample, stage),
+            "finding": stage_finding(stage, group.description, problem, argument) if problem else None,
+            "notes": stage_notes(stage, argument),
+            "lag_s": group.lag_s,
+            "produce_rate": group.produce_rate,
+            "catch_up_s": group.catch_up_s,
+            "has_dead_letters": bool(letters) and VISITOR.get().may(Operation.READ, TOPIC, letters),
+            "member_list": replace(group.description, offsets=[]).to_dict()["members"],
+            "history": {figure: [] for figure in history} if group.is_partial else history,
+            "ray_dashboard_url": request.app[CONTEXT].ray_dashboard_url,
+        }
+    )
+
+
+def _stage_letter_topic(sample: Sample, group_id: str) -> str:
+    """Returns the dead-letter topic of a group's stage, or "" if the admin client would find another stage's."""
+    stage = find_stage(sample.stages, group_id)
+    return stage.dead_letter_topic if stage is not None and stage.group_id == group_id else ""
+
+
+async def _stage_letter_needs(request: web.Request) -> list[Action]:
+    topic = _stage_letter_topic(await visible_sample(request), read_id(request))
+    return [Action(Operation.READ, TOPIC, topic)] if topic else []
+
+
+async def _check_stage_letters(request: web.Request) -> None:
+    sample = await visible_sample(request)
+    stage = _requested_stage(request, sample)
+    if not _stage_letter_topic(sample, stage.group_id):
+        raise UnknownTopicOrPartition(f"The stage {stage.label!r} has no dead-letter topic that you can read here.")
+
+
+@routes.get("/api/stage/dead-letters")
+@requires(on_id(Operation.DESCRIBE, GROUP), _stage_letter_needs)
+async def list_stage_letters(request: web.Request) -> web.Response:
+    """Returns the first dead letters of a stage that have not been resent, with truncated values."""
+    await _check_stage_letters(request)
+    return await _list_dead_letters(request, [Action(Operation.READ, GROUP, read_id(request))])
+
+
+@routes.post("/api/stage/dead-letters/resend")
+@requires(on_id(Operation.READ, GROUP), _stage_letter_needs)
+async def resend_stage_letters(request: web.Request) -> web.Response:
+    """Stores the request that a stage processes its dead letters again."""
+    limit = (await read_body(request, _Resend)).limit
+    await _check_stage_letters(request)
+    result = await VISITOR.get().admin.resend_dead_letters(read_id(request), limit)
+    await request.app[SAMPLER].sample(max_age_s=0)
+    return json_response(result)
 
 
 def _summarize_transaction(transaction: TransactionDescription) -> Json:

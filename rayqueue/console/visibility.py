@@ -23,6 +23,7 @@ from rayqueue.console.sample import GroupSample, Sample, TopicSample
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.timeline import Event
 from rayqueue.console.visitor import VISITOR, Visitor
+from rayqueue.health.stages import StageDescription
 from rayqueue.health.status import ClusterStatus, Finding
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.security.acls import Operation, ResourceType
@@ -33,6 +34,7 @@ _HIDDEN_FINDINGS = Finding(
     "The descriptions of the problems can name any topic, group or transactional id, so they need DESCRIBE on all of "
     "them.",
 )
+_HIDDEN_STAGE_TEXT = "The reason and the last error need DESCRIBE on the dead-letter topic of the stage."
 
 
 async def visible_sample(request: web.Request) -> Sample:
@@ -71,10 +73,15 @@ class Visibility:
         """Returns the visible part of a sample."""
         sees_topic, sees_group = self.sees_topic, self.sees_group
         topics = {name: self._topic(topic) for name, topic in sample.topics.items() if sees_topic(name)}
-        groups = {name: self._group(group) for name, group in sample.groups.items() if sees_group(name)}
-        sees_all = len(groups) == len(sample.groups) and all(
-            name in topics or topic.internal for name, topic in sample.topics.items()
-        )
+        # The topics of a stage may have been deleted, so they are not all among those of the sample.
+        restricted_stages = {stage.group_id for stage in sample.stages if self._stage(stage) is not stage}
+        groups = {
+            name: self._group(group, name in restricted_stages)
+            for name, group in sample.groups.items()
+            if sees_group(name)
+        }
+        sees_topics = all(name in topics or topic.internal for name, topic in sample.topics.items())
+        sees_all = sees_topics and len(groups) == len(sample.groups) and not restricted_stages
         names = {transaction.transactional_id for transaction in sample.transactions}
         sees_transactions = all(map(self._sees_transaction, filter(None, names)))
         return replace(
@@ -92,11 +99,6 @@ class Visibility:
                 for problem in sample.share_problems
                 if problem.topic in topics and sees_group(problem.group)
             ],
-            stages=[
-                one
-                for one in sample.stages
-                if one.group_id in groups and one.source in topics and sees_topic(one.target)
-            ],
             transactions=list(filter(None, map(self._transaction, sample.transactions))),
             logs={key: log for key, log in sample.logs.items() if key[0] in topics},
         )
@@ -107,6 +109,7 @@ class Visibility:
             status,
             topics=[topic for topic in status.topics if self.sees_topic(topic.name)],
             queues=[queue for queue in status.queues if self.sees_topic(queue.name) and self.sees_group(queue.name)],
+            stages=list(filter(None, map(self._stage, status.stages))),
             findings=status.findings if sees_all or status.healthy else [_HIDDEN_FINDINGS],
             rejections=[one for one in status.rejections if (self.sees_topic(one.topic) if one.topic else sees_all)],
         )
@@ -121,10 +124,25 @@ class Visibility:
         groups = {group_id: lag for group_id, lag in topic.groups.items() if self.sees_group(group_id)}
         return topic if len(groups) == len(topic.groups) else replace(topic, groups=groups, is_partial=True)
 
-    def _group(self, group: GroupSample) -> GroupSample:
+    def _stage(self, stage: StageDescription) -> StageDescription | None:
+        """The reason and the error of a stage are free text, which can name each of its topics."""
+        topics = filter(None, (stage.source, stage.target))
+        if not self.sees_group(stage.group_id) or not all(map(self.sees_topic, topics)):
+            return None
+        if not stage.dead_letter_topic or self.sees_topic(stage.dead_letter_topic):
+            return stage
+        reason = _HIDDEN_STAGE_TEXT if stage.reason or stage.error else ""
+        return replace(stage, dead_letter_topic="", reason=reason, error="")
+
+    def _group(self, group: GroupSample, hides_stage: bool) -> GroupSample:
         offsets = [offset for offset in group.description.offsets if self.sees_topic(offset.topic)]
         members = list(map(self._member, group.description.members))
-        description = replace(group.description, members=members, offsets=offsets)
+        stored_stage = group.description.stored_stage
+        if hides_stage:  # The metadata of its offsets contains its target and its error, and so can a worker's problem.
+            offsets = [replace(offset, metadata="") for offset in offsets]
+            members = [replace(member, problem="") for member in members]
+            stored_stage = None
+        description = replace(group.description, members=members, offsets=offsets, stored_stage=stored_stage)
         if len(offsets) == len(group.description.offsets):
             return replace(group, description=description)
         return GroupSample(description, description.lag, description.lag_s, None, None, is_partial=True)

@@ -11,6 +11,8 @@ from datetime import UTC, datetime
 from itertools import groupby
 from typing import Any
 
+from rayqueue._internal.error_text import printable
+from rayqueue.health.stages import StageDescription, command_argument, stage_notes
 from rayqueue.net.addresses import is_loopback_host, parse_addresses
 
 WIDTH = 100
@@ -28,7 +30,7 @@ class Finding:
 
     Attributes:
         subject: The affected part of the cluster: `"coordinator"`, `"brokers"`, `"disks"`, `"partitions"`,
-            `"groups"`, `"transactions"`, or `"queues"`, which includes share groups.
+            `"groups"`, `"stages"`, `"transactions"`, or `"queues"`, which includes share groups.
         description: What is wrong.
         advice: How to fix it, or `""` if the description includes that.
     """
@@ -366,6 +368,8 @@ class ClusterStatus:
         schema_registry_url: The URLs of the schema registry at the addresses of `bootstrap_servers`.
         queues: The queues that have items or dead letters, sorted by name. A very long list is truncated. A backlog and
             dead letters do not affect `healthy`.
+        stages: The stages of `map_topic`, sorted by group. If they are unknown, `groups_error` or a finding about
+            `__consumer_offsets` has the reason.
     """
 
     name: str
@@ -390,6 +394,7 @@ class ClusterStatus:
     transactions_error: str = ""
     schema_registry_url: str = ""
     queues: list[QueueStatus] = field(default_factory=list)
+    stages: list[StageDescription] = field(default_factory=list)
 
     @property
     def problems(self) -> list[str]:
@@ -517,7 +522,8 @@ class ClusterStatus:
         ]
         verdict = {"healthy": self.healthy, "problems": self.problems, "upgrade_advice": self.upgrade_advice}
         ports = [dataclasses.asdict(one) for one in self.ports]
-        return {**dataclasses.asdict(self), "topics": topics, "ports": ports, **verdict, **counts}
+        stages = [stage.to_dict() for stage in self.stages]
+        return {**dataclasses.asdict(self), "topics": topics, "ports": ports, "stages": stages, **verdict, **counts}
 
     def format(self, verbose: bool = False) -> str:
         """Format the status as text that fits 100 columns. A longer file path or address is not split.
@@ -564,6 +570,7 @@ class ClusterStatus:
         if self.groups_error:
             lines += ["", *_wrap(f"Failed to list the consumer groups: {self.groups_error}", "", "  ")]
         lines += self._queue_summary()
+        lines += self._stage_summary()
         if self.long_transactions:
             lines += ["", "Long transactions (see 'rayqueue transaction list'):"]
         for transaction in self.long_transactions if verbose else self.long_transactions[:MAX_LISTED]:
@@ -659,6 +666,17 @@ class ClusterStatus:
                 lines += _wrap(note, "  - ", "    ", break_long_words=True)
         return lines
 
+    def _stage_summary(self) -> list[str]:
+        rows = []
+        for stage in self.stages:
+            lag = "-" if stage.lag is None else stage.lag
+            rows.append((stage.label, stage.state, stage.workers, lag, stage.waiting_dead_letters))
+        lines = _table(("STAGE", "STATE", "WORKERS", "LAG", "DEAD-LETTERS"), rows)
+        for stage in self.stages:
+            for note in stage_notes(stage, command_argument(stage, self.stages)):
+                lines += _wrap(note, "  - ", "    ", break_long_words=True)
+        return lines
+
     def _partition_details(self) -> list[str]:
         rows = [
             (
@@ -713,7 +731,7 @@ def _replicas(partition: PartitionStatus) -> str:
 
 def _wrap(text: str, first_indent: str, indent: str, break_long_words: bool = False) -> list[str]:
     return textwrap.wrap(
-        text,
+        printable(text.replace("\n", " ")),
         WIDTH,
         initial_indent=first_indent,
         subsequent_indent=indent,
@@ -726,7 +744,7 @@ def _table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> list[st
     """Format a blank line and a table, or nothing if there are no rows. The first column is shortened to fit."""
     if not rows:
         return []
-    cells = [list(headings), *([str(cell) for cell in row] for row in rows)]
+    cells = [list(headings), *([printable(str(cell)) for cell in row] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     widths[0] = min(widths[0], max(20, WIDTH - sum(width + 2 for width in widths[1:])))
     for row in cells:

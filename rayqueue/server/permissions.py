@@ -283,6 +283,15 @@ def _restrict_group(caller: Caller, _: Any, response: groups.DescribeGroupRespon
     return replace(response, members=members, offsets=_visible(caller, response.offsets), stage=stage)
 
 
+def _restrict_stage(
+    caller: Caller, request: stages.UpdateStageRequest, response: stages.UpdateStageResponse
+) -> stages.UpdateStageResponse:
+    """Hides the entry as `_restrict_group` does. A supervisor must see its own entry even after losing the source."""
+    if response.entry is None or response.entry.deployment.deployment_id == request.deployment_id:
+        return response
+    return response if caller.may(DESCRIBE, TOPIC, response.entry.deployment.source) else replace(response, entry=None)
+
+
 def _restrict_share_state(caller: Caller, _: Any, response: share.ShareGroupState) -> share.ShareGroupState:
     visible = set(_visible(caller, [one.partition for one in response.partitions]))
     return replace(response, partitions=[one for one in response.partitions if one.partition in visible])
@@ -426,7 +435,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     groups.LIST_GROUPS: Permission(_nothing, restrict=_restrict_groups),
     groups.DESCRIBE_GROUP: Permission(_group(DESCRIBE), restrict=_restrict_group),
     groups.DELETE_GROUP: Permission(_delete_group, audit=_fields("group_id")),
-    stages.UPDATE_STAGE: Permission(_update_stage, audit=_stage_change),
+    stages.UPDATE_STAGE: Permission(_update_stage, restrict=_restrict_stage, audit=_stage_change),
     controller.DESCRIBE_GROUP_CONFIG: Permission(_group(DESCRIBE_CONFIGS)),
     controller.ALTER_GROUP_CONFIG: Permission(
         lambda request, _: configure_group(request.group_id, request.configs),

@@ -21,6 +21,7 @@ from tests.console.proxy import PREFIX, reverse_proxy
 from tests.registry.support import Rest
 from tests.registry.support import record as avro_record
 from tests.security.support import PASSWORD, TOKEN
+from tests.stored_stage import StoredStage
 
 # The headless shell is Chromium without its user interface, which takes less CPU time.
 BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
@@ -626,6 +627,32 @@ def test_failed_stage_shows_its_error(env, page):
     cells = [group, "failed", source, "vectors", "0", "3", "2", "0", "0"]
     expect(page.get_by_role("row").filter(has_text=group).get_by_role("cell")).to_have_text(cells)
     expect(page.get_by_text(HOSTILE)).to_be_visible()
+
+
+def test_stage_page_shows_the_reason_the_workers_and_the_dead_letters(env, page):
+    source, name = env.topic(), unique_name("embed")
+    env.fill(source, 5)
+    stage = StoredStage(
+        {"bootstrap_servers": env.servers}, unique_name("group"), source, env.topic(), name, env.topic()
+    )
+    stage.give_up(2)
+    take(env.consumer(source, group_id=stage.group_id, client_id="worker-0", enable_auto_commit=False), 1)
+    stage.report("retrying", "The model server is down.", f"Traceback:\n{HOSTILE}")
+    page.goto(f"/stages?search={name}")
+    page.get_by_role("row").get_by_role("link", name=name).click()
+    stage.report("retrying", "The model server is down.", f"Traceback:\n{HOSTILE}")
+    expect(stat(page, "State")).to_have_text("retrying")
+    expect(page.get_by_text("is retrying. The model server is down.")).to_be_visible()
+    expect(page.locator("pre.code")).to_contain_text(HOSTILE)
+    expect(stat(page, "Lag")).to_have_text("3")
+    expect(page.get_by_role("row").filter(has_text="worker-0")).to_contain_text(f"{source}-0")
+    assert page.evaluate("Object.keys(Chart.instances).length") == 3
+
+    click(page, "Resend")
+    expect(page.get_by_text("nothing is added to its source")).to_be_visible()
+    click(page, "Resend dead letters")
+    expect(page.get_by_text("No dead letters")).to_be_visible()
+    assert env.admin.describe_stage(name).is_resending
 
 
 def test_only_a_tiered_topic_shows_its_tiered_storage(open_page, tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 from unittest.mock import MagicMock
 
@@ -21,6 +21,7 @@ from tests.acceptance.transaction_support import commit_stage_progress
 from tests.console.support import Api
 from tests.registry.support import Rest, basic
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.stored_stage import StoredStage
 
 
 def create_idle_app() -> web.Application:
@@ -67,6 +68,12 @@ def queue(env: SecureEnv, name: str) -> None:
     items.shutdown()
 
 
+def stage(env: SecureEnv, name: str) -> None:
+    topic(env, name)
+    env.admin.create_topic(f"dlq.{name}")
+    StoredStage(env.superuser, name, name, name, dead_letter_topic=f"dlq.{name}").give_up(1)
+
+
 def subject(env: SecureEnv, name: str) -> None:
     Rest(env.cluster.schema_registry_url, basic("any", TOKEN)).register(f"{name}-value", '"string"')
 
@@ -84,16 +91,21 @@ def transaction(env: SecureEnv, name: str) -> None:
 
 
 class Case(NamedTuple):
-    """A request that succeeds. NAME stands for the name of the resource, which is also the query parameter `id`."""
+    """A request that succeeds. NAME stands for the name of the resource, which is also the query parameter `id`.
+
+    Without the permissions in `context`, the resource is invisible, so the status is 404 instead of 403.
+    """
 
     permissions: list[str]
     create: Callable[[SecureEnv, str], None] = nothing
     body: Any = None
     status: int = 200
     query: Mapping[str, str] = {}
+    context: Sequence[str] = ()
 
 
 READ = Case(["read topic NAME"], topic)
+SEES_STAGE = ["describe topic NAME", "describe topic dlq.NAME"]
 NEW_FIELD = {"add": [["added", "string"]]}
 ACL = {"user": "another", "operation": "read", "resource_type": "topic", "name": "another"}
 CASES = {
@@ -141,6 +153,11 @@ CASES = {
         ],
         queue,
         {},
+    ),
+    "GET /api/stage": Case(["describe group NAME"], stage, context=SEES_STAGE),
+    "GET /api/stage/dead-letters": Case(["describe group NAME", "read topic dlq.NAME"], stage, context=SEES_STAGE),
+    "POST /api/stage/dead-letters/resend": Case(
+        ["read group NAME", "read topic dlq.NAME"], stage, {}, context=SEES_STAGE
     ),
     "POST /api/transactions/abort": Case(["write transactional_id NAME"], transaction),
     "POST /api/transactions/abort-hanging": Case(["alter cluster"], query={"producer_id": "1"}),
@@ -204,6 +221,10 @@ def test_route_needs_exactly_its_permissions(secure: SecureEnv, visitor: tuple[s
         case.create(secure, name)
         assert call(api, route, name) == denial  # It does not show whether the resource exists.
         secure.allow(user, *permissions)
+    if case.context:
+        assert Api(api.url, TOKEN).request("PATCH", f"/api/topics/{name}", {}).status == 200
+        assert call(api, route, name)[0] == 404
+        secure.allow(user, *(permission.replace("NAME", name) for permission in case.context))
     for permission in permissions:
         secure.revoke(user, permission)
         assert call(api, route, name)[0] == 403, permission

@@ -124,6 +124,29 @@ def test_upload_alert_depends_on_the_interval_of_the_topic(tmp_path: Path) -> No
     promtool("test", "rules", tmp_path / "test.yml")
 
 
+@pytest.mark.slow
+@needs_prometheus
+def test_stage_raises_one_alert_for_a_lasting_problem(tmp_path: Path) -> None:
+    series = {
+        'rayqueue_stage_failed{consumergroup="a"}': "1x10",
+        'rayqueue_stage_problem{consumergroup="a", kind="failed"}': "1x10",
+        'rayqueue_stage_problem{consumergroup="b", kind="not running"}': "1x10",
+        'rayqueue_stage_problem{consumergroup="c", kind="retrying"}': "_x7 1x3",
+    }
+    expected = [
+        {"labels": '{alertname="RayqueueStageFailed", consumergroup="a"}', "value": 1},
+        {"labels": '{alertname="RayqueueStageProblem", consumergroup="b"}', "value": 1},
+    ]
+    expr = 'count by (alertname, consumergroup) (ALERTS{alertstate="firing"})'
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [{"expr": expr, "eval_time": "10m", "exp_samples": expected}],
+    }
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(EXAMPLES / "alerts.yml")], "tests": [test]}))
+    promtool("test", "rules", tmp_path / "test.yml")
+
+
 @needs_prometheus
 @pytest.mark.slow
 @pytest.mark.timeout(180)

@@ -58,6 +58,7 @@ NEEDS = {
     **dict.fromkeys(["OffsetFetch", "DescribeShareGroupOffsets"], ("describe group", "describe topic")),
     **dict.fromkeys(["OffsetDelete", "DeleteGroup", "DeleteShareGroupOffsets"], ("delete group", "read topic")),
     "AlterShareOffsets": ["delete group", "read group", "read topic"],
+    "UpdateStage": COMMIT,
     "DeleteGroups": ["delete group"],
     **dict.fromkeys(["DescribeGroup", "DescribeGroups", "ConsumerGroupDescribe"], ("describe group",)),
     **dict.fromkeys(["ShareGroupDescribe", "DescribeShareOffsets"], ("describe group",)),

@@ -36,7 +36,7 @@ from rayqueue.client.admin.descriptions import (
     PartitionReassignment,
     TopicDescription,
 )
-from rayqueue.client.admin.group_findings import group_findings, may_have_findings
+from rayqueue.client.admin.group_findings import add_groups, affects_status
 from rayqueue.client.admin.queues import DeadLetterBacklog, QueueDescription
 from rayqueue.client.admin.restores import StoredTopic, TopicRestore, describe_restore, describe_stored_topic
 from rayqueue.client.admin.schema_changes import (
@@ -48,7 +48,7 @@ from rayqueue.client.admin.schema_changes import (
     plan_changes,
 )
 from rayqueue.client.admin.settings import AffectedTopic, ConfigEntry, RetentionChange
-from rayqueue.client.admin.stages import INACTIVE_STATES, STOP_TIMEOUT_S, StageDescription
+from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import (
     PartitionLike,
@@ -97,6 +97,7 @@ from rayqueue.errors import (
     NotLeaderOrFollower,
     OffsetOutOfRange,
     RayQueueError,
+    RequestTimeout,
     SchemaMismatch,
     StageNotFound,
     TopicAlreadyExists,
@@ -114,7 +115,8 @@ from rayqueue.format.schema.schemas import (
     serialize_schema,
 )
 from rayqueue.health.model import HealthModel
-from rayqueue.health.status import ClusterStatus, Finding
+from rayqueue.health.stages import INACTIVE_STATES, StageDescription, find_stage
+from rayqueue.health.status import ClusterStatus
 from rayqueue.net.addresses import format_urls
 from rayqueue.protocol import registry, security
 from rayqueue.protocol import transactions as transaction_rpc
@@ -197,7 +199,7 @@ from rayqueue.protocol.share import (
     ShareStateRequest,
     StartOffset,
 )
-from rayqueue.protocol.stages import UPDATE_STAGE, StageEntry, UpdateStageRequest
+from rayqueue.protocol.stages import SUPERVISOR_TIMEOUT_MS, UPDATE_STAGE, StageEntry, UpdateStageRequest
 from rayqueue.protocol.tiering import (
     LIST_REMOTE_FILES,
     LIST_STORED_TOPICS,
@@ -536,18 +538,18 @@ class AdminCore:
         return await self.add_group_findings(dataclasses.replace(status, schema_registry_url=url))
 
     async def add_group_findings(self, status: ClusterStatus) -> ClusterStatus:
-        """Adds the problems of the groups to a status, or the reason why they are unknown."""
+        """Adds the stages and the problems of the groups to a status, or the reason why they are unknown."""
         if all(topic.name != GROUPS_TOPIC for topic in status.topics):
             return status
         if any(topic == GROUPS_TOPIC for topic, _ in status.offline):
             return status  # The status already has that finding, and the requests would only time out.
         try:
-            findings = await self._scheduler.with_timeout(self._find_group_problems(), DESCRIBE_TIMEOUT_S)
+            groups = await self._scheduler.with_timeout(self._groups_for_status(), DESCRIBE_TIMEOUT_S)
         except RayQueueError as error:
             return dataclasses.replace(status, groups_error=str(error))
-        return dataclasses.replace(status, findings=[*status.findings, *findings])
+        return add_groups(status, groups)
 
-    async def _find_group_problems(self) -> list[Finding]:
+    async def _groups_for_status(self) -> list[GroupDescription]:
         async def look_up(group: str) -> DescribeGroupResponse | None:
             # A group can be deleted after it was listed, and a user can list groups without describing them.
             with contextlib.suppress(GroupNotFound, AuthorizationError):
@@ -555,7 +557,7 @@ class AdminCore:
             return None
 
         names = [summary.group for summary in await self.list_groups() if summary.group and summary.type != SHARE_GROUP]
-        suspects = [group for group in await self._look_up_each(look_up, names) if group and may_have_findings(group)]
+        suspects = [group for group in await self._look_up_each(look_up, names) if group and affects_status(group)]
         if not suspects:
             return []
         known = await self._all_topics()
@@ -567,9 +569,7 @@ class AdminCore:
         for group, topics in consumed:
             ranges |= descriptions.group_ranges(group.offsets, (), topics, logs)
         skipped = await self._count_skipped(ranges, involved)
-        return group_findings(
-            descriptions.describe_group(group, topics, logs, {}, skipped, wall_ms()) for group, topics in consumed
-        )
+        return [descriptions.describe_group(group, topics, logs, {}, skipped, wall_ms()) for group, topics in consumed]
 
     async def elect_leaders(self, partitions: Iterable[PartitionLike] | None, unclean: bool) -> int:
         if partitions is None:
@@ -789,15 +789,11 @@ class AdminCore:
         """Returns the offsets of a group's dead letters that have not been resent."""
         if await self._stage_of(group) is not None:
             return await self._locate_stage_letters(await self.describe_stage(group))
-        name = (await self.describe_group_config(group))["errors.deadletterqueue.topic.name"].value
-        if not name:
-            try:
-                stage = await self.describe_stage(group)
-            except StageNotFound:
-                raise ConfigError(
-                    f"{group!r} is no queue, no stage and no share group with a dead-letter topic. Run `rayqueue queue "
-                    "list` or `rayqueue stage list`, or set errors.deadletterqueue.topic.name for the share group."
-                ) from None
+        try:
+            name = await self._dead_letter_topic_of(group)
+        except (ConfigError, GroupAuthorizationFailed):  # The name of a stage can differ from its group id.
+            if (stage := find_stage(await self.list_stages(), group)) is None:
+                raise
             return await self._locate_stage_letters(stage)
         topic, source = await self._topic(name), (await self._all_topics()).get(group)
         reader_group = name if queues.is_queue(topic) else queues.resend_group_name(group)
@@ -807,6 +803,14 @@ class AdminCore:
         offsets = descriptions.describe_share_offsets(shares, [topic], logs, {}, skipped, wall_ms())
         queue = source if source is not None and queues.is_queue(source) else None
         return DeadLetterBacklog(group, queue, topic, reader_group, _require_leaders(offsets))
+
+    async def _dead_letter_topic_of(self, group: str) -> str:
+        if name := (await self.describe_group_config(group))["errors.deadletterqueue.topic.name"].value:
+            return name
+        raise ConfigError(
+            f"{group!r} is no queue, no stage and no share group with a dead-letter topic. Run `rayqueue queue list` "
+            "or `rayqueue stage list`, or set errors.deadletterqueue.topic.name for the share group."
+        )
 
     async def _locate_stage_letters(self, stage: StageDescription) -> DeadLetterBacklog:
         entry = await self._entry_of(stage)
@@ -1005,8 +1009,8 @@ class AdminCore:
     # Stages
 
     async def list_stages(self) -> list[StageDescription]:
-        groups = [summary.group for summary in await self.list_groups() if summary.type != SHARE_GROUP]
-        return list(filter(None, await self._look_up_each(self._stage_of, groups)))
+        names = [summary.group for summary in await self.list_groups() if summary.group and summary.type != SHARE_GROUP]
+        return list(filter(None, await self._look_up_each(self._stage_of, names)))
 
     async def describe_stage(self, name: str) -> StageDescription:
         check_text(name, "The name of the stage")
@@ -1014,10 +1018,7 @@ class AdminCore:
         stage = await self._stage_of(name) if name else None
         if stage is not None and stage.name == name and stage.state not in INACTIVE_STATES:
             return stage
-        # A name can pass from one group to another, so a running stage has precedence, and then the latest one.
-        if named := [found for found in await self.list_stages() if name and found.name == name]:
-            return max(named, key=lambda found: (found.state not in INACTIVE_STATES, found.deployed_ms))
-        if stage is None:
+        if (stage := find_stage(await self.list_stages(), name)) is None:
             raise StageNotFound(
                 f"No stage has the name or the group {name!r}. Run `rayqueue stage list` to see all stages."
             )
@@ -1061,7 +1062,13 @@ class AdminCore:
         await self.update_stage(
             UpdateStageRequest(stage.group_id, deployment_id=deployment_id, stop_timeout_ms=timeout_ms)
         )
+        # A supervisor can die at the end of the timeout, and a failover then restarts the wait for its next report.
+        deadline = self._scheduler.now() + (timeout_ms + 2 * SUPERVISOR_TIMEOUT_MS) / 1000
         while (current := await self._stage_of(stage.group_id)) is not None and current.state == "stopping":
+            if self._scheduler.now() >= deadline:
+                raise RequestTimeout(
+                    f"The stage {stage.label!r} is still stopping. Look for its workers in Ray's dashboard."
+                )
             await self._scheduler.sleep(STAGE_POLL_INTERVAL_S)
         if current is None:
             raise StageNotFound(f"The stage {stage.label!r} was deleted.")

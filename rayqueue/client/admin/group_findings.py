@@ -5,27 +5,93 @@ Lag alone is no problem, and neither is an application that was stopped on purpo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
+from rayqueue._internal.error_text import printable
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
+from rayqueue.client.admin.stages import describe_stage, has_stage
 from rayqueue.client.admin.streams import StreamFailure
-from rayqueue.health.status import MAX_LISTED, Finding
+from rayqueue.health.stages import INACTIVE_STATES, StageDescription, command_argument
+from rayqueue.health.status import MAX_LISTED, ClusterStatus, Finding
 from rayqueue.protocol.groups import STREAM_MARK, DescribeGroupResponse, pipeline_mark
 
+# The problem of an inactive stage whose next records were deleted. The other problems have the names of states.
+OVERTAKEN = "overtaken"
 
-def may_have_findings(group: DescribeGroupResponse) -> bool:
-    """Returns whether a group is worth the requests to the leaders that `group_findings` needs."""
-    if any(member.problem for member in group.members):
+_DEPLOY = "Deploy it again with map_topic, and it continues where it has stopped."
+# The description and the advice for each problem of a stage. The reason of the stage follows the description.
+_STAGE_TEXTS = {
+    "failed": ("has failed.", f"Remove the cause. {_DEPLOY}"),
+    "not running": ("is not running.", _DEPLOY),
+    "retrying": ("is retrying.", "It continues when you have removed the cause, or deployed it again with map_topic."),
+    "stalled": ("is stalled.", "If the call hangs, deploy the stage again with map_topic and a batch_timeout."),
+    "waiting": ("is waiting.", "It starts when Ray has the resources. To request others, deploy it with map_topic."),
+    OVERTAKEN: (
+        "cannot continue, because records that it has not processed were deleted from {partitions}, probably by "
+        "retention.",
+        "Deploy it with map_topic and on_missing='earliest' to process the remaining records.",
+    ),
+}
+
+
+def affects_status(group: DescribeGroupResponse) -> bool:
+    """Returns whether a group is worth the requests to the leaders that `add_groups` needs."""
+    if has_stage(group) or any(member.problem for member in group.members):
         return True
     return not group.members and any(pipeline_mark(offset.metadata) == STREAM_MARK for offset in group.offsets)
 
 
-def group_findings(groups: Iterable[GroupDescription]) -> list[Finding]:
-    """Describes the members that are stuck, and the streams that an error has stopped."""
-    findings: list[Finding] = []
+def add_groups(status: ClusterStatus, groups: Sequence[GroupDescription]) -> ClusterStatus:
+    """Adds the stages to a status, and the findings about stages, stuck members and stopped streams."""
+    stages = {group.group: stage for group in groups if (stage := describe_stage(group))}
+    listed, findings = list(stages.values()), list(status.findings)
     for group in groups:
-        findings += _member_findings(group) if group.members else _stream_findings(group)
-    return findings
+        stage = stages.get(group.group)
+        if stage is not None and (problem := stage_problem(stage, group)):
+            findings.append(stage_finding(stage, group, problem, command_argument(stage, listed)))
+        elif group.members:
+            findings += _member_findings(group)
+        else:
+            findings += _stream_findings(group)
+    return replace(status, findings=findings, stages=listed)
+
+
+def stage_problem(stage: StageDescription, group: GroupDescription) -> str:
+    """Returns the state of a stage if it needs a person, or `OVERTAKEN`, or "" if the stage has no problem."""
+    if stage.state in INACTIVE_STATES and _overtaken_offsets(stage, group):
+        return OVERTAKEN
+    if stage.state == "not running" and not stage.name and not stage.lag:
+        return ""  # A stage without a name normally ends with the process that has started it.
+    return stage.state if stage.state in _STAGE_TEXTS else ""
+
+
+def stage_finding(stage: StageDescription, group: GroupDescription, problem: str, argument: str) -> Finding:
+    """Describes the result of `stage_problem`. `argument` is the result of `command_argument`."""
+    description, advice = _STAGE_TEXTS[problem]
+    description = description.format(partitions=_names(_overtaken_offsets(stage, group)))
+    owner = f"Stage {stage.label!r}"
+    if stage.label != stage.group_id:
+        owner += f" of group {stage.group_id!r}"
+    if not argument:
+        advice += f" If you no longer need it, run 'rayqueue group delete {shlex.quote(stage.group_id)}'."
+    else:
+        if stage.error:
+            advice += f" Run 'rayqueue stage describe {argument}' to see the last error."
+        # Only the entry of a stage can store that it was stopped, and a stopped stage is overtaken all the same.
+        if problem != OVERTAKEN and group.stored_stage is not None:
+            advice += f" To leave it stopped, run 'rayqueue stage stop {argument}'."
+        if stage.state in INACTIVE_STATES:
+            advice += f" If you no longer need it, run 'rayqueue stage delete {argument}'."
+    reason = " ".join(stage.reason.split())
+    if reason and not reason.endswith("."):
+        reason += "."
+    return Finding("stages", printable(f"{owner} {description} {reason}".rstrip()), printable(advice))
+
+
+def _overtaken_offsets(stage: StageDescription, group: GroupDescription) -> list[GroupOffset]:
+    return [offset for offset in group.offsets if offset.topic == stage.source and _is_deleted(offset)]
 
 
 def _member_findings(group: GroupDescription) -> Iterator[Finding]:

@@ -7,20 +7,16 @@ offsets were restored from the object store. Its description then uses only the 
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
-from typing import Any, Literal
+from dataclasses import replace
+from typing import Any
 
 import msgspec
 
 from rayqueue.client.admin.descriptions import GroupDescription
+from rayqueue.health.stages import INACTIVE_STATES, StageDescription, StageState
 from rayqueue.protocol.groups import STAGE_MARK, DescribeGroupResponse, pipeline_mark
 from rayqueue.protocol.stages import FINAL_STATES, SUPERVISOR_TIMEOUT_MS, DescribedStage
 
-StageState = Literal[
-    "starting", "waiting", "running", "retrying", "stalled", "stopping", "stopped", "failed", "not running"
-]
-# In these states, a stage has no workers and will start none.
-INACTIVE_STATES = (*FINAL_STATES, "not running")
 # The time that the workers have by default to finish their batches when a stage is stopped or replaced.
 STOP_TIMEOUT_S = 60.0
 
@@ -64,64 +60,6 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
             return None
 
 
-@dataclass(frozen=True)
-class StageDescription:
-    """A stage of `map_topic`, as the cluster stores it. The numbers of records count what it has ever committed.
-
-    Attributes:
-        group_id: The consumer group that stores its progress.
-        name: The name of the stage, or `""`.
-        source: The topic that it reads.
-        target: The topic that it writes. It is `""` for a restored stage that has not been deployed again.
-        state: One of the states of `StageStatus`.
-        workers: The number of workers in the group.
-        lag: The number of records that wait in the source, or `None` if a leader did not respond.
-        records_in: The number of the source's records that it has processed, including the dead letters.
-        records_out: The number of records that it has written to the target.
-        dead_letters: The number of letters that it has written to the dead-letter topic.
-        error: The last error of the current deployment with its traceback, or `""`.
-        reason: Why the stage is in its state, or why some of its workers do not run. Otherwise `""`.
-        pending_workers: The number of workers that wait for Ray's resources or are constructing the class.
-        restarts: The number of workers that have died and were replaced.
-        concurrency: The lowest and the highest number of workers, or `None` if they are unknown.
-        dead_letter_topic: The topic for its failed records, or `""`.
-        resent: The number of dead letters that it has processed again.
-        is_resending: Whether dead letters were resent and still wait for the stage.
-        is_blocked: Whether an open transaction in the source holds back further records, which `lag` does not count.
-        deployed_ms: The time of its latest deployment in milliseconds since the epoch, or 0 if it is unknown.
-    """
-
-    group_id: str
-    name: str
-    source: str
-    target: str
-    state: StageState
-    workers: int
-    lag: int | None
-    records_in: int
-    records_out: int
-    dead_letters: int
-    error: str
-    reason: str = ""
-    pending_workers: int = 0
-    restarts: int = 0
-    concurrency: tuple[int, int] | None = None
-    dead_letter_topic: str = ""
-    resent: int = 0
-    is_resending: bool = False
-    is_blocked: bool = False
-    deployed_ms: int = 0
-
-    @property
-    def label(self) -> str:
-        """The name of the stage, or else its group id. Commands accept either."""
-        return self.name or self.group_id
-
-    def to_dict(self) -> dict[str, Any]:
-        """Returns a dict that can be serialized as JSON."""
-        return asdict(self)
-
-
 def has_stage(group: DescribeGroupResponse) -> bool:
     """Returns whether a group stores the progress of a stage."""
     return group.stage is not None or any(pipeline_mark(offset.metadata) == STAGE_MARK for offset in group.offsets)
@@ -162,7 +100,7 @@ def _from_offsets(group: GroupDescription, name: str, source: str, target: str) 
         records_out=sum(progress.records_out for progress in commits),
         dead_letters=sum(progress.dead_letters for progress in commits),
         error="\n".join(errors),
-        reason=errors[0] if errors else "",
+        reason=errors[0].partition("\n")[0] if errors else "",
         resent=sum(progress.resent for progress in commits),
         is_blocked=any(offset.blocked_offsets for offset in offsets),
     )

@@ -202,7 +202,7 @@ ONLY_NATIVE = {
     *("DescribeHealth", "DescribeProxyPorts", "OpenTunnel", "Tunnel", "ShareMemory", "LocateData", "VerifyBatch"),
     *("ListStoredTopics", "RebuildManifests"),
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
-    *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction"),
+    *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction", "UpdateStage"),
     *("OpenQueue", "QueueSize", "PurgeQueue", "CancelShareFetch", "ListHangingTransactions", "ListRemoteFiles"),
 }
 ONLY_KAFKA = {"AddPartitionsToTxn", "ListConfigResources"}

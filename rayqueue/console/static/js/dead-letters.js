@@ -1,9 +1,17 @@
-// The dead letters of a queue or a share group, and the action that sends them again.
+// The dead letters of a queue, a share group or a stage, and the action that sends them again.
 
 import { get, request, url } from "./api.js";
 import { bytesCell, card, empty, errorBox, field, input, link, openForm, table, writeButton } from "./components.js";
 import { h, patch } from "./dom.js";
 import * as format from "./format.js";
+
+const EFFECTS = {
+  queue: "The items move to the end of the queue, as far as it has room. Their delivery counts start again.",
+  share: "The records are appended to their topics again. Every group that reads those topics receives them.",
+  stage:
+    "The stage processes each letter once more, and nothing is added to its source. " +
+    "If the stage is not running, the request waits until you deploy it.",
+};
 
 /** Returns a link to the dialog with a whole record. */
 const recordLink = (topic, partition, offset, text) =>
@@ -40,15 +48,17 @@ const columns = (topic) => [
  * Returns a card with the oldest dead letters that have not been resent, and the function that updates it.
  *
  * Reading the letters is slower than a sample, so `update` reloads them only if its argument has changed.
+ * `kind` is "queue", "share" or "stage".
  */
-export function deadLettersCard(id, isQueue, signal) {
+export function deadLettersCard(id, kind, signal) {
+  const path = kind === "stage" ? "/api/stage/dead-letters" : "/api/dead-letters";
   const [list, outcome] = [h("div", h("p.loading.padded", "Loading…")), h("div.optional", { role: "status" })];
   let shown;
   let loads = Promise.resolve();
 
   async function load() {
     try {
-      patch(list, content(await get("/api/dead-letters", { id }, signal)));
+      patch(list, content(await get(path, { id }, signal)));
     } catch (error) {
       shown = undefined; // The next sample causes another attempt.
       if (!signal.aborted) patch(list, h("div.padded", errorBox(error)));
@@ -66,19 +76,16 @@ export function deadLettersCard(id, isQueue, signal) {
   }
 
   function resend() {
-    const effect = isQueue
-      ? "The items move to the end of the queue, as far as it has room. Their delivery counts start again."
-      : "The records are appended to their topics again. Every group that reads those topics receives them.";
     openForm({
       title: `Resend the dead letters of ${id}`,
       action: "Resend dead letters",
       fields: [
-        h("p", effect),
+        h("p", EFFECTS[kind]),
         field("Limit", input("limit", { type: "number", min: 1, placeholder: "All" }), "The oldest are sent first."),
       ],
       async submit({ limit }) {
         const body = { limit: limit ? Number(limit) : null };
-        const { resent, skipped } = await request("POST", url("/api/dead-letters/resend", { id }), body);
+        const { resent, skipped } = await request("POST", url(`${path}/resend`, { id }), body);
         const reasons = Object.entries(skipped).map(([reason, count]) => ` Skipped ${count}: ${reason}`);
         const tone = reasons.length ? "div.notice.warning" : "div.notice";
         patch(outcome, h("div.padded", h(tone, `Resent ${format.count(resent, "dead letter")}.`, reasons)));

@@ -9,7 +9,7 @@ import { messagesPage } from "./pages/messages.js";
 import { overviewPage } from "./pages/overview.js";
 import { queryPage } from "./pages/query.js";
 import { queuePage, queuesPage } from "./pages/queues.js";
-import { stagesPage } from "./pages/stages.js";
+import { stagePage, stagesPage } from "./pages/stages.js";
 import { subjectPage, subjectsPage } from "./pages/subjects.js";
 import { topicPage, topicsPage } from "./pages/topics.js";
 import { transactionsPage } from "./pages/transactions.js";
@@ -49,7 +49,7 @@ function page(signal) {
   if (section === "subjects") return parameters().id ? subjectPage(parameters().id, signal) : subjectsPage(signal);
   if (section === "groups") return parameters().id ? groupPage(parameters().id, signal) : groupsPage(signal);
   if (section === "queues") return name ? queuePage(name, signal) : queuesPage(signal);
-  if (section === "stages") return stagesPage(signal);
+  if (section === "stages") return parameters().id ? stagePage(parameters().id, signal) : stagesPage(signal);
   if (section === "transactions") return transactionsPage(signal);
   if (section === "users") return usersPage(signal);
   if (section === "acls") return aclsPage(signal);

@@ -29,6 +29,7 @@ export const refresh = () => dispatchEvent(new Event("refresh"));
 
 export const topicUrl = (topic, tab = "") => url(`/topics/${encodeURIComponent(topic)}`, { tab });
 export const queueUrl = (name) => `/queues/${encodeURIComponent(name)}`;
+export const stageUrl = (id) => url("/stages", { id });
 export const groupUrl = (id) => url("/groups", { id });
 
 addEventListener("popstate", () => dispatchEvent(new Event("route")));

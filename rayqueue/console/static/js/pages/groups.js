@@ -28,7 +28,7 @@ const TYPES = { consumer: "KIP-848", classic: "Classic", share: "Share", "": for
 
 const stateBadge = (state) => badge(state, { Stable: "good", Empty: "neutral" }[state] ?? "warning");
 
-function catchUp({ lag, catch_up_s, consume_rate }) {
+export function catchUp({ lag, catch_up_s, consume_rate }) {
   if (lag === 0) return "Caught up";
   return catch_up_s == null && lag != null && consume_rate != null ? "Not gaining" : format.duration(catch_up_s);
 }
@@ -68,19 +68,24 @@ export function groupsPage(signal) {
 
 // One group
 
-export function groupPage(id, signal) {
-  const [summary, memberList, offsetList, actions] = [h("dl.stats"), h("div"), h("div"), h("div.actions")];
-  const letters = deadLettersCard(id, false, signal);
+/** Returns the charts for the history of a group. */
+export function progressCharts(signal) {
   const rates = [
     { name: "produce_rate", label: "In", color: "series-1" },
     { name: "consume_rate", label: "Out", color: "series-2" },
   ];
-  const problems = h("div.status");
-  const charts = chartRow([
+  return chartRow([
     historyChart("Records per second", rates, format.shortNumber, signal),
     historyChart("Lag in records", [{ name: "lag", label: "Lag", color: "series-3" }], format.shortNumber, signal),
     historyChart("Lag in time", [{ name: "lag_s", label: "Lag", color: "series-3" }], format.duration, signal),
   ]);
+}
+
+export function groupPage(id, signal) {
+  const [summary, memberList, offsetList, actions] = [h("dl.stats"), h("div"), h("div"), h("div.actions")];
+  const letters = deadLettersCard(id, "share", signal);
+  const problems = h("div.status");
+  const charts = progressCharts(signal);
 
   function render(group) {
     const action = (selector, text, onclick) =>
@@ -109,7 +114,8 @@ export function groupPage(id, signal) {
       stat("Time to catch up", catchUp(group), `consuming ${format.rate(group.consume_rate)}`),
     );
     patch(problems, ...group.problems.map((text) => h("div.notice.warning", text)));
-    patch(memberList, members(group));
+    const noMembers = empty("The group has no members", "Its offsets are kept, so consumers can resume.");
+    patch(memberList, group.members > 0 ? memberTable(group) : noMembers);
     patch(offsetList, offsets(group));
     letters.element.hidden = !group.has_dead_letters;
     if (group.has_dead_letters) letters.update(group.dead);
@@ -127,8 +133,7 @@ const shareStats = ({ waiting, in_flight, dead }) => [
   stat("Dead", format.number(dead), "given up in total"),
 ];
 
-function members({ member_list, ray_dashboard_url }) {
-  if (!member_list.length) return empty("The group has no members", "Its offsets are kept, so consumers can resume.");
+export function memberTable({ member_list, ray_dashboard_url }) {
   const inRay = (kind, id) => {
     const text = `${kind === "actors" ? "Actor" : "Job"} ${id.slice(0, 8)}`;
     const href = `${ray_dashboard_url}/#/${kind}/${encodeURIComponent(id)}`;

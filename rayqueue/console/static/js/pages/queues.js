@@ -65,7 +65,7 @@ const SETTING_COLUMNS = [
 
 export function queuePage(name, signal) {
   const [warning, summary, settings, actions] = [h("div.status"), h("dl.stats"), h("div"), h("div.actions")];
-  const letters = deadLettersCard(name, true, signal);
+  const letters = deadLettersCard(name, "queue", signal);
   const series = (key, label, color) => ({ name: key, label, color });
   const items = [
     series("ready", "Ready", "series-1"),

@@ -1,47 +1,110 @@
-// The stages of map_topic.
+// The list of the stages of map_topic, and the page of one stage.
 
-import { badge, card, empty, figure, link, live, pagedTable, pageHeader, searchField } from "../components.js";
+import { badge, card, empty, figure, link, live, pagedTable, pageHeader, searchField, stat } from "../components.js";
+import { deadLettersCard } from "../dead-letters.js";
 import { h, patch } from "../dom.js";
 import * as format from "../format.js";
-import { groupUrl, parameters, topicUrl } from "../router.js";
+import { groupUrl, parameters, stageUrl, topicUrl } from "../router.js";
+import { catchUp, memberTable, progressCharts } from "./groups.js";
 
-const TONES = { running: "good", failed: "bad", stopped: "neutral" };
+const FINAL_PROBLEMS = ["failed", "not running", "overtaken"];
 
-const topic = (title, name) => ({ title, sort: name, cell: (stage) => link(topicUrl(stage[name]), stage[name]) });
+const problemTone = (problem) => (FINAL_PROBLEMS.includes(problem) ? "bad" : "warning");
+
+function stateBadge({ state, problem }) {
+  if (problem) return badge(problem === state ? state : `${state}, ${problem}`, problemTone(problem));
+  return badge(state, state === "running" ? "good" : "neutral");
+}
+
+const topicLink = (name) => (name ? link(topicUrl(name), name) : format.UNKNOWN);
 
 const COLUMNS = [
   {
-    title: "Group",
-    sort: "group_id",
-    cell: ({ group_id, name }) => [link(groupUrl(group_id), group_id), name && name !== group_id && badge(name)],
+    title: "Stage",
+    sort: "label",
+    cell: ({ group_id, label }) => [link(stageUrl(group_id), label), label !== group_id && [" ", badge(group_id)]],
   },
-  { title: "State", sort: "state", cell: ({ state }) => badge(state, TONES[state]) },
-  topic("Source", "source"),
-  topic("Target", "target"),
+  { title: "State", sort: "state", cell: stateBadge },
+  { title: "Source", sort: "source", cell: ({ source }) => topicLink(source) },
+  { title: "Target", sort: "target", cell: ({ target }) => topicLink(target) },
   figure("Workers", "workers", format.number),
   figure("Lag", "lag", format.number),
   figure("Records in", "records_in", format.number),
   figure("Records out", "records_out", format.number),
-  figure("Dead letters", "dead_letters", format.number),
+  figure("Dead letters", "waiting_dead_letters", format.number),
 ];
 
-const failure = ({ group_id, error }) => h("div.notice.bad", h("strong", group_id), h("pre", error));
+const reasonNotice = ({ group_id, label, problem, reason }) =>
+  h(`div.notice.${problemTone(problem)}`, h("strong", link(stageUrl(group_id), label)), h("pre", reason));
 
 export function stagesPage(signal) {
-  const [warning, list, errors] = [h("div.status"), h("div"), h("div.stack")];
+  const [warning, list, reasons] = [h("div.status"), h("div"), h("div.stack")];
 
   function render(listing) {
     const message = "A group coordinator does not respond, so some stages may be missing.";
     patch(warning, !listing.complete && h("div.notice.warning", message));
     if (listing.total) patch(list, pagedTable(COLUMNS, listing));
     else if (parameters().search) patch(list, empty("No stage matches your search"));
-    else patch(list, empty("No stages yet", "A stage of ", h("code", "map_topic"), " appears after its first commit."));
-    patch(errors, listing.rows.filter((stage) => stage.error).map(failure));
+    else patch(list, empty("No stages yet", "Deploy one with ", h("code", "rayqueue.map_topic"), "."));
+    patch(reasons, listing.rows.filter((stage) => stage.problem && stage.reason).map(reasonNotice));
   }
 
   return [
     pageHeader("Stages"),
     h("div.toolbar", searchField("Search stages")),
-    live("/api/stages", render, [warning, card(null, list), errors], signal),
+    live("/api/stages", render, [warning, card(null, list), reasons], signal),
   ];
+}
+
+// One stage
+
+function workerDetail({ concurrency, pending_workers, restarts }) {
+  const limits = concurrency && `concurrency ${[...new Set(concurrency)].join(" to ")}`;
+  const pending = pending_workers > 0 && `${format.number(pending_workers)} pending`;
+  return [limits, pending, restarts > 0 && format.count(restarts, "restart")].filter(Boolean).join(", ");
+}
+
+function notices({ problem, finding, reason, notes }) {
+  const texts = notes.map((note) => h("div.notice", note));
+  if (finding) {
+    return [h(`div.notice.${problemTone(problem)}`, h("strong", finding.description), h("p", finding.advice)), texts];
+  }
+  return [reason && !notes.some((note) => note.includes(reason)) && h("div.notice", reason), texts];
+}
+
+export function stagePage(id, signal) {
+  const [route, messages, summary, workers] = [h("p"), h("div.status"), h("dl.stats"), h("div")];
+  const traceback = h("pre.code", { tabindex: 0 });
+  const errorCard = card("Last error", traceback);
+  const letters = deadLettersCard(id, "stage", signal);
+  const charts = progressCharts(signal);
+
+  function render(stage) {
+    patch(
+      route,
+      stage.name ? ["The stage ", h("strong", stage.name)] : "The stage",
+      [" reads ", topicLink(stage.source), " and writes ", topicLink(stage.target), "."],
+      stage.deployed_ms > 0 && ` It was deployed at ${format.timestamp(stage.deployed_ms).slice(0, 19)}.`,
+    );
+    patch(messages, notices(stage));
+    patch(
+      summary,
+      stat("State", stateBadge(stage)),
+      stat("Workers", format.number(stage.workers), workerDetail(stage)),
+      stat("Rate", format.rate(stage.consume_rate), `${format.count(stage.records_in, "record")} in total`),
+      stat("Lag", format.number(stage.lag), stage.lag > 0 && `${format.duration(stage.lag_s)} behind`),
+      stat("Time to catch up", catchUp(stage), stage.is_blocked && "an open transaction holds back records"),
+      stat("Dead letters", format.number(stage.waiting_dead_letters), `${format.number(stage.resent)} resent`),
+    );
+    patch(workers, stage.workers > 0 ? memberTable(stage) : empty("The stage has no workers"));
+    errorCard.hidden = !stage.error;
+    patch(traceback, stage.error);
+    letters.element.hidden = !stage.has_dead_letters;
+    if (stage.has_dead_letters) letters.update([stage.dead_letters, stage.resent, stage.is_resending].join());
+    charts.draw(stage.history);
+  }
+
+  const actions = h("a.button.secondary", { href: groupUrl(id) }, "Offsets");
+  const content = [route, messages, summary, charts.element, errorCard, card("Workers", workers), letters.element];
+  return [pageHeader(id, { parent: link("/stages", "Stages"), actions }), live("/api/stage", render, content, signal)];
 }

@@ -1,0 +1,121 @@
+"""The description of a `map_topic` stage, the names by which commands find it, and the notes of the status about it.
+
+`client.admin.stages` builds the description, and `client.admin.group_findings` decides whether it is a problem.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, Literal
+
+from rayqueue.protocol.stages import FINAL_STATES
+
+StageState = Literal[
+    "starting", "waiting", "running", "retrying", "stalled", "stopping", "stopped", "failed", "not running"
+]
+# In these states, a stage has no workers and will start none.
+INACTIVE_STATES = (*FINAL_STATES, "not running")
+
+
+@dataclass(frozen=True)
+class StageDescription:
+    """A stage of `map_topic`, as the cluster stores it. The numbers of records count what it has ever committed.
+
+    Attributes:
+        group_id: The consumer group that stores its progress.
+        name: The name of the stage, or `""`.
+        source: The topic that it reads.
+        target: The topic that it writes. It is `""` for a restored stage that has not been deployed again.
+        state: One of the states of `StageStatus`.
+        workers: The number of workers in the group.
+        lag: The number of records that wait in the source, or `None` if a leader did not respond.
+        records_in: The number of the source's records that it has processed, including the dead letters.
+        records_out: The number of records that it has written to the target.
+        dead_letters: The number of letters that it has written to the dead-letter topic.
+        error: The last error of the current deployment with its traceback, or `""`.
+        reason: Why the stage is in its state, or why some of its workers do not run. Otherwise `""`.
+        pending_workers: The number of workers that wait for Ray's resources or are constructing the class.
+        restarts: The number of workers that have died and were replaced.
+        concurrency: The lowest and the highest number of workers, or `None` if they are unknown.
+        dead_letter_topic: The topic for its failed records, or `""`.
+        resent: The number of dead letters that it has processed again.
+        is_resending: Whether dead letters were resent and still wait for the stage.
+        is_blocked: Whether an open transaction in the source holds back further records, which `lag` does not count.
+        deployed_ms: The time of its latest deployment in milliseconds since the epoch, or 0 if it is unknown.
+    """
+
+    group_id: str
+    name: str
+    source: str
+    target: str
+    state: StageState
+    workers: int
+    lag: int | None
+    records_in: int
+    records_out: int
+    dead_letters: int
+    error: str
+    reason: str = ""
+    pending_workers: int = 0
+    restarts: int = 0
+    concurrency: tuple[int, int] | None = None
+    dead_letter_topic: str = ""
+    resent: int = 0
+    is_resending: bool = False
+    is_blocked: bool = False
+    deployed_ms: int = 0
+
+    @property
+    def label(self) -> str:
+        """The name of the stage, or else its group id. Commands accept either."""
+        return self.name or self.group_id
+
+    @property
+    def waiting_dead_letters(self) -> int:
+        """The number of its dead letters that it has not processed again. Retention may have deleted some of them."""
+        return max(0, self.dead_letters - self.resent)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns a dict that can be serialized as JSON."""
+        return {**asdict(self), "waiting_dead_letters": self.waiting_dead_letters}
+
+
+def find_stage(stages: Sequence[StageDescription], name: str) -> StageDescription | None:
+    """Returns the stage that a name or a group id refers to.
+
+    A name can pass from one group to another, so an active stage has precedence, and then the latest one.
+    """
+    if named := [stage for stage in stages if name and stage.name == name]:
+        return max(named, key=lambda stage: (stage.state not in INACTIVE_STATES, stage.deployed_ms))
+    return next((stage for stage in stages if stage.group_id == name), None)
+
+
+def command_argument(stage: StageDescription, stages: Sequence[StageDescription]) -> str:
+    """Returns the argument with which `rayqueue stage` finds one of `stages`, quoted for a shell.
+
+    The result is "" if both its name and its group id refer to other stages.
+    """
+    for name in (stage.name, stage.group_id):
+        if find_stage(stages, name) is stage:
+            return shlex.quote(name)
+    return ""
+
+
+def stage_notes(stage: StageDescription, argument: str) -> list[str]:
+    """Returns what may need a person, although it can also be intended. `argument` is from `command_argument`."""
+    notes = []
+    if stage.reason and stage.state in ("starting", "running"):
+        notes.append(f"Stage {stage.label!r} is {stage.state}. {stage.reason}")
+    if stage.is_resending:
+        if stage.state in INACTIVE_STATES:
+            notes.append(
+                f"Dead letters of stage {stage.label!r} were resent, and wait until you deploy it again with map_topic."
+            )
+    elif stage.waiting_dead_letters and stage.dead_letter_topic and argument:
+        notes.append(
+            f"Stage {stage.label!r} has dead letters. Run 'rayqueue stage dead-letters {argument}' to see their "
+            f"errors, and 'rayqueue stage resend {argument}' to retry them."
+        )
+    return notes

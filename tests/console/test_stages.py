@@ -1,0 +1,373 @@
+"""The states of stages in the status, the command line, the console and the metrics. No test here runs a worker."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+import rayqueue
+from rayqueue import errors
+from rayqueue.cli import stage as stage_commands
+from rayqueue.client.admin import core, stages
+from rayqueue.health.status import Finding
+from rayqueue.protocol.stages import UpdateStageRequest
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.cli_support import Cli
+from tests.acceptance.support import TIMEOUT, Env, take, unique_name
+from tests.acceptance.transaction_support import commit_stage_progress
+from tests.console.support import Api, Scrape
+from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.stored_stage import StoredStage, update_stage
+
+REASON = "The model server refuses connections."
+TRACEBACK = 'Traceback (most recent call last):\n  File "model.py", line 3\nConnectionError: refused'
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessCluster]:
+    config = {"num.replica.actors": 1, "offsets.topic.num.partitions": 1, "group.initial.rebalance.delay.ms": 0}
+    with InProcessCluster(tmp_path_factory.mktemp("cluster"), config=config, console=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def env(cluster: InProcessCluster) -> Iterator[Env]:
+    with closing(Env(cluster)) as env:
+        yield env
+    with closing(Env(cluster)) as env:
+        for summary in env.admin.list_groups():
+            env.admin.delete_group(summary.group)
+
+
+@pytest.fixture
+def cli(env: Env) -> Cli:
+    return Cli(env.servers)
+
+
+@pytest.fixture(autouse=True)
+def lasting_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stages, "SUPERVISOR_TIMEOUT_MS", 3_600_000)
+
+
+@pytest.fixture(autouse=True)
+def ray_stops(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...]]:
+    """The calls that would have stopped a stage through Ray, which has no stage."""
+    calls: list[tuple[Any, ...]] = []
+    monkeypatch.setattr(stage_commands, "_stop_through_ray", lambda *arguments: calls.append(arguments))
+    return calls
+
+
+def lose_supervisors(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stages, "SUPERVISOR_TIMEOUT_MS", 0)
+
+
+def deploy(env: Env, name: str = "embed", group_id: str = "", records: int = 3) -> StoredStage:
+    source = env.topic()
+    env.fill(source, records)
+    settings = {"bootstrap_servers": env.servers}
+    return StoredStage(settings, group_id or unique_name("group"), source, env.topic(), name, env.topic())
+
+
+def join(env: Env, stage: StoredStage, **settings: Any) -> rayqueue.Consumer:
+    consumer = env.consumer(stage.source, group_id=stage.group_id, enable_auto_commit=False, **settings)
+    take(consumer, 1)
+    return consumer
+
+
+def findings(env: Env) -> list[Finding]:
+    status = env.admin.describe_health()
+    assert not status.groups_error
+    return status.findings
+
+
+def advised(text: object) -> dict[str, list[str]]:
+    """Returns the commands in an advice by their verb."""
+    commands = map(shlex.split, re.findall(r"'rayqueue (.*?)'(?=[ .,])", " ".join(str(text).split())))
+    return {command[1]: command for command in commands}
+
+
+def sampled(url: str, topic: str, token: str | None = None) -> Api:
+    """Makes the console take a new sample, as it does after every change."""
+    api = Api(url, token)
+    assert api.request("PATCH", f"/api/topics/{topic}", {}).status == 200
+    return api
+
+
+# Findings
+
+
+@pytest.mark.parametrize("state", ["failed", "retrying", "stalled", "waiting"])
+def test_problem_is_shown_everywhere_with_its_reason(env: Env, cli: Cli, state: str):
+    stage = deploy(env)
+    stage.report(state, REASON, TRACEBACK)
+    (finding,) = findings(env)
+    assert finding.subject == "stages" and REASON in finding.description
+
+    status = cli.json("status", status=1)
+    assert status["problems"] == [str(finding)] and status["stages"] == cli.json("stage", "list")
+    assert ["embed", state, "0", "3", "0"] in [line.split() for line in cli.lines("status", status=1)]
+    described = cli(*advised(finding)["describe"]).stdout
+    assert REASON in described and all(line in described for line in TRACEBACK.split("\n"))
+
+    api = sampled(env.cluster.console_url, stage.source)
+    assert api.get("/api/overview").json()["problems"] == [str(finding)]
+    page = api.get("/api/stage", id=stage.group_id).json()
+    assert (page["state"], page["error"], page["lag"], Finding(**page["finding"])) == (state, TRACEBACK, 3, finding)
+    metrics = Scrape(api)
+    assert metrics.value("rayqueue_stage_problem", consumergroup=stage.group_id, kind=state) == 1
+    assert metrics.value("rayqueue_stage_state", state=state) == metrics.total("rayqueue_stage_state") == 1
+    assert metrics.value("rayqueue_stage_failed") == (state == "failed")
+
+
+@pytest.mark.parametrize("remedy", ["deploy", "stop", "delete"])
+@pytest.mark.parametrize("state", ["failed", "not running"])
+def test_each_advice_ends_the_finding(env: Env, cli: Cli, monkeypatch: pytest.MonkeyPatch, state: str, remedy: str):
+    stage = deploy(env, "my model", records=0)
+    stage.report("failed" if state == "failed" else "running", REASON)
+    lose_supervisors(monkeypatch)
+    (finding,) = findings(env)
+    assert state in finding.description
+    if remedy == "deploy":
+        monkeypatch.undo()
+        stage.deploy()
+    else:
+        cli(*advised(finding)[remedy], input="y\n")
+    assert findings(env) == []
+    expected = {"deploy": ["starting"], "stop": ["stopped"], "delete": []}[remedy]
+    assert [stage.state for stage in env.admin.list_stages()] == expected
+
+
+def test_unnamed_stage_that_is_not_running_is_reported_once_records_wait(env: Env, monkeypatch: pytest.MonkeyPatch):
+    stage = deploy(env, name="")
+    stage.commit(3)
+    lose_supervisors(monkeypatch)
+    assert findings(env) == []
+    env.fill(stage.source, 1)
+    (finding,) = findings(env)
+    assert advised(finding)["stop"] == ["stage", "stop", stage.group_id]
+
+
+def test_stopped_stage_is_reported_once_its_next_records_are_deleted(env: Env, cli: Cli):
+    stage = deploy(env)
+    stage.commit(1)
+    stage.report("stopped")
+    env.admin.delete_records({(stage.source, 0): 1})
+    assert findings(env) == []
+    env.admin.delete_records({(stage.source, 0): 2})
+    (finding,) = findings(env)
+    assert "on_missing" in finding.advice and advised(finding).keys() == {"delete"}
+    assert "on_missing" in cli("stage", "describe", "embed").stdout
+    assert Scrape(sampled(env.cluster.console_url, stage.source)).value("rayqueue_stage_problem", kind="overtaken") == 1
+
+
+def test_failed_stage_without_an_entry_is_advised_only_what_works(env: Env, cli: Cli):
+    source = env.topic()
+    commit_stage_progress({"bootstrap_servers": env.servers}, "old", source, 0, target="out", error=REASON)
+    (finding,) = findings(env)
+    assert REASON in finding.description and advised(finding).keys() == {"describe", "delete"}
+    refusal = cli("stage", "stop", "old", status=1).stderr
+    cli(*advised(refusal)["delete"], "--yes")
+    assert findings(env) == []
+
+
+def test_advice_never_names_the_stage_that_has_taken_over_a_name(env: Env, cli: Cli):
+    other_group, same_group = deploy(env), deploy(env, group_id="embed")
+    for stage in (other_group, same_group):
+        stage.report("failed", REASON)
+    successor = deploy(env)
+    api = sampled(env.cluster.console_url, successor.source)
+    assert api.post("/api/stage/dead-letters/resend?id=embed", {}).status == 404
+    for finding in findings(env):
+        cli(*advised(finding)["delete"], input="y\n")
+    assert [(stage.group_id, stage.state) for stage in env.admin.list_stages()] == [(successor.group_id, "starting")]
+
+
+def test_stuck_worker_is_reported_once(env: Env):
+    stage = deploy(env)
+    stage.report("running")
+    join(env, stage, max_poll_interval_ms=200, heartbeat_interval_ms=50)
+    assert [finding.subject for finding in wait_until(lambda: findings(env))] == ["groups"]
+    stage.report("stalled", REASON)
+    assert [finding.subject for finding in findings(env)] == ["stages"]
+
+
+def test_texts_of_a_stage_cannot_control_the_terminal(env: Env, cli: Cli):
+    hostile = "\x1b]0;title\x07\rtext"
+    stage = deploy(env, f"name{hostile}", "group")
+    stage.give_up(1)
+    join(env, stage, client_id=hostile)
+    for state in ("running", hostile, "failed"):
+        stage.report(state, hostile, f"first\n{hostile}")
+        exit_status = int(state == "failed")
+        results = [cli("status", status=exit_status), cli("stage", "list"), cli("stage", "describe", "group")]
+        for text in [*(result.stdout + result.stderr for result in results), *map(str, findings(env))]:
+            assert "title" in text and text.replace("\n", "").isprintable()
+
+
+# Commands
+
+
+def test_running_stage_is_healthy_and_shows_its_workers(env: Env, cli: Cli):
+    stage = deploy(env)
+    join(env, stage, client_id="worker-0")
+    stage.report("running", "One worker waits for a GPU.", TRACEBACK)
+    assert "waits for a GPU" in cli("status").stdout
+    cli("stage", "scale", "embed", 2, 8)
+    lines = [line.split() for line in cli.lines("stage", "describe", "embed")]
+    assert ["Concurrency", "2", "to", "8"] in lines
+    assert [line[-3:] for line in lines if line[:1] == ["worker-0"]] == [["3", stage.source, "0"]]
+    assert cli.json("stage", "scale", stage.group_id, 3)["concurrency"] == [3, 3]
+    cli("stage", "scale", "embed", 3, 2, status=2)
+    described = cli.json("stage", "describe", "embed")
+    assert (described["concurrency"], described["members"][0]["assignment"]) == ([3, 3], [f"{stage.source}-0"])
+
+
+def test_inactive_or_missing_stage_cannot_be_scaled(env: Env):
+    deploy(env).report("failed")
+    with pytest.raises(errors.ConfigError):
+        env.admin.scale_stage("embed", 2)
+    with pytest.raises(errors.StageNotFound):
+        env.admin.scale_stage("missing", 2)
+
+
+@pytest.mark.parametrize("is_deployed_again", [False, True])
+def test_stop_waits_for_the_supervisor(env: Env, is_deployed_again: bool):
+    stage = deploy(env)
+    with ThreadPoolExecutor(1) as pool:
+        stopping = pool.submit(env.admin.stop_stage, "embed", 7)
+        wait_until(lambda: stage.update().stop_timeout_ms == 7000)
+        assert env.admin.describe_stage("embed").state == "stopping" and not stopping.done()
+        if is_deployed_again:
+            stage.deploy()
+            assert isinstance(stopping.exception(TIMEOUT), errors.GroupNotEmpty)
+        else:
+            stage.report("stopped")
+            assert stopping.result(TIMEOUT).state == "stopped"
+
+
+def test_stop_ends_although_the_supervisor_does_not_follow(env: Env, monkeypatch: pytest.MonkeyPatch):
+    deploy(env)
+    monkeypatch.setattr(core, "SUPERVISOR_TIMEOUT_MS", 0)
+    with pytest.raises(errors.RequestTimeout):
+        env.admin.stop_stage("embed", 0)
+
+
+def test_stop_uses_ray_only_where_the_cluster_cannot_help(env: Env, cli: Cli, ray_stops: list[tuple[Any, ...]]):
+    deploy(env).report("failed")
+    assert cli.json("stage", "stop", "embed")["state"] == "stopped"
+    cli("stage", "stop", "missing", "-b", env.servers, status=1)
+    cli("stage", "stop", "embed", "-b", "127.0.0.1:1", status=1)
+    assert ray_stops == []
+
+    commit_stage_progress({"bootstrap_servers": env.servers}, "old", env.topic(), 0, target="out", name="of-0.2")
+    cli("stage", "stop", "old", "--timeout", 5, "-b", env.servers)
+    cli("stage", "stop", "before-its-first-commit", status=1)
+    Cli("127.0.0.1:1")("stage", "stop", "unreachable", status=1)
+    assert ray_stops == [("of-0.2", 5, "old"), ("before-its-first-commit", 60), ("unreachable", 60)]
+
+
+def test_delete_needs_a_confirmation(env: Env, cli: Cli):
+    stage = deploy(env)
+    stage.report("stopped")
+    cli("stage", "delete", "embed", input="n\n", status=1)
+    cli("stage", "delete", "embed", input="", status=2)
+    assert len(env.admin.list_stages()) == 1
+    assert cli.json("stage", "delete", "embed", "--yes") == {"deleted": ["embed"]}
+    assert env.admin.list_groups() == [] and stage.source in env.admin.list_topics()
+
+
+def test_resending_for_a_stopped_stage_stores_a_request(env: Env, cli: Cli):
+    name = unique_name("embed")
+    env.admin.create_queue(name)  # The commands of `rayqueue stage` must not take the queue for the stage.
+    stage = deploy(env, name)
+    stage.give_up(3)
+    stage.report("stopped")
+    commands = advised(cli("status").stdout)
+    assert [letter["source_offset"] for letter in cli.json(*commands["dead-letters"])] == [0, 1, 2]
+    assert Scrape(sampled(env.cluster.console_url, stage.source)).value("rayqueue_stage_waiting_dead_letters") == 3
+
+    messages = cli(*commands["resend"], "-n", 2, input="y\n").stderr
+    assert f"Nothing is added to {stage.source}" in messages and "is stopped" in messages
+    assert [letter["source_offset"] for letter in cli.json(*commands["dead-letters"])] == [2]
+    assert [(letters.start, letters.end) for letters in stage.update().letters] == [(0, 2)]
+    assert env.admin.describe_topic(stage.source).records == 3
+    assert "were resent" in cli("status").stdout
+
+
+# Users
+
+
+def deploy_securely(env: SecureEnv, **topics: str) -> StoredStage:
+    topics = {role: env.topic(records=1) for role in ("source", "target", "dead_letter_topic")} | topics
+    stage = StoredStage(env.superuser, unique_name("group"), name=unique_name("embed"), **topics)
+    stage.give_up(1)
+    return stage
+
+
+@pytest.mark.parametrize("hidden", ["source", "target", "dead_letter_topic"])
+def test_console_does_not_name_a_hidden_topic_of_a_stage(secure: SecureEnv, hidden: str):
+    secret = unique_name("secret")
+    secure.admin.create_topic(secret)
+    stage = deploy_securely(secure, **{hidden: secret})
+    stage.report("failed", f"Cannot use {secret}.", f"Traceback: {secret}")
+    secure.admin.delete_topic(secret)  # The user sees every topic that exists.
+    user = secure.user("describe cluster", "read topic *", "read group *")
+    secure.admin.create_acls([rayqueue.Acl(user, "all", "topic", secret, permission="deny")])
+    superuser = sampled(secure.cluster.console_url, secure.topic(), TOKEN)
+    session = Api(superuser.url).log_in(user, PASSWORD)
+    assert secret in json.dumps(superuser.get("/api/stage", id=stage.group_id).json())
+    for path in ("/metrics", "/api/overview", "/api/stages", "/api/stage", "/api/stage/dead-letters", "/api/group"):
+        assert secret.encode() not in session.get(path, id=stage.group_id).body, path
+    assert session.get("/api/stage", id=stage.group_id).status == (200 if hidden == "dead_letter_topic" else 404)
+
+
+def test_entry_is_returned_only_to_its_supervisor_and_to_users_who_see_the_source(secure: SecureEnv):
+    stage = deploy_securely(secure)
+    user = secure.user(f"read group {stage.group_id}")
+    request = UpdateStageRequest(stage.group_id)
+    with rayqueue.AdminClient(**secure.login(user)) as admin:
+        assert admin.describe_group(stage.group_id).stored_stage is None
+    assert update_stage(secure.login(user), request) is None
+    assert update_stage(secure.login(user), UpdateStageRequest(stage.group_id, deployment_id=stage.deployment_id))
+    secure.allow(user, f"describe topic {stage.source}")
+    assert update_stage(secure.login(user), request)
+
+
+def test_operator_of_a_stage_needs_only_the_documented_permissions(secure: SecureEnv):
+    stage = deploy_securely(secure)
+    user = secure.user(f"describe group {stage.group_id}", f"describe topic {stage.source}")
+    with rayqueue.AdminClient(**secure.login(user)) as admin:
+        assert admin.describe_stage(stage.name) == secure.admin.describe_stage(stage.name)
+        secure.allow(user, f"read topic {stage.dead_letter_topic}", f"describe topic {stage.target}")
+        assert len(admin.list_dead_letters(stage.name)) == 1
+        for change in (admin.stop_stage, admin.resend_dead_letters, lambda name: admin.scale_stage(name, 2)):
+            with pytest.raises(errors.GroupAuthorizationFailed):
+                change(stage.name)
+        secure.allow(user, f"read group {stage.group_id}")
+        admin.scale_stage(stage.name, 2)
+        assert admin.resend_dead_letters(stage.name).resent == 1
+        stage.report("failed")
+        admin.stop_stage(stage.name)
+        with pytest.raises(errors.GroupAuthorizationFailed):
+            admin.delete_stage(stage.name)
+        secure.allow(user, f"delete group {stage.group_id}")
+        admin.delete_stage(stage.name)
+
+
+def test_user_who_cannot_see_the_target_cannot_resend_into_a_compacted_one(secure: SecureEnv):
+    stage = deploy_securely(secure, target=secure.topic(config={"cleanup.policy": "compact"}))
+    user = secure.user(
+        f"read group {stage.group_id}", f"read topic {stage.source}", f"read topic {stage.dead_letter_topic}"
+    )
+    with rayqueue.AdminClient(**secure.login(user)) as admin, pytest.raises(errors.TopicAuthorizationFailed):
+        admin.resend_dead_letters(stage.group_id)
+    with pytest.raises(errors.ConfigError):
+        secure.admin.resend_dead_letters(stage.group_id)
+    assert stage.update().letters == []
