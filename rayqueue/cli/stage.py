@@ -111,7 +111,9 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
 
 
 def _print_fields(stage: StageDescription) -> None:
-    workers = f"{stage.workers} running, {stage.pending_workers} pending, {stage.restarts} replaced"
+    workers = f"{stage.workers} running"
+    if stage.concurrency is not None:  # The offsets of a stage without an entry do not contain these numbers.
+        workers += f", {stage.pending_workers} pending, {stage.restarts} replaced"
     lag = output.count_text(stage.lag, "record")
     letters = f"{stage.waiting_dead_letters:,} waiting, {stage.resent:,} processed again"
     fields = {
@@ -238,12 +240,15 @@ def _stop(admin: AdminClient, name: str, timeout_s: float) -> StageDescription |
         return admin.stop_stage(name, timeout_s)
     except UnsupportedVersion:  # The cluster stores only the offsets of this stage.
         stage = admin.describe_stage(name)
+    way_out = f"Deploy it again with map_topic, or run 'rayqueue stage delete {shlex.quote(name)}'."
     if stage.name and (status := _stop_through_ray(stage.name, timeout_s, stage.group_id)):
+        if stage.state == "failed":
+            output.info(f"Warning: The status still reports the failure of this stage. {way_out}")
         return status
     if stage.state == "stopped":
         return stage
     if stage.state == "failed":
-        advice = f"Deploy it again with map_topic, or run 'rayqueue stage delete {shlex.quote(name)}'."
+        advice = way_out
     elif stage.name:
         advice = "Run the command on a node of its Ray cluster."
     else:

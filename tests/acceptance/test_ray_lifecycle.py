@@ -21,7 +21,7 @@ from tests.acceptance.cli_support import Cli
 from tests.acceptance.ray_processes import PATIENT, process_title, send_signal, wait_for_status, wait_until_healthy
 from tests.acceptance.support import Env
 from tests.acceptance.test_tls import tls_config
-from tests.acceptance.transaction_support import open_transaction
+from tests.acceptance.transaction_support import commit_stage_progress, open_transaction
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
 
@@ -240,6 +240,18 @@ def test_cluster_that_other_hosts_can_reach_requires_its_token(tmp_path):
             patch.setenv("RAYQUEUE_TOKEN", cluster.token)
             with rayqueue.AdminClient(servers) as admin:
                 assert admin.list_topics() == ["t"]
+
+
+@pytest.mark.soak
+def test_failed_stage_delays_neither_a_restart_nor_an_upgrade(env: Env, cluster, data_dir):
+    commit_stage_progress({"bootstrap_servers": env.servers}, "failed", env.topic(), 0, target="out", error="Broken.")
+    rayqueue.start(brokers=1, data_dir=data_dir)
+    assert rayqueue.cluster.restart() == [0]
+    assert rayqueue.cluster.upgrade()
+    status = wait_for_status(cluster, lambda status: [finding.subject for finding in status.findings] == ["stages"])
+    assert [stage.state for stage in status.stages] == ["failed"]
+    with rayqueue.AdminClient() as admin:
+        admin.delete_stage("failed")
 
 
 @pytest.mark.soak

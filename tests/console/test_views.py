@@ -237,6 +237,7 @@ def test_readers_and_figures_end_at_an_open_transaction(env, api):
     metrics = Scrape(api)
     assert metrics.value("rayqueue_open_transactions") == metrics.value("rayqueue_oldest_transaction_age_seconds") == 0
     assert metrics.value("kafka_consumergroup_lag", consumergroup=group) == 3
+    env.admin.delete_stage(group)  # A failed stage would make the shared cluster unhealthy.
 
 
 def test_console_shows_and_aborts_a_hanging_transaction(env, api, monkeypatch):
