@@ -76,7 +76,7 @@ def coordinator_config(config: BrokerConfig, max_message_bytes: int, feature_lev
         kafka_session_timeout_ms=config.group_consumer_session_timeout_ms,
         kafka_heartbeat_interval_ms=config.group_consumer_heartbeat_interval_ms,
         offsets_retention_ms=retention_ms,
-        retention_check_interval_ms=min(GroupCoordinatorConfig.retention_check_interval_ms, retention_ms // 10),
+        retention_check_interval_ms=min(groups.RETENTION_CHECK_INTERVAL_MS, retention_ms // 10),
         max_group_size=config.group_max_size,
         max_metadata_bytes=config.offset_metadata_max_bytes,
         max_write_bytes=max_write_bytes(max_message_bytes),

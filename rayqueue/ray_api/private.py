@@ -114,6 +114,12 @@ def is_dead(handle: Any) -> bool:
     return actors(handle._ray_actor_id.hex()).get("State") == "DEAD"
 
 
+@_if_missing("", "A worker of a stage loses its partitions during a long call that holds the GIL.")
+def actor_id_of(handle: Any) -> str:
+    """Returns the id of a handle's actor, in the form of `job_and_actor_ids`."""
+    return handle._ray_actor_id.hex()
+
+
 @_if_missing(frozenset(), "A broker does not move its replicas away while Ray drains its node.")
 def draining_node_ids() -> frozenset[str]:
     """Returns the ids of the nodes that Ray is draining."""

@@ -14,7 +14,14 @@ from typing import Any, get_args
 import ray
 
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
-from rayqueue.client.arguments import check_text, column_names, duration_ms, positive_int, timeout_seconds, worker_limits
+from rayqueue.client.arguments import (
+    check_text,
+    column_names,
+    duration_ms,
+    positive_int,
+    timeout_seconds,
+    worker_limits,
+)
 from rayqueue.config.clients import AdminConfig, ConsumerConfig, ProducerConfig
 from rayqueue.config.names import MAX_ID_CHARACTERS, check_topic_name
 from rayqueue.config.settings import INT32_MAX
@@ -120,8 +127,8 @@ def map_topic(
         dead_letter_topic: The untyped topic that receives the failed records, with the headers of KIP-1191. It is
             created if necessary. Without it, the stage fails at the first such record, after it has committed the
             earlier ones.
-        keep_key_and_headers: Whether each result gets the key and the headers of its record, unless the function returns
-            such columns. The function must then return one row for each record, in the same order.
+        keep_key_and_headers: Whether each result gets the key and the headers of its record, unless the function
+            returns such columns. The function must then return one row for each record, in the same order.
         value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
             JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
             `value_schema`, `on_bad_value` and `schema_registry_url` go with it. A value that cannot be decoded
@@ -402,7 +409,9 @@ def _split_settings(settings: Mapping[str, Any]) -> tuple[dict[str, Any], dict[s
     connection = AdminConfig.normalize({name: value for name, value in settings.items() if AdminConfig.find(name)})
     others = {name: value for name, value in settings.items() if not AdminConfig.find(name)}
     producer = ProducerConfig.normalize({name: value for name, value in others.items() if ProducerConfig.find(name)})
-    consumer = ConsumerConfig.normalize({name: value for name, value in others.items() if not ProducerConfig.find(name)})
+    consumer = ConsumerConfig.normalize(
+        {name: value for name, value in others.items() if not ProducerConfig.find(name)}
+    )
     if reserved := [name for name in _RESERVED_SETTINGS if name in consumer or name in producer]:
         raise ConfigError(f"The stage chooses {reserved[0].replace('_', '.')} itself. Omit that setting.")
     return connection, consumer, producer

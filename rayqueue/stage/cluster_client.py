@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.admin.stages import StageDescription
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.config.clients import AdminConfig
 from rayqueue.errors import StageNotFound
+from rayqueue.health.stages import StageDescription
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
 from rayqueue.protocol.stages import MAX_TRACEBACK_CHARACTERS, Deployment, StageEntry, StageReport, UpdateStageRequest
 from rayqueue.stage.spec import StageSpec
@@ -31,7 +31,7 @@ class StageClient:
 
     def find(self, group_id: str, timeout: float | None = None) -> StageDescription | None:
         """Returns the stage of a group, or None."""
-        return self._driver.run(self._driver.metadata.with_default_timeout(self._admin.find_stage(group_id), timeout))
+        return self._driver.run(self._driver.metadata.with_default_timeout(self._admin.stage_of(group_id), timeout))
 
     def partition_count(self, topic: str) -> int:
         """Returns the number of partitions that a topic had in the last response, or 0."""

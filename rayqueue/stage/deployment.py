@@ -18,7 +18,7 @@ import ray
 
 from rayqueue.admin import AdminClient
 from rayqueue.client.admin.queues import is_queue
-from rayqueue.client.admin.stages import INACTIVE_STATES, STOP_TIMEOUT_S, StageDescription
+from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.topic import MAX_RECORD_BYTES
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
@@ -32,6 +32,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     UnsupportedVersion,
 )
+from rayqueue.health.stages import INACTIVE_STATES, StageDescription
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.protocol.stages import LetterRange, UpdateStageRequest
@@ -301,10 +302,11 @@ def _create_supervisor(spec: StageSpec, size: int) -> Supervisor | None:
         options["runtime_env"] = spec.actor_options["runtime_env"]
     try:
         return Supervisor(ray.remote(StageSupervisor).options(**options).remote(stored_spec.as_argument(spec, size)))
-    except ray.exceptions.ActorAlreadyExistsError:
-        stored_spec.forget(spec.deployment_id)
-        return None
     except ValueError as error:
+        stored_spec.forget(spec.deployment_id)
+        # Ray raises a plain `ValueError` if the other actor was created after its own check of the name.
+        if isinstance(error, ray.exceptions.ActorAlreadyExistsError) or "already exists" in str(error):
+            return None
         raise ConfigError(f"Ray rejects the options of the stage: {error}") from error
 
 

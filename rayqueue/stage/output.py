@@ -60,14 +60,14 @@ class OutputProducer(InternalProducer):
         return target
 
     def write(self, output: PendingOutput, offsets: list[TopicPartition], group: ConsumerGroupMetadata) -> None:
-        """Begins a transaction, and adds the output and the offsets. After an abort, the same arguments can be passed again.
+        """Begins a transaction, and adds the output and the offsets. The call can be repeated after an abort.
 
         Rows without keys go to a partition that depends only on their source, so that they keep their order.
         """
-        target = self.find_target()
         self.begin_transaction()
         self.run_transactional(lambda manager: manager.keep_alive())  # A large result can take longer than the timeout.
         for source_partition, result in output.results:
+            target = self.find_target()
             batches = self.core.route_table(target, result, None, source_partition % target.partition_count)
             self.append_table(target.name, batches)
         for failure, content in output.letters:

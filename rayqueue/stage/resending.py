@@ -81,7 +81,8 @@ class Resender:
         assert spec.dead_letter_topic is not None
         topic = self._look_up(spec.dead_letter_topic)
         requested = waiting[0]
-        letters, end = [], requested.end
+        letters: list[DeadLetter] = []
+        end = requested.end
         if requested.topic_id == topic.topic_id:  # Otherwise the request was made for a topic that has been replaced.
             letters, end = self._read(topic.name, requested)
         return ResentLetters(self._convert(letters), (requested.topic_id.hex(), requested.partition, end))

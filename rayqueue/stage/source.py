@@ -58,12 +58,8 @@ class _DecodedLayout(TopicLayout):
     """Has all metadata columns, because their names depend on the decoded ones. The key and the headers are last."""
 
     @cached_property
-    def default_schema(self) -> pa.Schema:
-        return TopicLayout.table_schema.func(self)
-
-    @cached_property
     def table_schema(self) -> pa.Schema:
-        names, default = self.metadata_columns, self.default_schema
+        names, default = self.metadata_columns, super().table_schema
         extra = [field for field in self.extra_fields() if field.name not in default.names]
         extra.sort(key=lambda field: (field.name == names.headers, field.name == names.key))
         return pa.schema([*default, *extra])
@@ -109,7 +105,7 @@ class StageInput:
         """Implements `ConsumerOptions.create_layout`."""
         if self._is_decoded and topic.typed:  # The decoder describes its columns as a typed topic.
             layout = _DecodedLayout(topic, shows_rescued=shows_rescued)
-            self._metadata_count = len(layout.table_schema) - len(layout.default_schema)
+            self._metadata_count = len(layout.extra_fields()) - self._rescued_count
             return layout
         version = self._version if topic.typed and topic.topic_id == self._source_id else None
         return TopicLayout(topic, self._allow_pickle, version, shows_rescued)
@@ -170,7 +166,7 @@ class RecordReader:
             self._consumer.close()
 
     def read(self, partition: int, offset: int) -> tuple[RecordContent | str, int | None]:
-        """Returns a record or the reason why it is missing, and its timestamp in milliseconds. A typed value is JSON."""
+        """Returns a record or the reason why it is missing, and its time in milliseconds. A typed value is JSON."""
         consumer = self._consumer = self._consumer or RecordConsumer(self._settings)
         consumer.assign([TopicPartition(self._source, partition, offset)])
         try:

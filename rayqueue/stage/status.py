@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, fields
 from typing import Any
 
-from rayqueue.client.admin.stages import StageDescription, StageState
+from rayqueue.health.stages import StageDescription, StageState
 
 
 @dataclass(frozen=True)

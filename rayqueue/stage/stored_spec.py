@@ -23,7 +23,7 @@ from rayqueue.stage.spec import StageSpec
 MAX_INLINE_BYTES = 64 << 10  # Ray's limit for an argument is 100 KiB.
 
 
-class _MeasuringPickler(cloudpickle.CloudPickler):  # type: ignore[misc]
+class _MeasuringPickler(cloudpickle.CloudPickler):
     """Skips Ray's references, because pickling one outside of Ray keeps its object for the life of the process."""
 
     def persistent_id(self, value: object) -> str | None:
@@ -45,11 +45,11 @@ def pickled_size(spec: StageSpec) -> int:
     """Returns the size of a spec in bytes, or raises `ConfigError` if it cannot be pickled."""
     file = io.BytesIO()
     try:
-        _MeasuringPickler(file).dump(spec)
+        _MeasuringPickler(file).dump(spec)  # type: ignore[no-untyped-call]
     except Exception as error:
         raise ConfigError(
-            f"The function or its arguments cannot be pickled, so Ray cannot send them to the workers: {summary(error)}. "
-            "Pass a class, and create connections, locks and models in its constructor."
+            "The function or its arguments cannot be pickled, so Ray cannot send them to the workers: "
+            f"{summary(error)}. Pass a class, and create connections, locks and models in its constructor."
         ) from error
     return file.tell()
 

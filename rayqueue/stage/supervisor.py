@@ -12,7 +12,8 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Mapping, Sequence
+import traceback
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -22,11 +23,14 @@ from typing import Any
 import ray
 
 from rayqueue._internal.backoff import doubled
-from rayqueue.client.admin.stages import STOP_TIMEOUT_S, StageDescription, StageState
+from rayqueue._internal.error_text import summary
+from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import ProducerFenced, RayQueueError, StageFailed, UnsupportedVersion
+from rayqueue.health.stages import StageDescription, StageState
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.stages import StageEntry, StageReport, UpdateStageRequest
+from rayqueue.ray_api import private
 from rayqueue.stage import stored_spec
 from rayqueue.stage.cluster_client import StageClient, deployment_of, stage_report
 from rayqueue.stage.policies import Autoscaler, CrashTracker, FailureStreak, choose_slots
@@ -144,12 +148,14 @@ class _EntryFollower:
         entry: The entry in the last response, or None.
         has_entry: Whether the stage has had an entry, so that a missing one means that it was deleted.
         has_responded: Whether the cluster has responded since the supervisor started.
+        problem: Why it has not, or "".
     """
 
     def __init__(self, spec: StageSpec) -> None:
         self.entry: StageEntry | None = None
         self.has_entry = spec.has_entry
         self.has_responded = False
+        self.problem = ""
         self._spec = spec
         self._deployment = deployment_of(spec, spec.deployment_id or ray.get_runtime_context().get_actor_id() or "")
         self._client: StageClient | None = None
@@ -163,11 +169,14 @@ class _EntryFollower:
         return self.entry.deployment.deployment_id != self._deployment.deployment_id
 
     async def send(self, report: StageReport, busy_actors: list[str]) -> bool:
-        """Returns whether the cluster has responded. The first report after an upgrade creates the entry."""
+        """Returns whether the cluster has responded. A deployment that has no entry yet stores itself.
+
+        That is one from a client of release 0.2, or one that was running when the cluster's upgrade was finalized.
+        """
         request = UpdateStageRequest(
             self._spec.group_id,
             deployment=None if self.has_entry else self._deployment,
-            only_if_missing=True,
+            only_if_missing=self.has_responded or self.has_entry,
             deployment_id=self._deployment.deployment_id,
             report=report,
             busy_actors=busy_actors[:MAX_SHORT_LIST],
@@ -178,8 +187,10 @@ class _EntryFollower:
             log.debug("The cluster cannot store the stage %r yet: %s", self._spec.label, error)
         except RayQueueError as error:
             log.debug("Failed to send the report of the stage %r: %s", self._spec.label, error)
+            self.problem = "" if self.has_responded else f"It cannot register with the cluster: {summary(error)}."
             return False
-        self.has_entry, self.has_responded = self.has_entry or self.entry is not None, True
+        self.has_entry = self.has_entry or self.entry is not None
+        self.has_responded, self.problem = True, ""
         return True
 
     async def describe(self) -> tuple[StageDescription | None, int]:
@@ -230,6 +241,7 @@ class StageSupervisor:
         self._changed = asyncio.Event()
         self._supervising = asyncio.get_running_loop().create_task(self._supervise())
         self._scaling = asyncio.get_running_loop().create_task(self._scale())
+        self._scaling.add_done_callback(partial(_report_exception, "The supervisor cannot continue", self._fail))
 
     # Calls of the user and of the workers
 
@@ -248,6 +260,8 @@ class StageSupervisor:
             state, reason = "failed", self._status.error.partition("\n")[0]
         elif self._stop_deadline_s is not None:
             state, reason = "stopped" if self._supervising.done() else "stopping", ""
+        elif self._cluster.problem:
+            state, reason = "retrying", self._cluster.problem
         else:
             workers = list(self._workers.values())
             state, reason = _judge_workers(workers, self._recent_deaths, self._missing_resources, self._stall_s)
@@ -324,8 +338,7 @@ class StageSupervisor:
 
     def _slot_ended(self, slot: int, task: asyncio.Task[None]) -> None:
         del self._slots[slot]
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._fail(f"Failed to start a worker: {last_line(error)}\n{type(error).__name__}: {error}")
+        _report_exception("Failed to start a worker", self._fail, task)
         self._changed.set()
 
     async def _fill_slot(self, slot: int) -> None:
@@ -336,7 +349,7 @@ class StageSupervisor:
             is_suspicious = self._crashes.is_suspicious(time.monotonic())
             spec = replace(self._spec, has_entry=self._cluster.has_entry)
             actor = actor_class.remote(spec, slot, ray.get_runtime_context().current_actor, is_suspicious)
-            worker = self._workers[slot] = _Worker(actor, actor._actor_id.hex())
+            worker = self._workers[slot] = _Worker(actor, private.actor_id_of(actor))
             self._changed.set()
             delay_s = 0.0
             try:
@@ -366,8 +379,8 @@ class StageSupervisor:
         reason = worker.kill_reason or f"A worker has died{when}: {error}"
         log.warning("The stage %r replaces worker %d. %s", self._spec.label, slot, reason)
         self._crashes.worker_died(time.monotonic(), slot)
-        summary = worker.kill_reason or f"Its workers keep dying{when}. Check their memory and Ray's logs."
-        self._recent_deaths = [*self._recent_deaths[-1:], summary]
+        cause = worker.kill_reason or f"Its workers keep dying{when}. Check their memory and Ray's logs."
+        self._recent_deaths = [*self._recent_deaths[-1:], cause]
         error_text = self._status.error if self._has_failed else reason
         self._status = replace(self._status, restarts=self._status.restarts + 1, error=error_text)
         self._changed.set()
@@ -433,6 +446,11 @@ class StageSupervisor:
         self._status = replace(
             status_from(stage), name=own.name, target=own.target, restarts=own.restarts, error=own.error
         )
+
+
+def _report_exception(subject: str, fail: Callable[[str], None], task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        fail(f"{subject}: {last_line(error)}\n{''.join(traceback.format_exception(error)).rstrip()}")
 
 
 def last_line(error: BaseException) -> str:

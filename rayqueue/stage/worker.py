@@ -269,7 +269,8 @@ class StageWorker:
         spec = self._spec
         settings = {"transaction_timeout_ms": TRANSACTION_TIMEOUT_MS, **spec.producer_settings}
         config = dict(**spec.connection, **settings, transactional_id=spec.transactional_id(self._slot))
-        self._producer = clients.enter_context(self._retry(partial(OutputProducer, spec, config)))
+        self._producer = self._retry(partial(OutputProducer, spec, config))
+        clients.enter_context(self._producer)
         # The predecessor's transaction blocks readers, so it is aborted before a model is loaded.
         self._retry(self._producer.init_transactions)
         self._input = self._retry(self._find_input)
@@ -281,7 +282,8 @@ class StageWorker:
             out_of_range_reset="none" if spec.on_missing == "error" else "earliest",
             is_supervised=spec.has_entry,
         )
-        self._consumer = clients.enter_context(self._retry(partial(InternalConsumer, options, config)))
+        self._consumer = self._retry(partial(InternalConsumer, options, config))
+        clients.enter_context(self._consumer)
         if spec.has_entry and spec.dead_letter_topic is not None:
             self._resender = Resender(spec, self._input, self._consumer)
 
@@ -534,7 +536,7 @@ class StageWorker:
     # Resent dead letters
 
     def _take_resent_letters(self) -> None:
-        """Adds the next resent letters to the schedule, if this worker owns partition 0 and has committed the others."""
+        """Adds the next resent letters to the schedule, if the worker owns partition 0 and has committed the others."""
         if self._resender is None or self._resend_end is not None or time.monotonic() < self._resend_check_s:
             return
         self._resend_check_s = time.monotonic() + RESEND_CHECK_INTERVAL_S
@@ -606,7 +608,9 @@ class StageWorker:
             raise TransactionAbortable("The worker has lost a partition whose results it has not committed.")
         if commits:
             source = self._spec.source
-            offsets = [TopicPartition(source, number, at, progress.encode()) for number, (at, progress) in commits.items()]
+            offsets = [
+                TopicPartition(source, number, at, progress.encode()) for number, (at, progress) in commits.items()
+            ]
             self._run_transaction(offsets)
             self._committed.update(commits)
             self._rewinds = 0

@@ -18,7 +18,7 @@ import rayqueue
 from rayqueue.cluster import finalize_upgrade
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors
-from rayqueue.stage.api import NAMESPACE as STAGE_NAMESPACE
+from rayqueue.stage.deployment import NAMESPACE as STAGE_NAMESPACE
 from rayqueue.testing import wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT, process_title, wait_until_healthy
 from tests.deployment import application

@@ -79,6 +79,7 @@ from rayqueue.server.storage import log as storage_log
 from rayqueue.server.tiering import iceberg_catalog, iceberg_table
 from rayqueue.server.transactions import records as transaction_records
 from rayqueue.stage import api as stage_api
+from rayqueue.stage import deployment as stage_deployment
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
 from rayqueue.stage.supervisor import StageSupervisor, StageWorkerActor
@@ -300,7 +301,7 @@ def _cluster_on_ray() -> Layouts:
 
 
 def _stages_on_ray() -> Layouts:
-    yield from _constants("names of stages", stage_api, "NAMESPACE")
+    yield from _constants("names of stages", stage_deployment, "NAMESPACE")
     for kind in (StageSpec, StageStatus, WorkerReport):
         yield from describe.plain_pickle(kind)
     # Ray pickles a subclass of an actor's class, which refers to every method by name, even to the private ones. It

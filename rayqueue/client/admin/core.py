@@ -787,7 +787,7 @@ class AdminCore:
 
     async def locate_dead_letters(self, group: str) -> DeadLetterBacklog:
         """Returns the offsets of a group's dead letters that have not been resent."""
-        if await self._stage_of(group) is not None:
+        if await self.stage_of(group) is not None:
             return await self._locate_stage_letters(await self.describe_stage(group))
         try:
             name = await self._dead_letter_topic_of(group)
@@ -1010,12 +1010,12 @@ class AdminCore:
 
     async def list_stages(self) -> list[StageDescription]:
         names = [summary.group for summary in await self.list_groups() if summary.group and summary.type != SHARE_GROUP]
-        return list(filter(None, await self._look_up_each(self._stage_of, names)))
+        return list(filter(None, await self._look_up_each(self.stage_of, names)))
 
     async def describe_stage(self, name: str) -> StageDescription:
         check_text(name, "The name of the stage")
         # Most stages have the name of their group, which saves a request for every other group.
-        stage = await self._stage_of(name) if name else None
+        stage = await self.stage_of(name) if name else None
         if stage is not None and stage.name == name and stage.state not in INACTIVE_STATES:
             return stage
         if (stage := find_stage(await self.list_stages(), name)) is None:
@@ -1025,23 +1025,27 @@ class AdminCore:
         return stage
 
     async def scale_stage(self, name: str, concurrency: Any) -> None:
+        await self.scale_described_stage(await self.describe_stage(name), concurrency)
+
+    async def scale_described_stage(self, stage: StageDescription, concurrency: Any) -> None:
         limits = worker_limits(concurrency)
-        stage = await self.describe_stage(name)
         if stage.state in INACTIVE_STATES:
-            raise ConfigError(f"The stage {name!r} is {stage.state}. Deploy it with map_topic and the new concurrency.")
+            raise ConfigError(
+                f"The stage {stage.label!r} is {stage.state}. Deploy it with map_topic and the new concurrency."
+            )
         await self._entry_of(stage)
         await self.update_stage(UpdateStageRequest(stage.group_id, concurrency=limits))
 
     async def stop_stage(self, name: str, timeout: Any) -> StageDescription:
         timeout_ms = duration_ms(timeout, "timeout", INT32_MAX)
-        return await self._stop_stage(await self.describe_stage(name), timeout_ms)
+        return await self.stop_described_stage(await self.describe_stage(name), timeout_ms)
 
     async def delete_stage(self, name: str) -> None:
         await self.delete_described_stage(await self.describe_stage(name))
 
     async def delete_described_stage(self, stage: StageDescription) -> None:
         if stage.state not in INACTIVE_STATES:
-            await self._stop_stage(stage, round(1000 * STOP_TIMEOUT_S))
+            await self.stop_described_stage(stage, round(1000 * STOP_TIMEOUT_S))
         # The session and the transaction of a worker that was killed take a moment to end.
         deadline = self._scheduler.now() + STOP_TIMEOUT_S
         while True:
@@ -1056,7 +1060,7 @@ class AdminCore:
         """Changes the entry of a stage, and returns it."""
         return (await self._call_group(request.group_id, UPDATE_STAGE, request)).entry
 
-    async def _stop_stage(self, stage: StageDescription, timeout_ms: int) -> StageDescription:
+    async def stop_described_stage(self, stage: StageDescription, timeout_ms: int) -> StageDescription:
         """Stores the request to stop, and waits until the supervisor has followed it or is known to be gone."""
         deployment_id = (await self._entry_of(stage)).deployment.deployment_id
         await self.update_stage(
@@ -1064,7 +1068,7 @@ class AdminCore:
         )
         # A supervisor can die at the end of the timeout, and a failover then restarts the wait for its next report.
         deadline = self._scheduler.now() + (timeout_ms + 2 * SUPERVISOR_TIMEOUT_MS) / 1000
-        while (current := await self._stage_of(stage.group_id)) is not None and current.state == "stopping":
+        while (current := await self.stage_of(stage.group_id)) is not None and current.state == "stopping":
             if self._scheduler.now() >= deadline:
                 raise RequestTimeout(
                     f"The stage {stage.label!r} is still stopping. Look for its workers in Ray's dashboard."
@@ -1089,7 +1093,7 @@ class AdminCore:
             )
         return group.stage.entry
 
-    async def _stage_of(self, group: str) -> StageDescription | None:
+    async def stage_of(self, group: str) -> StageDescription | None:
         with contextlib.suppress(GroupNotFound, GroupAuthorizationFailed):  # A user can list groups without access.
             if stages.has_stage(await self._call_group(group, DESCRIBE_GROUP, DescribeGroupRequest(group))):
                 return stages.describe_stage(await self.describe_group(group))

@@ -155,7 +155,9 @@ class ConsumerCore:
         self.membership: GroupMembership | None = None
         self._commits: CommitManager | None = None
         if config.group_id is not None:
-            self.membership = GroupMembership(metadata, config, self._request_attention, self._describe_lag, options.is_supervised)
+            self.membership = GroupMembership(
+                metadata, config, self._request_attention, self._describe_lag, options.is_supervised
+            )
             self._commits = CommitManager(metadata, self.membership)
 
         self.needs_attention = True

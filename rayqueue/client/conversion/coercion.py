@@ -805,7 +805,9 @@ class TableConverter:
         self._key_serializer = None if schema.key_column else key_serializer
         self._value_serializer = None if schema.typed else value_serializer
 
-    def convert(self, data: Any, now_ms: int, key_column: str | None = None, inherited: pa.Table | None = None) -> pa.RecordBatch:
+    def convert(
+        self, data: Any, now_ms: int, key_column: str | None = None, inherited: pa.Table | None = None
+    ) -> pa.RecordBatch:
         """Returns the rows as one record batch. Arrow data of the right type is not copied, and all other data is.
 
         Args:

@@ -193,7 +193,9 @@ class ProducerTopic:
         self._needs_tombstone_partition = is_compacted and self.partition_column not in (None, info.key_column)
         self.info = info
 
-    def convert_table(self, data: Any, key_column: str | None = None, inherited: pa.Table | None = None) -> pa.RecordBatch:
+    def convert_table(
+        self, data: Any, key_column: str | None = None, inherited: pa.Table | None = None
+    ) -> pa.RecordBatch:
         """Converts and validates the data of `Producer.produce_batch`. This method does not need the lock."""
         if self.typed and key_column is not None and not self._is_key_column(key_column):
             raise SchemaMismatch(

@@ -100,6 +100,7 @@ from rayqueue.server.groups.records import (
 from rayqueue.server.groups.share_group import ShareGroup
 
 MAX_EXPIRED_RECORDS_PER_STEP = 1_000
+RETENTION_CHECK_INTERVAL_MS = 600_000
 
 GroupMember = tuple[str, str]  # A group id and a member id.
 
@@ -143,7 +144,7 @@ class GroupCoordinatorConfig:
     kafka_reconciling_interval_ms: int = 500
     revocation_warning_ms: int = 60_000
     offsets_retention_ms: int = 7 * 24 * 3600 * 1000
-    retention_check_interval_ms: int = 600_000
+    retention_check_interval_ms: int = RETENTION_CHECK_INTERVAL_MS
     unknown_topic_grace_ms: int = 60_000
     max_group_size: int = 2**31 - 1
     max_metadata_bytes: int = 4096
