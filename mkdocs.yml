@@ -69,6 +69,7 @@ nav:
       - guides/consuming.md
       - guides/consumer-groups.md
       - guides/work-queues.md
+      - guides/stages.md
       - guides/exactly-once.md
       - guides/asyncio.md
       - guides/typed-topics.md
