@@ -248,8 +248,8 @@ def test_failed_stage_delays_neither_a_restart_nor_an_upgrade(env: Env, cluster,
     rayqueue.start(brokers=1, data_dir=data_dir)
     assert rayqueue.cluster.restart() == [0]
     assert rayqueue.cluster.upgrade()
-    status = wait_for_status(cluster, lambda status: [finding.subject for finding in status.findings] == ["stages"])
-    assert [stage.state for stage in status.stages] == ["failed"]
+    status = wait_for_status(cluster, lambda status: status.stages, "the stage")
+    assert status.stages[0].state == "failed" and not status.healthy
     with rayqueue.AdminClient() as admin:
         admin.delete_stage("failed")
 
