@@ -114,6 +114,12 @@ def is_dead(handle: Any) -> bool:
     return actors(handle._ray_actor_id.hex()).get("State") == "DEAD"
 
 
+@_if_missing("", "A worker of a stage loses its partitions during a long call that holds the GIL.")
+def actor_id_of(handle: Any) -> str:
+    """Returns the id of a handle's actor, in the form of `job_and_actor_ids`."""
+    return handle._ray_actor_id.hex()
+
+
 @_if_missing(frozenset(), "A broker does not move its replicas away while Ray drains its node.")
 def draining_node_ids() -> frozenset[str]:
     """Returns the ids of the nodes that Ray is draining."""
@@ -191,6 +197,26 @@ def dashboard_url() -> str:
 
     address = get_dashboard_url() or ""
     return f"http://{address}" if address and "://" not in address else address
+
+
+# Ray's key-value store, which lives as long as the Ray cluster
+
+
+@_if_missing(None, "Ray cannot restart the supervisor of a stage whose function or arguments are large.")
+def store_value(key: bytes, value: bytes) -> Callable[[bytes], bytes | None] | None:
+    """Stores a value, and returns the function of Ray that reads it, so that a pickle can refer to that function."""
+    from ray.experimental.internal_kv import _internal_kv_get, _internal_kv_put
+
+    _internal_kv_put(key, value)
+    return _internal_kv_get
+
+
+@_if_missing(None, "The large arguments of a stage stay in Ray's memory after the stage has ended.")
+def delete_value(key: bytes) -> None:
+    """Deletes a value if it exists."""
+    from ray.experimental.internal_kv import _internal_kv_del
+
+    _internal_kv_del(key)
 
 
 # Ray Data
