@@ -14,6 +14,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -52,6 +53,7 @@ PYSPARK = "pyspark==4.1.4"
 ICEBERG_FOR_SPARK = "org.apache.iceberg:iceberg-spark-runtime-4.1_2.13:1.12.0"
 SQLITE_FOR_SPARK = "org.xerial:sqlite-jdbc:3.50.3.0"
 POLARS = "polars==2.2.0"
+QUIXSTREAMS = "quixstreams==3.28.1"
 # Confluent's registry client is not on Maven Central, but this library of Flink contains it.
 CONFLUENT_CLIENT = ("org.apache.flink:flink-sql-avro-confluent-registry:2.2.0", "org.slf4j:slf4j-api:1.7.36")
 
@@ -183,6 +185,22 @@ def polars() -> Path:
         _run(["bin/python", "-m", "pip", "install", POLARS], directory)
 
     return _cached("polars", [POLARS], install) / "bin/python"
+
+
+def quixstreams() -> Path:
+    """Returns the interpreter of a virtual environment with quixstreams, which needs an older confluent-kafka.
+
+    The interpreter finds all other packages, including rayqueue and Ray, in the environment of the tests.
+    """
+    packages = sysconfig.get_path("purelib")
+
+    def install(directory: Path) -> None:
+        _run([sys.executable, "-m", "venv", "."], directory)
+        _run(["bin/python", "-m", "pip", "install", QUIXSTREAMS], directory)
+        path_file = next(directory.glob("lib/*/site-packages")) / "tests.pth"
+        path_file.write_text(f"import site; site.addsitedir({packages!r})\n")
+
+    return _cached("quixstreams", [QUIXSTREAMS, packages], install) / "bin/python"
 
 
 def confluent_client() -> list[str]:
