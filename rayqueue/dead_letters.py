@@ -61,6 +61,8 @@ BATCH_RECORDS = 500
 # A fetch exceeds this size by at most one batch of the log, so its letters fit into one write to a queue.
 BATCH_BYTES = 8 << 20
 POLL_TIMEOUT_S = 1.0
+# A read that passes only the marker of a transaction returns after this time.
+READ_TIMEOUT_S = 0.05
 # A call fails if dead letters exist but none arrives for this time.
 STALL_TIMEOUT_S = 30.0
 
@@ -358,7 +360,7 @@ def read_letters(
     while position < end:
         check_open()
         try:
-            messages = consumer.consume(BATCH_RECORDS, POLL_TIMEOUT_S)
+            messages = consumer.consume(BATCH_RECORDS, READ_TIMEOUT_S)
         except OffsetOutOfRange:  # The letters were deleted in the meantime.
             consumer.seek_to_beginning()
             messages = []

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import ray
 
+from rayqueue._internal.error_text import first_line
 from rayqueue.admin import AdminClient
 from rayqueue.client.admin.queues import is_queue
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
@@ -35,14 +36,14 @@ from rayqueue.errors import (
 from rayqueue.health.stages import INACTIVE_STATES, StageDescription
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
-from rayqueue.protocol.stages import LetterRange, UpdateStageRequest
+from rayqueue.protocol.stages import LetterRange, StageReport, UpdateStageRequest
 from rayqueue.ray_api import ray_session
 from rayqueue.stage import stored_spec
 from rayqueue.stage.cluster_client import StageClient, deployment_of, stage_report
 from rayqueue.stage.source import find_decoded_schema
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
-from rayqueue.stage.supervisor import StageSupervisor, last_line
+from rayqueue.stage.supervisor import CLUSTER_TIMEOUT_S, StageSupervisor, last_line
 
 log = logging.getLogger("rayqueue.stage")
 
@@ -157,7 +158,7 @@ def deploy(spec: StageSpec) -> tuple[StageIdentity, Supervisor | None]:
         try:
             return StageIdentity.of(spec), _replace_supervisor(spec, size, client, previous)
         except (ConfigError, StageFailed) as error:
-            _store_failure(spec, client, str(error))
+            _report(spec, client, stage_report("failed", first_line(error), str(error)))
             raise
 
 
@@ -281,7 +282,7 @@ def _replace_supervisor(
             break
         time.sleep(POLL_INTERVAL_S)
     try:
-        supervisor.identity()  # This raises the error of a function that the supervisor cannot unpickle.
+        _wait_until_started(spec, supervisor, client)
     except StageNotFound:
         return None
     except StageFailed:
@@ -290,6 +291,17 @@ def _replace_supervisor(
             raise
         return None
     return supervisor
+
+
+def _wait_until_started(spec: StageSpec, supervisor: Supervisor, client: StageClient) -> None:
+    """Reports in the supervisor's place until it runs. Raises the error of a function that it cannot unpickle."""
+    has_started = False
+    while not has_started:
+        try:
+            supervisor.identity(CLUSTER_TIMEOUT_S)
+            has_started = True
+        except ray.exceptions.GetTimeoutError:
+            _report(spec, client, StageReport())
 
 
 def _create_supervisor(spec: StageSpec, size: int) -> Supervisor | None:
@@ -310,11 +322,10 @@ def _create_supervisor(spec: StageSpec, size: int) -> Supervisor | None:
         raise ConfigError(f"Ray rejects the options of the stage: {error}") from error
 
 
-def _store_failure(spec: StageSpec, client: StageClient, error: str) -> None:
+def _report(spec: StageSpec, client: StageClient, report: StageReport) -> None:
     if not spec.has_entry:
         return
-    report = stage_report("failed", error.partition("\n")[0], error)
     try:
         client.update(UpdateStageRequest(spec.group_id, deployment_id=spec.deployment_id, report=report))
-    except RayQueueError as other:
-        log.warning("Failed to store the error of the stage %r: %s", spec.label, other)
+    except RayQueueError as error:
+        log.warning("Failed to store the state of the stage %r: %s", spec.label, error)

@@ -5,7 +5,7 @@ the records that fail are alone.
 
 An error such as `ConnectionError` can mean that a service is down, or that one record contains a bad address. Only
 other records can show which is true, so the worker reads ahead and tries them. A batch gets a *strike* when it fails
-again although a call that started after its previous failure has succeeded. An outage gives no strikes, so it uses up
+again although a call that started after an earlier failure has succeeded. An outage gives no strikes, so it uses up
 no attempts.
 """
 
@@ -42,8 +42,8 @@ class Call:
         due_s: The earliest time of its next attempt.
         started_s: The time at which its last attempt started.
         sequence: The number of that attempt among all attempts of the worker, or 0.
-        failed_sequence: The number of attempts that had started when it last failed with an error of the environment.
-            It is None if it never has.
+        failed_sequence: The number of attempts that had started when it first failed with an error of the environment,
+            or when it got its last strike. It is None if it has had no such error.
         strikes: The number of strikes, including those of the batches that it was a part of.
         deaths: The number of workers that have died on one of its records, as far as the worker knows.
         error: The error for which its only record was given up.
@@ -231,9 +231,11 @@ class CallSchedule:
 
     def fail_in_environment(self, call: Call, error: BaseException, now_s: float) -> None:
         """Handles an error that is the environment's, unless other records succeed in the meantime."""
-        if call.failed_sequence is not None and self._success_sequence > call.failed_sequence:
+        if call.failed_sequence is None:
+            call.failed_sequence = self._sequence
+        elif self._success_sequence > call.failed_sequence:
             call.strikes += 1
-        call.failed_sequence = self._sequence
+            call.failed_sequence = self._sequence
         call.due_s = now_s + self._delay_s(call.attempts - 1)
         self._failing.add(call)
         if call.sequence > self._round_sequence:

@@ -492,7 +492,10 @@ async def _find_missing_resources(workers: list[_Worker], options: Mapping[str, 
         return f"No node of the Ray cluster has the resources of a worker ({needs}). {advice}"
     if max(waiting_s) < STARTUP_S:
         return ""
+    available = await asyncio.to_thread(ray.available_resources)
+    if all(available.get(name, 0) >= amount for name, amount in needed.items()):
+        return ""  # The node is slow, or Ray is installing the runtime environment.
     return (
-        f"Ray has not started a worker for {STARTUP_S:g} s, probably because its resources ({needs or 'none'}) are in "
-        f"use or its runtime environment is being installed. See 'ray status'. {advice}"
+        f"Ray has not started a worker for {STARTUP_S:g} s, and the resources for one ({needs}) are in use. 'ray "
+        f"status' shows the use. {advice}"
     )

@@ -101,6 +101,17 @@ def test_consume_arrow_and_poll_can_be_mixed(env: Env, mapped_reads):
     assert [int(value) for value in values] == list(range(100))
 
 
+def test_empty_table_has_the_columns_of_the_topic_without_an_assignment(env: Env):
+    topic = env.topic(schema=pa.schema({"id": pa.int64()}))
+    member, unassigned = env.consumer(topic, group_id=topic), env.consumer()
+    unassigned.assign([(topic, 0)])
+    unassigned.unassign([(topic, 0)])
+    for consumer in (member, unassigned):
+        assert consumer.assignment() == []
+        assert consumer.consume_arrow(timeout=0, columns=["id"]).schema == pa.schema({"id": pa.int64()})
+        assert consumer.consume_arrow(timeout=0).column_names[-1] == "id"
+
+
 def test_consume_arrow_selects_columns(env: Env):
     topic = env.topic()
     env.write_table(topic, pa.table({"value": [b"a", b"b"]}))

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import ctypes
 import os
 import random
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -18,6 +22,7 @@ from typing import Any
 import psutil
 import pyarrow as pa
 import pytest
+import ray
 
 import rayqueue
 from rayqueue import errors
@@ -72,14 +77,24 @@ def test_invalid_arguments_are_rejected_before_any_actor_starts(env: Env) -> Non
         {"dead_letter_topic": source},
         {"ray_remote_args": {"unknown": 1}},
         {"acks": 1},
+        {"group_id": None},
+        {"batch_timeout": 0},
+        {"retry_exceptions": ["ConnectionError"]},
+        {"max_consecutive_failures": 0},
+        {"max_batches_in_flight": 2},
+        {"fn_args": [threading.Lock()]},
     ]
     for options in invalid:
         with pytest.raises(errors.ConfigError):
             start(env, len, source, target, **options)
     with pytest.raises(errors.UnknownTopicOrPartition):
         start(env, len, source, "missing")
+    env.admin.create_queue(queue := unique_name("queue"))
+    with pytest.raises(errors.ConfigError):
+        start(env, len, source, queue)
     with pytest.raises(errors.StageNotFound):
         rayqueue.get_stage("missing")
+    assert source not in [stage.source for stage in env.admin.list_stages()]
 
 
 def test_stage_scales_with_its_lag_and_keeps_the_order(env: Env, tmp_path: Path) -> None:
@@ -122,6 +137,128 @@ def test_failed_stage_reports_its_reason(env: Env) -> None:
         with pytest.raises(errors.StageFailed, match="FileNotFoundError"):
             stage.wait(TIMEOUT)
         assert stage.status().state == "failed"
+    stored = env.admin.describe_stage(stage.status().group_id)
+    assert (stored.state, stored.records_in) == ("failed", 0)
+    assert "FileNotFoundError" in stored.reason and "Traceback" in stored.error
+
+
+def test_stage_is_replaced_scaled_and_deleted(env: Env, tmp_path: Path) -> None:
+    source, target, name = numbers_topic(env, 2, 10), env.topic(2, schema=NUMBERS), unique_name("stage")
+    with start(env, lambda batch: batch, source, target, name=name) as first:
+        group = first.wait(TIMEOUT, until_caught_up=True).group_id
+        with pytest.raises(errors.ConfigError):
+            start(env, len, env.topic(), target, name=name, group_id=None)
+
+        def deploy(_: int) -> rayqueue.Stage:
+            options = {"name": name, "group_id": None, "fn_constructor_args": [str(tmp_path)]}
+            return start(env, recording_class(), source, target, **options)
+
+        with ThreadPoolExecutor(2) as pool:
+            stage, _ = pool.map(deploy, range(2))
+        assert first.wait(TIMEOUT).group_id == group
+    env.write_table(source, pa.table({"n": range(10, 20)}), partition=0)
+    assert stage.wait(TIMEOUT, until_caught_up=True).records_out == 20
+    wait_until(lambda: env.admin.describe_stage(name).workers == 1, TIMEOUT, "one worker")
+
+    def live_workers() -> set[str]:
+        return {path.name for path in tmp_path.iterdir() if psutil.pid_exists(int(path.name))}
+
+    loaded = wait_until(lambda: len(workers := live_workers()) == 1 and workers, TIMEOUT, "the end of other workers")
+    first.scale(2)
+    wait_until(lambda: stage.status().workers == 2, TIMEOUT, "the second worker")
+    assert loaded < live_workers()
+    assert sorted(results(env, target)) == list(range(20))
+
+    stage.delete()
+    for call in (stage.status, partial(rayqueue.get_stage, name), partial(env.admin.describe_group, group)):
+        with pytest.raises((errors.StageNotFound, errors.GroupNotFound)):
+            call()
+
+
+def test_call_that_holds_the_gil_beyond_the_session_finishes_once(env: Env, tmp_path: Path) -> None:
+    source, target = numbers_topic(env, 1, 3), env.topic(schema=NUMBERS)
+
+    def function(batch: pa.Table) -> pa.Table:
+        number = batch["n"][0].as_py()
+        with (tmp_path / "calls").open("a") as calls:
+            calls.write(str(number))
+        if number == 1:
+            ctypes.PyDLL(None).sleep(12)
+        return batch
+
+    options = {"batch_size": 1, "session_timeout_ms": 8_000, "transaction_timeout_ms": 5_000, "commit_interval": 1}
+    with start(env, function, source, target, **options) as stage:
+        assert stage.wait(TIMEOUT, until_caught_up=True).restarts == 0
+    assert ((tmp_path / "calls").read_text(), results(env, target)) == ("012", [0, 1, 2])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("holds_gil", [False, True])
+def test_call_that_exceeds_the_timeout_gets_its_worker_replaced(env: Env, tmp_path: Path, holds_gil: bool) -> None:
+    source, target = numbers_topic(env, 1, 3), env.topic(schema=NUMBERS)
+
+    def function(batch: pa.Table) -> pa.Table:
+        if not (marker := tmp_path / "has-hung").exists():
+            marker.touch()
+            (ctypes.PyDLL(None) if holds_gil else time).sleep(600)
+        return batch
+
+    with start(env, function, source, target, batch_timeout="1s") as stage:
+        status = stage.wait(TIMEOUT, until_caught_up=True)
+    assert (status.restarts, results(env, target)) == (1, [0, 1, 2])
+    assert "batch_timeout" in status.error
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_record_whose_call_always_hangs_becomes_a_dead_letter(env: Env) -> None:
+    source, target, dead = numbers_topic(env, 1, 20), env.topic(schema=NUMBERS), unique_name("dlq")
+
+    async def function(batch: pa.Table) -> pa.Table:
+        await asyncio.sleep(600 if 7 in batch["n"].to_pylist() else 0)
+        return batch
+
+    options = {"dead_letter_topic": dead, "batch_size": 4, "max_batches_in_flight": 3, "batch_timeout": 1}
+    with start(env, function, source, target, **options) as stage:
+        assert stage.wait(500, until_caught_up=True).dead_letters == 1
+    assert results(env, target) == [number for number in range(20) if number != 7]
+
+
+@pytest.mark.soak
+def test_faulty_function_in_two_workers_writes_no_more_letters_than_the_limit(env: Env) -> None:
+    source, target, dead = env.topic(2, schema=NUMBERS), env.topic(schema=NUMBERS), unique_name("dlq")
+    options = {"dead_letter_topic": dead, "concurrency": 2, "max_consecutive_failures": 10}
+    with start(env, lambda _: 1 / 0, source, target, **options) as stage:
+        group = stage.status().group_id
+
+        def owners() -> set[str]:
+            return {offset.member_id for offset in env.admin.describe_group(group).offsets} - {""}
+
+        wait_until(lambda: len(owners()) == 2, TIMEOUT, "both workers")
+        for partition in range(2):
+            env.write_table(source, pa.table({"n": range(50)}), partition=partition)
+        with pytest.raises(errors.StageFailed):
+            stage.wait(TIMEOUT)
+    assert len(env.read(dead)) == 10
+
+
+@pytest.mark.soak
+def test_supervisor_with_a_large_argument_is_restarted_after_its_driver_has_exited(env: Env, ray_address: str) -> None:
+    source, target, name = numbers_topic(env, 1, 10), env.topic(schema=NUMBERS), unique_name("stage")
+    code = (
+        f"import ray, rayqueue; ray.init({ray_address!r}); "
+        f"rayqueue.map_topic(lambda batch, _: batch, {source!r}, {target!r}, name={name!r}, fn_args=[bytes(10**6)], "
+        f"num_cpus=0, bootstrap_servers={env.servers!r})"
+    )
+    script = subprocess.run([sys.executable, "-c", code], check=True, timeout=TIMEOUT, capture_output=True, text=True)
+    assert "max_restarts" not in script.stdout + script.stderr
+    with rayqueue.get_stage(name) as stage:
+        stage.wait(TIMEOUT, until_caught_up=True)
+        supervisor = ray.get_actor(name, "rayqueue-stages")
+        os.kill(ray.get(supervisor.__ray_call__.remote(lambda _: os.getpid())), signal.SIGKILL)
+        wait_until(lambda: not env.admin.describe_stage(name).workers, TIMEOUT, "the end of the worker")
+        env.write_table(source, pa.table({"n": [10]}), partition=0)
+        assert stage.wait(TIMEOUT, until_caught_up=True).records_out == 11
 
 
 @pytest.mark.soak

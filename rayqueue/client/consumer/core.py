@@ -611,13 +611,13 @@ class ConsumerCore:
         return pa.Table.from_batches([], untyped_table_schema(columns))
 
     def _any_layout(self) -> TopicLayout | None:
-        """Returns the columns of the first assigned topic. A member without partitions uses a subscribed topic."""
+        """Returns the columns of the first assigned topic, or else of a subscribed one, or else of an earlier one."""
         for state in list(self.subscriptions.assignment.values()):
             return state.layout
         for name in sorted(self.membership.topics if self.membership is not None else ()):
             if (info := self.metadata.topics.get(name)) is not None:
                 return self.subscriptions.create_layout(info)
-        return None
+        return self.subscriptions.last_removed_layout
 
     # Iterations that end
 

@@ -183,10 +183,12 @@ class SubscriptionState:
         returned: For each partition in the result of the latest poll, the offset of its first record. Every poll
             starts with a new, empty dict.
         create_layout: Returns the columns of a topic. See `ConsumerOptions`.
+        last_removed_layout: The columns of the partition that was removed last, or None.
     """
 
     def __init__(self, create_layout: Callable[..., TopicLayout]) -> None:
         self.create_layout = create_layout
+        self.last_removed_layout: TopicLayout | None = None
         self.subscription: Subscription | None = None
         self.assignment: dict[PartitionKey, TopicPartitionState] = {}
         self.returned: dict[TopicPartitionState, int] = {}
@@ -224,6 +226,7 @@ class SubscriptionState:
     def remove(self, states: Iterable[TopicPartitionState]) -> None:
         for state in states:
             del self.assignment[state.key]
+            self.last_removed_layout = state.layout
         topics = {topic for topic, _ in self.assignment}
         self._layouts = {name: layout for name, layout in self._layouts.items() if name in topics}
 

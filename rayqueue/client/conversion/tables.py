@@ -158,11 +158,12 @@ class TopicLayout:
 
 
 def untyped_table_schema(columns: Sequence[str] | None) -> pa.Schema:
-    """Returns the schema of the given columns of an untyped topic, or raises `SchemaMismatch`."""
+    """Returns the schema for a reader that knows no topic. Each column of a typed topic gets the null type."""
     if columns is None:
         return DEFAULT_TABLE_SCHEMA
     available = [*DEFAULT_TABLE_SCHEMA, *UNTYPED_SCHEMA.names.position_fields()[LEADING_COLUMNS:]]
-    return pa.schema(select_fields(available, columns, "An untyped topic"))
+    fields = {field.name: field for field in available}
+    return pa.schema([fields.get(name, pa.field(name, pa.null())) for name in columns])
 
 
 def select_fields(available: list[pa.Field], columns: Sequence[str], owner: str) -> list[pa.Field]:

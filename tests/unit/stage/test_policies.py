@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from rayqueue.stage.policies import SCALE_DOWN_DELAY_S, SUSPICION_S, Autoscaler, CrashTracker
+from rayqueue.stage.policies import (
+    SCALE_DOWN_DELAY_S,
+    SUSPICION_S,
+    Autoscaler,
+    CrashTracker,
+    FailureStreak,
+    choose_slots,
+)
 
 
 def observe(autoscaler: Autoscaler, seconds: range, utilization: float, lag: int, ready: int | None = None) -> int:
@@ -33,3 +40,25 @@ def test_deaths_are_counted_for_the_announced_records() -> None:
     assert tracker.announce(0, 3, [10, 11]) == 0
     tracker.worker_died(1, slot=0)
     assert [tracker.announce(1, *batch) for batch in ((3, [11, 12]), (3, [12]), (4, [11]))] == [1, 0, 0]
+
+
+def test_new_limits_move_the_target_only_as_far_as_necessary() -> None:
+    autoscaler, targets = Autoscaler(4, 4, 10), []
+    for limits in [(2, 8), (6, 8), (1, 3)]:
+        autoscaler.set_limits(*limits)
+        targets.append(autoscaler.target)
+    assert targets == [4, 6, 3]
+
+
+def test_scaling_keeps_the_workers_that_are_ready() -> None:
+    assert choose_slots({0: False, 1: True, 2: True}, 2) == {1, 2}
+    assert choose_slots({1: True, 2: True}, 4) == {0, 1, 2, 3}
+
+
+def test_streak_counts_each_record_once_and_ends_with_a_success_of_any_worker() -> None:
+    streak = FailureStreak()
+    assert [streak.add(worker, 5, record) for worker, record in [("a", 1), ("a", 2), ("a", 2)]] == [1, 2, 2]
+    streak.observe("a", 4)
+    assert streak.add("b", 0, 3) == 3
+    streak.observe("b", 1)
+    assert streak.add("a", 5, 4) == 1

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 import ray
 
+from rayqueue.errors import UnsupportedVersion
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
 from rayqueue.stage.supervisor import StageSupervisor
@@ -23,9 +24,9 @@ def test_worker_that_the_memory_monitor_kills_is_replaced(monkeypatch: pytest.Mo
     monkeypatch.setattr(ray, "remote", remote)
     monkeypatch.setattr(ray, "kill", mock.Mock())
     monkeypatch.setattr(ray, "get_runtime_context", mock.Mock())
-    monkeypatch.setattr(
-        "rayqueue.aio.AdminClient", lambda: mock.Mock(describe_group=mock.Mock(side_effect=TimeoutError))
-    )
+    monkeypatch.setattr(ray, "nodes", list)
+    old_cluster = mock.Mock(update=mock.Mock(side_effect=UnsupportedVersion), find=mock.Mock(return_value=None))
+    monkeypatch.setattr("rayqueue.stage.supervisor.StageClient", lambda _: old_cluster)
 
     async def main() -> StageStatus:
         async def run() -> None:

@@ -2,21 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import asyncio
+import itertools
+import json
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
 from rayqueue import errors
 from rayqueue.client.admin.stages import StageProgress
+from rayqueue.data.connection import connect
+from rayqueue.protocol.stages import UpdateStageRequest
+from rayqueue.stage.cluster_client import StageClient, deployment_of
+from rayqueue.stage.output import OutputProducer
+from rayqueue.stage.source import find_decoded_schema
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker import StageWorker
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env, unique_name
+
+pytestmark = pytest.mark.slow
 
 NUMBERS = pa.schema({"n": pa.int64()})
 
@@ -28,17 +42,30 @@ def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
 
 
 def new_spec(env: Env, function: Callable[..., Any], count: int = 20, partitions: int = 1, **fields: Any) -> StageSpec:
-    source, target = env.topic(partitions, schema=NUMBERS), env.topic(partitions, schema=NUMBERS)
-    for partition in range(partitions):
+    source = fields.pop("source", None) or env.topic(partitions, schema=NUMBERS)
+    target = fields.pop("target", None) or env.topic(partitions, schema=NUMBERS)
+    for partition in range(partitions if count else 0):
         env.write_table(source, pa.table({"n": range(partition, count, partitions)}), partition=partition)
     fields = {"connection": {"bootstrap_servers": env.servers}, "batch_size": 8, "retry_delay": 0.0, **fields}
     return StageSpec(function, source, target, unique_name("stage"), **fields)
+
+
+def with_entry(spec: StageSpec) -> StageSpec:
+    with closing(StageClient(spec.connection)) as client:
+        client.update(UpdateStageRequest(spec.group_id, deployment_of(spec, "deployment")))
+    return replace(spec, has_entry=True)
 
 
 @contextmanager
 def running(spec: StageSpec, slot: int = 0, deaths: Callable[..., int] | None = None) -> Iterator[Future[None]]:
     worker = StageWorker(spec, slot, deaths or (lambda *_: 0))
     worker.announces_batches = deaths is not None
+    with running_worker(worker) as run:
+        yield run
+
+
+@contextmanager
+def running_worker(worker: StageWorker) -> Iterator[Future[None]]:
     with ThreadPoolExecutor(1) as pool:
         try:
             yield pool.submit(worker.run)
@@ -53,10 +80,19 @@ def progress(env: Env, spec: StageSpec) -> list[StageProgress]:
     return list(filter(None, (StageProgress.decode(offset.metadata) for offset in offsets)))
 
 
-def wait_for_records(env: Env, spec: StageSpec, run: Future[None], count: int) -> list[int]:
-    """Returns the output once the stage has committed `count` input records."""
-    wait_until(lambda: run.done() or sum(one.records_in for one in progress(env, spec)) >= count, TIMEOUT, "the stage")
+def wait_for_progress(env: Env, spec: StageSpec, run: Future[None], count: int) -> None:
+    """Waits until the stage has committed `count` input records and resent letters."""
+
+    def committed() -> int:
+        return sum(figures.records_in + figures.resent for figures in progress(env, spec))
+
+    wait_until(lambda: run.done() or committed() >= count, TIMEOUT, "the stage")
     assert not run.done(), run.exception()
+
+
+def wait_for_records(env: Env, spec: StageSpec, run: Future[None], count: int) -> list[int]:
+    """Returns the output after `wait_for_progress`."""
+    wait_for_progress(env, spec, run, count)
     return [message.value["n"] for message in env.read(spec.target)]
 
 
@@ -74,6 +110,7 @@ def fail_on(*numbers: int) -> Callable[[pa.Table], pa.Table]:
     [
         ("pyarrow", lambda batch: batch.filter(pc.field("n") < 3), [0, 1, 2]),
         ("pyarrow", lambda batch: None, []),
+        ("pyarrow", lambda batch: pa.Table.from_pylist([]), []),
         ("pandas", lambda frame: frame.assign(n=-frame["n"]), [-number for number in range(20)]),
         ("numpy", lambda arrays: arrays, list(range(20))),
         ("numpy", lambda arrays: ({"n": [n, n]} for n in arrays["n"].tolist()), sorted(2 * list(range(20)))),
@@ -136,30 +173,32 @@ def test_stage_that_cannot_continue_is_described_as_failed(env: Env, cause: str)
     assert env.admin.describe_stage(spec.group_id).state == "stopped"
 
 
-@pytest.mark.slow
-def test_rebalances_and_an_aborted_transaction_repeat_no_result(env: Env) -> None:
-    spec = new_spec(env, fail_on(), count=0, partitions=2, commit_interval=60.0)
+def test_rebalances_and_a_fenced_worker_repeat_no_result(env: Env) -> None:
+    seen: set[int] = set()
+
+    def function(batch: pa.Table) -> pa.Table:
+        seen.update(batch["n"].to_pylist())
+        return batch
+
+    spec = new_spec(env, function, count=0, partitions=2, commit_interval=60.0)
 
     def produce(start: int) -> None:
         for partition in range(2):
             env.write_table(spec.source, pa.table({"n": [start + partition]}), partition=partition)
-        wait_until(
-            lambda: len(env.read(spec.target, isolation_level="read_uncommitted")) >= start + 2, TIMEOUT, "output"
-        )
+        wait_until(lambda: len(seen) >= start + 2, TIMEOUT, "the calls")
 
     with running(spec, 0) as first:
         produce(0)
         with running(spec, 1):
             wait_for_records(env, spec, first, 2)
             produce(2)
-        with running(spec, 0) as successor:  # It aborts the transaction of `first`, which then fails to commit.
+        with running(spec, 0) as successor:  # It fences `first`, which then fails to commit.
             wait_until(lambda: first.done() or successor.done(), TIMEOUT, "the fencing")
             assert isinstance(first.exception(), errors.ProducerFenced)
     with running(StageSpec(**{**vars(spec), "commit_interval": 0.0})) as run:
         assert sorted(wait_for_records(env, spec, run, 4)) == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
 def test_stage_skips_deleted_records_only_on_request(env: Env) -> None:
     spec = new_spec(env, fail_on(), count=2)
     with running(spec) as run:
@@ -170,3 +209,286 @@ def test_stage_skips_deleted_records_only_on_request(env: Env) -> None:
         assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
     with running(StageSpec(**{**vars(spec), "on_missing": "earliest"})) as run:
         assert wait_for_records(env, spec, run, 3) == [0, 1, 4]
+
+
+# The three kinds of failure
+
+
+def test_outage_of_a_service_is_reported_and_gives_up_no_record(env: Env) -> None:
+    is_up = threading.Event()
+
+    def function(batch: pa.Table) -> pa.Table:
+        try:
+            if not is_up.is_set() or 11 in batch["n"].to_pylist():
+                raise ConnectionRefusedError
+        except OSError:
+            raise RuntimeError("The library hides the cause.") from None
+        return batch
+
+    spec = new_spec(env, function, dead_letter_topic=env.topic(), retry_delay=0.001, max_retries=1)
+    worker = StageWorker(spec, 0, lambda *_: 0)
+    with running_worker(worker) as run:
+        assert "RuntimeError" in wait_until(lambda: worker.report().problem, TIMEOUT, "the report")
+        is_up.set()
+        assert wait_for_records(env, spec, run, 20) == [number for number in range(20) if number != 11]
+        assert not worker.report().problem and "RuntimeError" in worker.report().error
+    assert [letter.value for letter in env.read(spec.dead_letter_topic)] == [b'{"n":11}']
+
+
+def test_constructor_is_retried_during_an_outage(env: Env) -> None:
+    attempts = itertools.count()
+
+    class Model:
+        def __init__(self) -> None:
+            if next(attempts) < 2:
+                raise ConnectionError
+            self.thread = threading.current_thread()
+
+        def __call__(self, batch: pa.Table) -> pa.Table:
+            assert threading.current_thread() is self.thread
+            return batch
+
+    spec = new_spec(env, Model)
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 20) == list(range(20))
+
+
+@pytest.mark.parametrize(
+    "function",
+    [lambda _: 5, lambda _: np.arange(3), lambda batch: {"m": [1]}, lambda batch: batch.append_column("m", batch["n"])],
+)
+def test_result_with_the_wrong_form_stops_the_stage_without_a_dead_letter(env: Env, function: Any) -> None:
+    spec = new_spec(env, function, dead_letter_topic=env.topic())
+    with running(spec) as run:
+        assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
+    stage = env.admin.describe_stage(spec.group_id)
+    assert (stage.state, stage.records_in, stage.dead_letters, stage.lag) == ("failed", 0, 0, 20)
+
+
+@pytest.mark.parametrize(("in_other_workers", "letters"), [(0, 3), (2, 1), (3, 0)])
+def test_stage_stops_after_consecutive_failures(env: Env, in_other_workers: int, letters: int) -> None:
+    spec = new_spec(env, fail_on(*range(9, 20)), dead_letter_topic=env.topic(), max_consecutive_failures=3)
+    with running_worker(StageWorker(spec, 0, lambda *_: 0, lambda *_: in_other_workers + 1)) as run:
+        assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
+    assert len(env.read(spec.dead_letter_topic)) == letters
+    assert env.admin.describe_stage(spec.group_id).records_in == 9 + letters
+
+
+def test_success_ends_a_run_of_failures(env: Env) -> None:
+    spec = new_spec(env, fail_on(1, 2, 4, 5), dead_letter_topic=env.topic(), max_consecutive_failures=3)
+    with running(spec) as run:
+        assert len(wait_for_records(env, spec, run, 20)) == 16
+
+
+# Slow calls
+
+
+def test_results_are_committed_while_the_next_call_hangs(env: Env) -> None:
+    may_return = threading.Event()
+
+    def function(batch: pa.Table) -> pa.Table:
+        if 8 in batch["n"].to_pylist():
+            may_return.wait(TIMEOUT)
+        return batch
+
+    spec = new_spec(env, function, batch_timeout=0.001)
+    worker = StageWorker(spec, 0, lambda *_: 0)
+    with running_worker(worker) as run:
+        assert wait_for_records(env, spec, run, 8) == list(range(8))
+        assert list(wait_until(lambda: worker.report().overdue_records, TIMEOUT, "the report")) == list(range(8, 16))
+        assert env.admin.list_transactions() == []
+        may_return.set()
+        assert wait_for_records(env, spec, run, 20) == list(range(20))
+
+
+def test_aborted_transaction_repeats_no_call(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls, aborts, write = [], iter([True]), OutputProducer.write
+
+    def write_and_abort(producer: OutputProducer, output: Any, *arguments: Any) -> None:
+        write(producer, output, *arguments)
+        if output.results and next(aborts, False):
+            producer.flush()
+            env.admin.abort_transaction(spec.transactional_id(0))
+
+    monkeypatch.setattr(OutputProducer, "write", write_and_abort)
+    spec = new_spec(env, lambda batch: calls.append(batch.num_rows) or batch)
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 20) == list(range(20))
+    assert sum(calls) == 20 < len(env.read(spec.target, isolation_level="read_uncommitted"))
+
+
+def test_function_can_reuse_the_memory_of_its_result(env: Env) -> None:
+    buffer = np.zeros(4, np.int64)
+
+    def function(batch: pa.Table) -> pa.Table:
+        buffer[:] = batch["n"].to_numpy()
+        return pa.table({"n": buffer})
+
+    spec = new_spec(env, function, batch_size=4)
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 20) == list(range(20))
+
+
+# Functions with `async def`
+
+
+def test_async_calls_overlap_up_to_the_limit_and_keep_the_order(env: Env) -> None:
+    running_calls, counts = set(), []
+
+    class Client:
+        def __init__(self) -> None:
+            self.loop = asyncio.get_running_loop()
+            self.last_has_ended = asyncio.Event()
+
+        async def __call__(self, batch: pa.Table) -> pa.Table:
+            number = batch["n"][0].as_py()
+            running_calls.add(number)
+            counts.append(len(running_calls))
+            if number < 3:  # These calls end last.
+                await self.last_has_ended.wait()
+            elif number == 19:
+                self.last_has_ended.set()
+            running_calls.remove(number)
+            return fail_on(7)(batch)
+
+    spec = new_spec(env, Client, batch_size=1, max_batches_in_flight=4, dead_letter_topic=env.topic())
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 20) == [number for number in range(20) if number != 7]
+    assert max(counts) == 4
+
+
+async def copy_async(batch: pa.Table) -> pa.Table:
+    return batch
+
+
+async def copy_rows_async(batch: pa.Table) -> AsyncIterator[pa.Table]:
+    for row in range(batch.num_rows):
+        yield batch.slice(row, 1)
+
+
+@pytest.mark.parametrize("function", [copy_rows_async, lambda batch: copy_async(batch)])
+def test_other_asynchronous_forms_are_awaited(env: Env, function: Any) -> None:
+    spec = new_spec(env, function)
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 20) == list(range(20))
+
+
+# The input
+
+
+def test_schema_change_does_not_reach_the_function_even_in_a_new_worker(env: Env) -> None:
+    spec = new_spec(env, fail_on(), count=2)
+    with connect(spec.connection) as (client, _):
+        spec = replace(spec, source_id=client.topic(spec.source).topic_id, schema_version=1)
+    env.admin.alter_topic_schema(spec.source, add={"added": pa.string()}, rename={"n": "m"})
+    env.write_table(spec.source, pa.table({"m": [2], "added": ["x"]}))
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 3) == [0, 1, 2]
+
+
+def test_new_json_field_reaches_the_function_only_if_the_target_has_it(env: Env) -> None:
+    source, target = env.topic(), env.topic(schema=pa.schema({"n": pa.int64(), "rare": pa.string()}))
+    env.default_producer.produce(source, b'{"n": 0}', headers={"trace": b"a"}).result(TIMEOUT)
+    options = {"consumer_settings": {"value_format": "json"}, "keep_key_and_headers": True}
+    spec = new_spec(env, fail_on(), count=0, source=source, target=target, **options)
+    with connect(spec.connection) as (client, connection):
+        spec = replace(spec, decoded_schema=find_decoded_schema(spec, client, connection))
+    env.default_producer.produce(source, b'{"n": 1, "rare": "x", "added": 2}', key=b"k").result(TIMEOUT)
+    with running(spec) as run:
+        wait_for_progress(env, spec, run, 2)
+    assert [(result.key, result.value, result.headers or None) for result in env.read(target)] == [
+        (None, {"n": 0, "rare": None}, [("trace", b"a")]),
+        (b"k", {"n": 1, "rare": "x"}, None),
+    ]
+
+
+@pytest.mark.parametrize("is_typed", [True, False])
+def test_results_inherit_keys_and_headers(env: Env, is_typed: bool) -> None:
+    source = env.topic(schema=pa.schema({"user": pa.string(), "n": pa.int64()}), key_column="user")
+    for number in range(3):
+        env.default_producer.produce(source, {"user": f"u{number}", "n": number}, headers={"trace": b"%d" % number})
+    env.default_producer.flush()
+
+    def function(frame: Any) -> Iterator[Any]:
+        for number in frame["n"]:
+            yield {"n": [number]} if is_typed else [{"value": b"result"}]
+
+    target = env.topic(schema=NUMBERS) if is_typed else env.topic()
+    options = {"batch_format": "pandas", "columns": ("n",), "keep_key_and_headers": True}
+    spec = new_spec(env, function, count=0, source=source, target=target, **options)
+    with running(spec) as run:
+        wait_for_progress(env, spec, run, 3)
+    expected = [(b"u%d" % number, [("trace", b"%d" % number)]) for number in range(3)]
+    assert [(result.key, result.headers) for result in env.read(target)] == expected
+
+
+def test_results_cannot_inherit_keys_if_rows_are_missing(env: Env) -> None:
+    spec = new_spec(env, lambda batch: batch.slice(1), keep_key_and_headers=True, dead_letter_topic=env.topic())
+    with running(spec) as run:
+        assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
+    assert env.read(spec.target) == env.read(spec.dead_letter_topic) == []
+
+
+# Resending
+
+
+def test_resent_letters_are_processed_once_and_equal_their_records(env: Env) -> None:
+    recent_ms = int(time.time() * 1000) - 60_000
+    tensor = pa.fixed_shape_tensor(pa.float32(), [2])
+    schema = pa.schema({"user": pa.string(), "n": pa.int64(), "vector": tensor, "at": pa.timestamp("ns", "UTC")})
+    source, batches = env.topic(2, schema=schema, key_column="user"), []
+    for number in range(6):
+        row = {"user": f"u{number}", "n": number, "vector": np.array([number / 3, np.inf], np.float32), "at": number}
+        env.default_producer.produce(
+            source, row, partition=number % 2, headers={"h": b"x"}, timestamp=recent_ms + number
+        )
+    env.default_producer.flush()
+
+    def failing_on(*numbers: int) -> Callable[[pa.Table], pa.Table]:
+        return lambda batch: batches.append(batch) or fail_on(*numbers)(batch).select(["n"])
+
+    options = {"source": source, "dead_letter_topic": env.topic(2), "max_retries": 0, "batch_size": 2}
+    spec = with_entry(new_spec(env, failing_on(1, 2, 3, 5), count=0, **options))
+    env.default_producer.produce(spec.dead_letter_topic, b"another group's").result(TIMEOUT)
+    with running(spec) as run:
+        assert sorted(wait_for_records(env, spec, run, 6)) == [0, 4]
+    original = {row["n"]: row for batch in batches for row in batch.to_pylist()}
+    assert sorted(letter.key for letter in env.admin.list_dead_letters(spec.group_id)) == [b"u1", b"u2", b"u3", b"u5"]
+
+    env.admin.delete_records({(source, 0): 3, (source, 1): 3})
+    assert [env.admin.resend_dead_letters(spec.group_id, limit).resent for limit in (1, None, None)] == [1, 3, 0]
+    schemas = {batch.schema for batch in batches}
+    batches.clear()
+    with running(replace(spec, fn=failing_on(3))) as run:
+        assert sorted(wait_for_records(env, spec, run, 10)) == [0, 1, 2, 4, 5]
+    assert {batch.schema for batch in batches} == schemas
+    assert all(row == original[row["n"]] for batch in batches for row in batch.to_pylist())
+    (letter,) = env.admin.list_dead_letters(spec.group_id)
+    assert (json.loads(letter.value)["n"], letter.source_offset, letter.headers) == (3, 1, [("h", b"x")])
+
+    env.admin.resend_dead_letters(spec.group_id)
+    with running(replace(spec, fn=failing_on())) as run:
+        assert sorted(wait_for_records(env, spec, run, 11)) == list(range(6))
+        wait_until(lambda: not env.admin.describe_stage(spec.group_id).is_resending, TIMEOUT, "the end of the request")
+    assert [env.partition(source, number).end_offset for number in range(2)] == [3, 3]
+
+
+def test_resent_letter_is_decoded_and_an_undecodable_one_stays_a_letter(env: Env) -> None:
+    source = env.topic()
+    for value in (b'{"n": 0}', b"not JSON", b'{"n": 2}'):
+        env.default_producer.produce(source, value).result(TIMEOUT)
+    options = {"source": source, "dead_letter_topic": env.topic(), "consumer_settings": {"value_format": "json"}}
+    spec = with_entry(new_spec(env, fail_on(2), count=0, **options))
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 3) == [0]
+    assert env.admin.resend_dead_letters(spec.group_id).resent == 2
+    with running(replace(spec, fn=fail_on())) as run:
+        assert wait_for_records(env, spec, run, 5) == [0, 2]
+    assert [letter.value for letter in env.admin.list_dead_letters(spec.group_id)] == [b"not JSON"]
+
+
+def test_letters_are_not_resent_to_a_compacted_target(env: Env) -> None:
+    target = env.topic(schema=NUMBERS, key_column="n", config={"cleanup.policy": "compact"})
+    spec = with_entry(new_spec(env, fail_on(), count=0, target=target, dead_letter_topic=env.topic()))
+    with pytest.raises(errors.ConfigError):
+        env.admin.resend_dead_letters(spec.group_id)
