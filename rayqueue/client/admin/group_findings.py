@@ -20,14 +20,14 @@ from rayqueue.protocol.groups import STREAM_MARK, DescribeGroupResponse, pipelin
 # The problem of an inactive stage whose next records were deleted. The other problems have the names of states.
 OVERTAKEN = "overtaken"
 
-_DEPLOY = "Deploy it again with map_topic, and it continues where it has stopped."
-# The description and the advice for each problem of a stage. The reason of the stage follows the description.
+# The description and the advice for each problem of a stage. The reason of the stage follows the description, and
+# contains the way out that is specific to the cause.
 _STAGE_TEXTS = {
-    "failed": ("has failed.", f"Remove the cause. {_DEPLOY}"),
-    "not running": ("is not running.", _DEPLOY),
+    "failed": ("has failed.", "When you deploy it again with map_topic, it continues where it has stopped."),
+    "not running": ("is not running.", "Deploy it again with map_topic, and it continues where it has stopped."),
     "retrying": ("is retrying.", "It continues when you have removed the cause, or deployed it again with map_topic."),
-    "stalled": ("is stalled.", "If the call hangs, deploy the stage again with map_topic and a batch_timeout."),
-    "waiting": ("is waiting.", "It starts when Ray has the resources. To request others, deploy it with map_topic."),
+    "stalled": ("is stalled.", "It continues when the call returns."),
+    "waiting": ("is waiting.", "It starts as soon as Ray has the resources."),
     OVERTAKEN: (
         "cannot continue, because records that it has not processed were deleted from {partitions}, probably by "
         "retention.",
