@@ -62,6 +62,14 @@ In the transaction workload, each producer instance is a `process`. Its events b
     done            offsets        A reader has reached all high watermarks. The expiring topic starts at `offsets`.
     blocked         error          A reader did not reach them in time.
 
+The stage workload also has these events of its operators:
+
+    deployed, scaled, stopped, resent   This operation has succeeded.
+    operation-failed   error            An operation has failed because of a fault or of the other operator.
+    error              error            An operation has failed for another reason.
+    dead-letter        value, error     At the end, the dead-letter topic has this letter.
+    counted            counts           The stage has reported these final numbers.
+
 In the tiering workload, the run itself records what it observes. The process `final-store` has `read` events for the
 records in the Parquet files, and the process `store` has these:
 
@@ -129,6 +137,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     key: str | None = None
     source: str | None = None
     times: list[int] | None = None
+    counts: dict[str, int] | None = None
 
 
 class Recorder:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from random import Random
 
 from tests.chaos.context import RESPONSE_TIMEOUT_S, FaultContext
-from tests.chaos.faults import files, network, nodes, processes, store
+from tests.chaos.faults import files, network, nodes, processes, stage, store
 from tests.chaos.faults.outcome import FaultSkipped, Outcome, TargetUnavailable
 from tests.chaos.waiting import pause
 
@@ -29,6 +29,12 @@ STORE_FAULTS: dict[str, Fault] = {
     "disconnect-store": store.disconnect_store,
     "stall-store": store.stall_store,
     "kill-uploaders": store.kill_uploaders,
+}
+STAGE_FAULTS: dict[str, Fault] = {
+    "kill-stage-worker": stage.kill_stage_worker,
+    "kill-stage-supervisor": stage.kill_stage_supervisor,
+    "stop-stage-worker": stage.stop_stage_worker,
+    "stop-stage-supervisor": stage.stop_stage_supervisor,
 }
 FAULTS: dict[str, Fault] = {
     "kill-leader": processes.kill_leader,
@@ -62,6 +68,7 @@ FAULTS: dict[str, Fault] = {
     "cut-node-off": network.cut_node_off,
     "cut-and-kill-leader": network.cut_and_kill_leader,
     **STORE_FAULTS,
+    **STAGE_FAULTS,
 }
 
 # These faults never overlap with another one. They need a healthy cluster, or they remove the other fault's targets.

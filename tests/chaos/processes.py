@@ -39,6 +39,14 @@ def process_state(pid: int) -> str | None:
     return fields[0] if fields else None
 
 
+def title(pid: int) -> str:
+    """Returns the command line of a process, in which Ray names its actor. It is empty if the process is gone."""
+    try:
+        return (PROC / str(pid) / "cmdline").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+
+
 def is_running(pid: int) -> bool:
     """Returns whether the process exists and is not a zombie. A stopped process counts as running."""
     return process_state(pid) not in (None, ZOMBIE, DEAD)

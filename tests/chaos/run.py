@@ -27,6 +27,7 @@ from tests.chaos.ray_cluster import running_cluster
 from tests.chaos.report import Report
 from tests.chaos.s3_server import S3Server
 from tests.chaos.settings import Settings
+from tests.chaos.stage_workload import StageWorkload
 from tests.chaos.tiering_workload import TIERED_CONFIG, TieringWorkload
 from tests.chaos.transaction_workload import TransactionWorkload
 from tests.chaos.waiting import WaitTimeout, pause, wait_for
@@ -37,6 +38,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "log": LogWorkload,
     "queue": QueueWorkload,
     "transaction": TransactionWorkload,
+    "stage": StageWorkload,
     "tiering": TieringWorkload,
 }
 START_TIMEOUT_S = 120.0

@@ -34,14 +34,15 @@ TOPICS = (PLAIN_TOPIC, COMPACTED_TOPIC, EXPIRING_TOPIC, OUTPUT_TOPIC)
 TRANSACTION_TIMEOUT_S = 6.0
 
 
-def check(events: Iterable[Event], timeouts_are_fatal: bool = False) -> list[Anomaly]:
+def check(events: Iterable[Event], timeouts_are_fatal: bool = False, expects_outputs: bool = True) -> list[Anomaly]:
     """Returns all anomalies.
 
     Args:
         events: The histories. The events of each process must be in order.
         timeouts_are_fatal: Whether a producer may be fenced after its transaction has timed out, as librdkafka's is.
+        expects_outputs: Whether the histories contain the stage's sends, so that each input must have one output.
     """
-    checker = _Checker(timeouts_are_fatal)
+    checker = _Checker(timeouts_are_fatal, expects_outputs)
     for event in events:
         checker.add(event)
     return checker.anomalies()
@@ -104,7 +105,8 @@ class _Reader:
 
 
 class _Checker:
-    def __init__(self, timeouts_are_fatal: bool) -> None:
+    def __init__(self, timeouts_are_fatal: bool, expects_outputs: bool) -> None:
+        self._expects_outputs = expects_outputs
         self._timeouts_are_fatal = timeouts_are_fatal
         self._producers: dict[str, _Producer] = {}
         self._readers: dict[str, _Reader] = defaultdict(_Reader)
@@ -162,7 +164,8 @@ class _Checker:
             anomalies += self._dirty_reads(name, reader)
             if reader.start_offsets is not None:
                 anomalies += self._missing_records(name, reader, effective)
-                anomalies += self._wrong_outputs(name, reader)
+                if self._expects_outputs:
+                    anomalies += self._wrong_outputs(name, reader)
         return anomalies + self._reported
 
     def _dirty_reads(self, name: str, reader: _Reader) -> Iterator[Anomaly]:

@@ -87,6 +87,7 @@ class Workload(ABC):
         planted_bugs: The bugs that a run can plant, by name.
         client_libraries: The values of `Settings.clients` that the workload supports.
         needs_store: Whether the cluster must have an object store.
+        has_stage: Whether the clients deploy a stage, whose actors are further targets of faults.
         coordinator_topic: The internal topic that holds the state of the groups. Its leaders are their coordinators.
         coordinator_segment_bytes: The segment size of the internal topics. It should give a segment every few seconds.
             Compaction then runs continuously, and still keeps up.
@@ -98,6 +99,7 @@ class Workload(ABC):
     planted_bugs: ClassVar[Mapping[str, PlantedBug]]
     client_libraries: ClassVar[tuple[str, ...]] = ("native",)
     needs_store: ClassVar[bool] = False
+    has_stage: ClassVar[bool] = False
     coordinator_topic: ClassVar[str]
     coordinator_segment_bytes: ClassVar[int] = 64 << 10
     topic = "chaos"
@@ -190,6 +192,9 @@ class Workload(ABC):
             old = self.clients[role]
             old.kill()
             return old, self.start_client(role)
+
+    def on_ray_restart(self) -> None:  # noqa: B027
+        """Restarts the clients that were connected to the Ray cluster that a fault has ended."""
 
     def stop_clients(self) -> list[str]:
         """Stops the clients, one kind at a time, and returns their problems."""

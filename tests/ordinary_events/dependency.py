@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import ctypes
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -50,6 +52,15 @@ class Dependency:
         """Returns the records of an Arrow table without their position, whichever columns they have."""
         self.call()
         return batch.drop_columns(["topic", "partition", "offset", "timestamp"])
+
+    def transform_with_gil(self, batch: Any) -> Any:
+        """Is `transform` for a separate process, in which a call can hold the real GIL."""
+        if self._meets("holding the GIL"):
+            ctypes.PyDLL(None).usleep(int(SLOW_CALL_S * 1e6))
+        return self.transform(batch)
+
+    async def transform_async(self, batch: Any) -> Any:
+        return await asyncio.to_thread(self.transform_with_gil, batch)
 
     def _meets(self, state: State) -> bool:
         if not (self._directory / state).exists():

@@ -302,11 +302,12 @@ def second_user_works_in_the_cluster(app: Feature) -> None:
     guest = world.login("guest")
     app.feed()
     with rayqueue.AdminClient(**guest) as admin, rayqueue.Producer(**guest, transactional_id="guest-1") as producer:
-        admin.create_topic("guest-notes", schema=pa.schema({"id": pa.int64()}))
+        for topic in ("guest-copies", "guest-notes"):
+            admin.create_topic(topic, schema=pa.schema({"id": pa.int64()}))
         with producer.transaction():
             producer.produce("guest-notes", {"id": -1})
         assert world.read("guest-notes", group_id="guest-readers", **guest) == [-1]
-        assert admin.list_topics() == ["guest-notes"]
+        assert admin.list_topics() == ["guest-copies", "guest-notes"]
         assert [group.group for group in admin.list_groups()] == ["guest-readers"]
 
         def take_over(transactional_id: str) -> None:
@@ -378,6 +379,7 @@ def restore_is_tested(app: Feature) -> None:
             admin.restore_topic(SOURCE)
         admin.restore_topic(SOURCE, read_only=True)
         assert set(world.read(SOURCE, bootstrap_servers=trial.bootstrap_servers)) == world.expected
+        app.rehearse(trial)
         app.keep_working()
         admin.delete_topic(SOURCE)
     trial.stop()

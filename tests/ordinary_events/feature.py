@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from typing import Any, ClassVar, NamedTuple
 
 from rayqueue import Acl
-from rayqueue.testing import wait_until
+from rayqueue.testing import InProcessCluster, wait_until
 from tests.ordinary_events.world import GROUP, PASSWORD, SOURCE, TIMEOUT, World
 
 # The shortened periods of an impatient application.
@@ -120,6 +120,9 @@ class Feature(ABC):
     def intrusions(self, guest: dict[str, Any]) -> list[Callable[[], object]]:
         """Returns further calls that must be denied to a user with these settings and no right to the application."""
         return []
+
+    def rehearse(self, trial: InProcessCluster) -> None:  # noqa: B027
+        """Runs a copy of the application on a read-only restore of the source, if the two could affect each other."""
 
     def dependency_down(self) -> AbstractContextManager[None]:
         """Makes the outside service that the feature needs fail for the duration of a block."""

@@ -16,6 +16,7 @@ from tests.ordinary_events.events import EVENTS
 from tests.ordinary_events.feature import Feature, Reported
 from tests.ordinary_events.features import ConsumerGroup, Stream, TieredTopic, TransactionalLoop
 from tests.ordinary_events.queue_features import FAILED_QUEUE, ServeAdapter, WorkQueue
+from tests.ordinary_events.stage_features import AsyncStage, Stage
 from tests.ordinary_events.world import World
 
 
@@ -44,6 +45,13 @@ _QUEUE: dict[str, Reported | NotApplicable] = {
     "cluster_is_lost": _NO_RESTORE,
     "restore_is_tested": _NO_RESTORE,
 }
+_STAGE: dict[str, Reported | NotApplicable] = {
+    "source_gains_a_column_before_a_deployment": Reported("'note'", ends_workers=True),
+    "retention_deletes_waiting_records": Reported("on_missing='earliest'", ends_workers=True),
+    "dependency_is_down": Reported("ConnectionError: The service is down"),
+    "call_hangs": Reported("batch_timeout"),
+    "disk_fills_up": _FULL_DISK,
+}
 
 TABLE: dict[type[Feature], dict[str, Reported | NotApplicable]] = {
     ConsumerGroup: {
@@ -65,6 +73,8 @@ TABLE: dict[type[Feature], dict[str, Reported | NotApplicable]] = {
         "call_hangs": _HANGING_CALL,
         "disk_fills_up": _FULL_DISK,
     },
+    Stage: _STAGE,
+    AsyncStage: _STAGE,
     WorkQueue: {**_QUEUE, "dependency_is_down": Reported("rayqueue queue resend")},
     ServeAdapter: {**_QUEUE, "dependency_is_down": Reported(f"Queue {FAILED_QUEUE!r} has delivered nothing")},
     TieredTopic: {

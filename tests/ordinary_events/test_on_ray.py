@@ -8,6 +8,7 @@ import pytest
 
 from tests.ordinary_events import dependency
 from tests.ordinary_events.features import Stream
+from tests.ordinary_events.stage_features import AsyncStage, Stage
 from tests.ordinary_events.table import pairs, run_pair
 
 
@@ -22,6 +23,6 @@ def dependency_in_workers(ray_connection: None) -> Iterator[None]:
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize(("feature", "event"), pairs(Stream))
+@pytest.mark.parametrize(("feature", "event"), pairs(Stream, Stage, AsyncStage))
 def test_feature_is_correct_through_event(feature, event, tmp_path):
     run_pair(feature, event, tmp_path)

@@ -64,6 +64,7 @@ def lose_ray(context: FaultContext) -> Outcome:
     pids = context.cluster.kill_ray()
     pause(DOWNTIME_S)
     context.cluster.start()
+    context.workload.on_ray_restart()
     new_servers = context.cluster.bootstrap_servers
     if missing := set(old_servers.split(",")) - set(new_servers.split(",")):
         raise AssertionError(f"The clients use {', '.join(missing)}, but the cluster restarted at {new_servers}.")

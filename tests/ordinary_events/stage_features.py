@@ -1,0 +1,137 @@
+"""The stages of `map_topic`. Their supervisor and their workers are real actors on Ray."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, ClassVar
+
+import pyarrow as pa
+
+import rayqueue
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.ordinary_events.feature import Feature, Reported, Worker
+from tests.ordinary_events.world import GROUP, SCHEMA, SOURCE, TARGET, TIMEOUT, World
+
+DEAD_LETTERS = "failed-orders"
+# Some faults of a stage appear only with several workers.
+MIN_WORKERS = 2
+
+
+class Stage(Feature):
+    """A named stage that passes all columns on to the target. A record that is blamed once becomes a dead letter."""
+
+    permissions = (
+        *Feature.permissions,
+        f"write topic {TARGET}",
+        f"read topic {DEAD_LETTERS}",
+        f"write topic {DEAD_LETTERS}",
+        f"write transactional_id stage.{GROUP}. prefixed",
+    )
+    options: ClassVar[dict[str, Any]] = {}
+
+    def __init__(self, world: World, report: Reported | None) -> None:
+        super().__init__(world, report)
+        self._stage: rayqueue.Stage | None = None
+        self._concurrency = MIN_WORKERS
+        world.admin.create_topic(DEAD_LETTERS)
+
+    def function(self) -> Callable[[pa.Table], Any]:
+        return self.world.dependency.transform_with_gil
+
+    def work(self, worker: Worker) -> None:
+        """Does nothing, because the stage manages its workers."""
+
+    def results(self) -> list[int]:
+        return self.world.read(TARGET)
+
+    def scale(self, count: int) -> None:
+        self._concurrency = max(count, MIN_WORKERS)
+        if count and self._stage is None:
+            self.redeploy()
+        elif count:
+            self.world.admin.scale_stage(GROUP, self._concurrency)
+        elif self._stage is not None:
+            stage, self._stage = self._stage, None
+            stage.stop()
+
+    def redeploy(self) -> None:
+        """Runs the deployment script again. It returns when the new workers have taken over."""
+        self._stage = self._deploy(self.member_settings() | self.producer_settings())
+
+    def _deploy(self, settings: dict[str, Any], source: str = SOURCE, target: str = TARGET) -> rayqueue.Stage:
+        options = {"concurrency": self._concurrency, "dead_letter_topic": DEAD_LETTERS, **self.options, **settings}
+        return rayqueue.map_topic(self.function(), source, target, name=GROUP, num_cpus=0, max_retries=0, **options)
+
+    def wait_for(self, condition: Callable[[], object], description: str) -> None:
+        """Waits for a condition, and fails if the stage fails or gives up a record in the meantime."""
+
+        def is_done() -> object:
+            if result := condition():
+                return result
+            stage = self.world.admin.describe_stage(GROUP)
+            assert stage.state != "failed" and not stage.dead_letters, stage
+            return False
+
+        wait_until(is_done, TIMEOUT, description)
+
+    def wait_for_members(self) -> None:
+        def is_stable() -> bool:
+            group = self.world.admin.describe_group(GROUP)
+            return (group.state, len(group.members)) == ("Stable", self._concurrency)
+
+        self.wait_for(is_stable, "all workers to join")
+
+    def follow_advice(self) -> None:
+        if self.report is not None and self.report.ends_workers:
+            self.redeploy()
+
+    def check(self) -> None:
+        super().check()
+        stage = self.world.admin.describe_stage(GROUP)
+        assert (stage.state, stage.lag, stage.dead_letters, stage.restarts) == ("stopped", 0, 0, 0), stage
+
+    def intrusions(self, guest: dict[str, Any]) -> list[Callable[[], object]]:
+        def call(method: str, *arguments: Any) -> Callable[[], object]:
+            def attempt() -> None:
+                with rayqueue.AdminClient(**guest) as admin:
+                    getattr(admin, method)(GROUP, *arguments)
+
+            return attempt
+
+        own_topics = {**guest, "dead_letter_topic": None}
+        return [
+            lambda: self._deploy(guest),
+            lambda: self._deploy(own_topics, "guest-notes", "guest-copies"),
+            call("scale_stage", 1),
+            *map(call, ["describe_stage", "stop_stage", "delete_stage", "list_dead_letters", "resend_dead_letters"]),
+        ]
+
+    def rehearse(self, trial: InProcessCluster) -> None:
+        """Deploys the same name on the same Ray cluster, and deletes it again. Production must not be affected."""
+        self.wait_for_members()
+        members = self._member_ids()
+        connection = {"bootstrap_servers": trial.bootstrap_servers}
+        with rayqueue.AdminClient(**connection) as admin:
+            admin.create_topic("trial-results", schema=SCHEMA)
+            admin.reset_group_offsets(GROUP, topics=[SOURCE])
+        stage = self._deploy(connection | {"concurrency": 1}, target="trial-results")
+        try:
+            stage.wait(TIMEOUT, until_caught_up=True)
+            assert sorted(self.world.read("trial-results", **connection)) == sorted(self.world.expected)
+            self.keep_working()
+        finally:
+            stage.delete()
+        self.keep_working()
+        assert self._member_ids() == members
+
+    def _member_ids(self) -> set[str]:
+        return {member.member_id for member in self.world.admin.describe_group(GROUP).members}
+
+
+class AsyncStage(Stage):
+    """The same with an `async` function, of which each worker runs several calls at a time."""
+
+    options: ClassVar = {"batch_size": 2, "max_batches_in_flight": 3}
+
+    def function(self) -> Callable[[pa.Table], Any]:
+        return self.world.dependency.transform_async
