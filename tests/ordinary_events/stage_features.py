@@ -6,8 +6,10 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 import pyarrow as pa
+import pytest
 
 import rayqueue
+from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.ordinary_events.feature import Feature, Reported, Worker
 from tests.ordinary_events.world import GROUP, SCHEMA, SOURCE, TARGET, TIMEOUT, World
@@ -55,12 +57,12 @@ class Stage(Feature):
             stage.stop()
 
     def redeploy(self) -> None:
-        """Runs the deployment script again. It returns when the new workers have taken over."""
         self._stage = self._deploy(self.member_settings() | self.producer_settings())
 
     def _deploy(self, settings: dict[str, Any], source: str = SOURCE, target: str = TARGET) -> rayqueue.Stage:
-        options = {"concurrency": self._concurrency, "dead_letter_topic": DEAD_LETTERS, **self.options, **settings}
-        return rayqueue.map_topic(self.function(), source, target, name=GROUP, num_cpus=0, max_retries=0, **options)
+        options = {"concurrency": self._concurrency, "dead_letter_topic": DEAD_LETTERS, "name": GROUP}
+        options |= self.options | settings
+        return rayqueue.map_topic(self.function(), source, target, num_cpus=0, max_retries=0, **options)
 
     def wait_for(self, condition: Callable[[], object], description: str) -> None:
         """Waits for a condition, and fails if the stage fails or gives up a record in the meantime."""
@@ -107,14 +109,16 @@ class Stage(Feature):
         ]
 
     def rehearse(self, trial: InProcessCluster) -> None:
-        """Deploys the same name on the same Ray cluster, and deletes it again. Production must not be affected."""
+        """Runs the deployment script against the trial, on the same Ray cluster. Production must keep its workers."""
         self.wait_for_members()
         members = self._member_ids()
         connection = {"bootstrap_servers": trial.bootstrap_servers}
         with rayqueue.AdminClient(**connection) as admin:
             admin.create_topic("trial-results", schema=SCHEMA)
             admin.reset_group_offsets(GROUP, topics=[SOURCE])
-        stage = self._deploy(connection | {"concurrency": 1}, target="trial-results")
+        with pytest.raises(errors.ConfigError):
+            self._deploy(connection, target="trial-results")
+        stage = self._deploy(connection | {"name": "trial", "group_id": GROUP}, target="trial-results")
         try:
             stage.wait(TIMEOUT, until_caught_up=True)
             assert sorted(self.world.read("trial-results", **connection)) == sorted(self.world.expected)
