@@ -6,14 +6,14 @@ the records that fail are alone.
 An error such as `ConnectionError` can mean that a service is down, or that one record contains a bad address. Only
 other records can show which is true, so the worker reads ahead and tries them. A batch gets a *strike* when it fails
 again although a call that started after an earlier failure has succeeded. An outage gives no strikes, so it uses up
-no attempts.
+no attempts. If records succeed after they have failed, the environment was at fault, and all strikes are void.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import pairwise
 
 import pyarrow as pa
@@ -29,6 +29,10 @@ READ_AHEAD_BATCHES = 256
 READ_AHEAD_BYTES = 64 << 20
 # If more batches than this have failed since the last success, a new outage is more likely than that all are bad.
 PLAUSIBLE_BAD_BATCHES = 10
+# A record is given up with this many strikes, or with one if no other record is left to try.
+STRIKES_TO_BLAME = 4
+# A service that has just recovered often fails again, so one strike is not enough for this time.
+RECOVERY_S = 60.0
 
 
 @dataclass(eq=False)
@@ -44,6 +48,7 @@ class Call:
         sequence: The number of that attempt among all attempts of the worker, or 0.
         failed_sequence: The number of attempts that had started when it first failed with an error of the environment,
             or when it got its last strike. It is None if it has had no such error.
+        has_failed_alone: Whether an attempt with exactly these records has had such an error.
         strikes: The number of strikes, including those of the batches that it was a part of.
         deaths: The number of workers that have died on one of its records, as far as the worker knows.
         error: The error for which its only record was given up.
@@ -57,6 +62,7 @@ class Call:
     started_s: float = math.inf
     sequence: int = 0
     failed_sequence: int | None = None
+    has_failed_alone: bool = False
     strikes: int = 0
     deaths: int = 0
     results: list[pa.RecordBatch] | None = field(default=None, repr=False)
@@ -92,6 +98,7 @@ class CallSchedule:
         self._lanes: dict[int, list[Call]] = {}  # No list is empty.
         self._sequence = 0
         self._success_sequence = 0  # The highest number among the attempts that have succeeded.
+        self._recovered_s = -math.inf  # The time at which records that had failed were last processed.
         # The remaining attributes describe the errors of the environment since the last success.
         self._failing: set[Call] = set()
         self._failed_rounds = 0  # Calls that run at the same time count as one round.
@@ -141,8 +148,11 @@ class CallSchedule:
             return None
         due = (call for call in self._candidates() if call.due_s <= now_s)
         if self.is_outage:
-            is_paused = self.running or now_s < self._next_probe_s
-            return None if is_paused else min(due, key=lambda call: call.sequence, default=None)
+            if self.running or now_s < self._next_probe_s:
+                return None
+            # Repeating the first batch detects a recovery, and trying another one detects a bad record.
+            if self._failed_rounds % 2 == 0:
+                return min(due, key=lambda call: call.sequence, default=None)
         call = next(due, None)
         return None if call is not None and call.deaths and self.running else call
 
@@ -214,6 +224,15 @@ class CallSchedule:
     def succeed(self, call: Call, results: list[pa.RecordBatch]) -> None:
         call.results = results
         self._success_sequence = max(self._success_sequence, call.sequence)
+        if call.has_failed_alone:
+            self._recovered_s = call.started_s
+            for waiting in self._unfinished():
+                if waiting.failed_sequence is not None:
+                    waiting.failed_sequence, waiting.strikes, waiting.attempts = None, 0, 0
+                    waiting.due_s = -math.inf
+        elif self.is_outage:
+            for waiting in self._failing:  # Their next attempts show whether the environment has recovered.
+                waiting.due_s = -math.inf
         self._failing.clear()
         self._failed_rounds = 0
 
@@ -236,7 +255,8 @@ class CallSchedule:
         elif self._success_sequence > call.failed_sequence:
             call.strikes += 1
             call.failed_sequence = self._sequence
-        call.due_s = now_s + self._delay_s(call.attempts - 1)
+        call.has_failed_alone = True
+        call.due_s = now_s + self._delay_s(max(0, call.attempts - 1))
         self._failing.add(call)
         if call.sequence > self._round_sequence:
             self._next_probe_s = now_s + self._delay_s(self._failed_rounds)
@@ -246,15 +266,17 @@ class CallSchedule:
         if len(call.batch) > 1:
             if is_exhausted or call.is_part:
                 self._halve(call, call.retries)
-        elif is_exhausted and (call.strikes > self._max_retries or self._are_only_suspects_left()):
+        elif is_exhausted and (call.strikes >= STRIKES_TO_BLAME or self._are_only_suspects_left(now_s)):
             self._give_up(call, error)
 
-    def _are_only_suspects_left(self) -> bool:
+    def _are_only_suspects_left(self, now_s: float) -> bool:
         """Returns whether all unfinished records have a strike, and no record is left that could give them more."""
-        if self._may_be_environment():
+        if self._may_be_environment() or now_s - self._recovered_s < RECOVERY_S:
             return False
-        unfinished = (call for calls in self._lanes.values() for call in calls if not call.is_finished)
-        return all(call in self._failing and call.attempts and len(call.batch) == 1 for call in unfinished)
+        return all(call in self._failing and call.attempts and len(call.batch) == 1 for call in self._unfinished())
+
+    def _unfinished(self) -> Iterator[Call]:
+        return (call for calls in self._lanes.values() for call in calls if not call.is_finished)
 
     def _delay_s(self, failures: int) -> float:
         return doubled(self._retry_delay_s, failures, max(self._retry_delay_s, MAX_RETRY_DELAY_S))
@@ -270,8 +292,9 @@ class CallSchedule:
     def _divide(self, call: Call, bounds: list[int], retries: int) -> None:
         parts = []
         for start, end in pairwise(bounds):
-            batch = call.batch.slice(start, end)
-            parts.append(replace(call, batch=batch, retries=retries, is_part=True, attempts=0, due_s=-math.inf))
+            part = Call(call.batch.slice(start, end), retries, is_part=True, sequence=call.sequence, deaths=call.deaths)
+            part.failed_sequence, part.strikes = call.failed_sequence, call.strikes
+            parts.append(part)
         calls = self._lanes[call.batch.lane]
         index = calls.index(call)
         calls[index : index + 1] = parts

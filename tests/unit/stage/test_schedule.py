@@ -153,6 +153,18 @@ def test_service_that_returns_briefly_between_two_outages_costs_no_record() -> N
     run.until(1_300).assert_letters(())
 
 
+@pytest.mark.parametrize("interval_s", [0.0, 1.0], ids=["backlog", "trickle"])
+@pytest.mark.parametrize("seed", range(5))
+def test_service_that_fails_every_few_seconds_costs_no_record(seed: int, interval_s: float) -> None:
+    choices, outages, end_s = random.Random(seed), [], 0.0
+    for _ in range(40):
+        start_s = end_s + choices.uniform(0.2, 1.5)
+        end_s = start_s + choices.uniform(0.5, 4)
+        outages.append((start_s, end_s))
+    options = {"arrival": lambda number: number * interval_s, "duration": lambda: choices.uniform(0.02, 0.3)}
+    Run(failing(outages=outages), 300, 4, max_retries=seed % 2 * 3, **options).until(3_000).assert_letters(())
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_random_outages_and_bad_records_give_up_exactly_the_bad_ones(seed: int) -> None:
     choices = random.Random(seed)
