@@ -57,7 +57,7 @@ def list_dead_letters(
     if as_json:
         output.write_json([letter.to_dict() for letter in letters[:count]])
     elif not letters:
-        output.info(f"{name} has no dead letters.")
+        output.info(f"{name} has no dead letters to resend.")
     else:
         columns = ("TIME", "SOURCE", "OFFSET", "DELIVERIES", "SIZE", "VALUE", "ERROR")
         output.table(columns, map(_letter_row, letters[:count]), right=("OFFSET", "DELIVERIES", "SIZE"))

@@ -116,6 +116,8 @@ def _print_fields(stage: StageDescription) -> None:
         workers += f", {stage.pending_workers} pending, {stage.restarts} replaced"
     lag = output.count_text(stage.lag, "record")
     letters = f"{stage.waiting_dead_letters:,} waiting, {stage.resent:,} processed again"
+    if stage.is_resending:
+        letters += ". The stage has not finished the letters that were resent."
     fields = {
         "Name": stage.name,
         "Group": stage.group_id,

@@ -102,7 +102,8 @@ def map_topic(
         batch_size: The maximum number of records in a batch. All of them are from one partition.
         batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` for a dict of arrays
             whose first dimension is the number of records.
-        columns: The columns of a batch. The default is that of `Consumer.consume_arrow`.
+        columns: The columns of a batch. By default, it has the metadata columns `topic`, `partition`, `offset` and
+            `timestamp`, and then the columns of the source.
         concurrency: The number of workers, or the lowest and the highest number. The stage then adds workers while it
             lags, and removes them when they are idle. One partition keeps at most one worker busy.
         num_cpus: The number of CPUs that Ray reserves for each worker.
@@ -145,9 +146,9 @@ def map_topic(
         The handle of the stage. The call does not wait for the workers.
 
     Raises:
-        ConfigError: An argument or a setting is invalid, or the function cannot be pickled. Or the stage exists with
-            another source, or its name belongs to a running stage of another group or cluster.
-        StageFailed: Ray cannot load the function, for example because a module is missing on a node.
+        ConfigError: An argument or a setting is invalid, or Ray cannot pickle or load the function. Or the stage
+            exists with another source, or its name belongs to a running stage of another group or cluster.
+        StageFailed: Ray cannot start the stage's supervisor. Only this error occurs after a running stage was stopped.
         UnknownTopicOrPartition: The source or the target does not exist.
         SchemaMismatch: The source does not have one of the columns.
     """

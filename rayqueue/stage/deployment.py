@@ -151,7 +151,7 @@ def deploy(spec: StageSpec) -> tuple[StageIdentity, Supervisor | None]:
         _check_writable(metadata.topic(spec.target, auto_create=True), "target")
         if not ray.is_initialized() and not ray_session.try_attach():
             ray.init()
-        size = stored_spec.pickled_size(spec)
+        size = stored_spec.check_portable(spec)
         spec, previous = _find_previous(spec, client)
         old_letters = _prepare_dead_letter_topic(spec, metadata, connection)
         spec = _store(spec, client, [] if previous else old_letters)

@@ -23,7 +23,7 @@ class StageStatus:
             * `"waiting"`: No worker is ready, because Ray lacks the resources.
             * `"running"`: The workers process the records, or wait for some.
             * `"retrying"`: A service or the cluster is unavailable, or workers keep dying. The stage keeps trying.
-            * `"stalled"`: A call has been running for `max_poll_interval_ms`, which is five minutes by default.
+            * `"stalled"`: A call or the start of the workers has taken `max_poll_interval_ms`, five minutes by default.
             * `"stopping"` or `"stopped"`: A user has stopped the stage.
             * `"failed"`: An error has ended the stage. It continues when you deploy it again.
             * `"not running"`: Its actors have ended with Ray or with the process that started them.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import io
 import pickle
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -23,7 +24,7 @@ from rayqueue.stage.spec import StageSpec
 MAX_INLINE_BYTES = 64 << 10  # Ray's limit for an argument is 100 KiB.
 
 
-class _MeasuringPickler(cloudpickle.CloudPickler):
+class _TrialPickler(cloudpickle.CloudPickler):
     """Skips Ray's references, because pickling one outside of Ray keeps its object for the life of the process."""
 
     def persistent_id(self, value: object) -> str | None:
@@ -41,21 +42,49 @@ class _Call:
         return self._function, (self._argument,)
 
 
-def pickled_size(spec: StageSpec) -> int:
-    """Returns the size of a spec in bytes, or raises `ConfigError` if it cannot be pickled."""
+def check_portable(spec: StageSpec) -> int:
+    """Checks that a process of Ray can load a spec, and returns the spec's size in bytes.
+
+    Raises:
+        ConfigError: The spec cannot be pickled or loaded, or its runtime environment cannot be installed.
+    """
     file = io.BytesIO()
     try:
-        _MeasuringPickler(file).dump(spec)  # type: ignore[no-untyped-call]
+        _TrialPickler(file).dump(spec)  # type: ignore[no-untyped-call]
     except Exception as error:
         raise ConfigError(
             "The function or its arguments cannot be pickled, so Ray cannot send them to the workers: "
             f"{summary(error)}. Pass a class, and create connections, locks and models in its constructor."
         ) from error
+    _check_loadable(file.getvalue(), spec.actor_options.get("runtime_env"))
     return file.tell()
 
 
+def _check_loadable(pickled: bytes, runtime_env: Any) -> None:
+    def load(data: bytes) -> str:  # It is pickled by value, so it also runs on a node with another release.
+        class Unpickler(pickle.Unpickler):
+            def persistent_load(self, _: object) -> None:
+                return None
+
+        try:
+            Unpickler(io.BytesIO(data)).load()
+        except Exception as error:
+            return traceback.format_exception_only(error)[-1].strip()
+        return ""
+
+    try:
+        problem = ray.get(ray.remote(load).options(num_cpus=0, runtime_env=runtime_env).remote(pickled))
+    except (ray.exceptions.RuntimeEnvSetupError, ValueError) as error:
+        raise ConfigError(f"Ray cannot install the runtime_env of the stage: {error}") from error
+    if problem:
+        raise ConfigError(
+            f"Ray's workers cannot load the function or its arguments: {problem}. Install the missing code on all "
+            "nodes, or send it with runtime_env, for example in its py_modules."
+        )
+
+
 def as_argument(spec: StageSpec, size: int) -> object:
-    """Returns the argument for the supervisor's constructor. `size` is the result of `pickled_size`."""
+    """Returns the argument for the supervisor's constructor. `size` is the result of `check_portable`."""
     if size <= MAX_INLINE_BYTES:
         return spec
     key = _key(spec.deployment_id)

@@ -104,6 +104,7 @@ class _Worker:
     """The supervisor's view of one worker. All times are monotonic and in seconds.
 
     Attributes:
+        starting_since_s: The time since which it has been starting. A wait for resources does not count.
         report: Its last report, or None if its process has not responded yet.
         is_ready: Whether it has reported that it is ready, or has announced a call.
         utilization: The fraction of the time between its last two reports in which it was busy.
@@ -116,6 +117,7 @@ class _Worker:
     actor: Any
     actor_id: str
     created_s: float = field(default_factory=time.monotonic)
+    starting_since_s: float = field(default_factory=time.monotonic)
     report: WorkerState | None = None
     is_ready: bool = False
     utilization: float = 0.0
@@ -249,6 +251,8 @@ class StageSupervisor:
         await self._read_progress()
         ready = sum(worker.is_ready for worker in self._workers.values())
         report = self._state(ready)
+        if self._has_failed:  # The cluster must not show another state after the caller has seen the failure.
+            await self._cluster.send(report, [])
         state: Any = report.state
         return replace(
             self._status, state=state, reason=report.reason, workers=ready, pending_workers=report.pending_workers
@@ -409,6 +413,9 @@ class StageSupervisor:
         while True:
             workers = list(self._workers.values())
             self._missing_resources = await _find_missing_resources(workers, self._spec.actor_options)
+            for worker in workers:
+                if self._missing_resources and worker.is_unscheduled():
+                    worker.starting_since_s = time.monotonic()
             report = self._state(sum(worker.is_ready for worker in self._workers.values()))
             busy = [worker.actor_id for worker in workers if worker.silent_s() > CHECK_INTERVAL_S]
             is_first = not cluster.has_responded
@@ -474,6 +481,11 @@ def _judge_workers(
         )
     if any(worker.is_ready for worker in workers):
         return "running", missing_resources
+    if any(time.monotonic() - worker.starting_since_s >= stall_s for worker in workers):
+        return "stalled", (
+            f"A worker has been starting for more than {stall_s:g} s. Check whether the constructor hangs. If the "
+            "model takes that long to load, pass a higher max_poll_interval_ms."
+        )
     is_waiting = missing_resources and all(worker.is_unscheduled() for worker in workers)
     return "waiting" if is_waiting else "starting", missing_resources
 
@@ -483,8 +495,8 @@ async def _find_missing_resources(workers: list[_Worker], options: Mapping[str, 
     waiting_s = [time.monotonic() - worker.created_s for worker in workers if worker.is_unscheduled()]
     if not waiting_s:
         return ""
-    needed = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
-    needed = {name: amount for name, amount in {**needed, **(options.get("resources") or {})}.items() if amount}
+    amounts = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
+    needed = {name: amount for name, amount in {**amounts, **(options.get("resources") or {})}.items() if amount}
     needs = ", ".join(f"{name}: {amount:g}" for name, amount in needed.items())
     advice = "Add a node, or deploy the stage with smaller resources."
     nodes = [node["Resources"] for node in await asyncio.to_thread(ray.nodes) if node["Alive"]]

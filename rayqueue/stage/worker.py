@@ -420,7 +420,10 @@ class StageWorker:
             error = invalid
         if isinstance(error, InvalidResult):
             reason = f"The function's result does not fit the target. {str(error).rstrip('.')}"
-            advice = "Fix the function or the target, and deploy the stage again."
+            advice = (
+                "Fix the function or the target, and deploy the stage again. If the function passes on a new column of "
+                "the source, select its input with columns."
+            )
             raise _DeploymentFailed(call.batch, reason, advice, error.__cause__ or error)
         if error is not None:
             self._error = _describe(error)

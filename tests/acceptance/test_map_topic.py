@@ -89,6 +89,13 @@ def test_invalid_arguments_are_rejected_before_any_actor_starts(env: Env) -> Non
             start(env, len, source, target, **options)
     with pytest.raises(errors.UnknownTopicOrPartition):
         start(env, len, source, "missing")
+
+    class Unloadable:
+        def __reduce__(self) -> Any:
+            return __import__, ("module_that_only_the_driver_has",)
+
+    with pytest.raises(errors.ConfigError):
+        start(env, len, source, target, fn_args=[Unloadable(), ray.put(1)])
     env.admin.create_queue(queue := unique_name("queue"))
     with pytest.raises(errors.ConfigError):
         start(env, len, source, queue)
