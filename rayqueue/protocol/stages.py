@@ -17,6 +17,9 @@ from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 MAX_TRACEBACK_CHARACTERS = 16_384
 # A stage is not running if its supervisor has sent no report for this time.
 SUPERVISOR_TIMEOUT_MS = 20_000
+# Scaling needs no access to Ray, so it must not make the supervisor create any number of actors. The autoscaler stays
+# within the number of partitions.
+MAX_SCALED_WORKERS = 1_000
 # A deployment never leaves these states, even if Ray restarts its supervisor.
 FINAL_STATES = ("stopped", "failed")
 

@@ -97,7 +97,7 @@ def map_topic(
             number of rows need not be that of the batch. The function or `__call__` can be `async`.
         source: The topic to read. The function receives the columns that the topic has during this call.
         target: The topic to write. It must exist.
-        group_id: The consumer group that stores the stage's progress. The default is the group of the existing stage
+        group_id: The consumer group that stores the stage's progress. The default is the group of the running stage
             with this name, or else the name. A stage without a name needs this argument.
         batch_size: The maximum number of records in a batch. All of them are from one partition.
         batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` for a dict of arrays
@@ -197,7 +197,7 @@ def map_topic(
     )
     _check_arguments(spec)
     identity, supervisor = deploy(spec)
-    stage = Stage(supervisor and supervisor.actor, identity)
+    stage = Stage(None if supervisor is None else supervisor.actor, identity)
     if not spec.name:
         _running[identity.deployment_id] = stage
     return stage
@@ -244,7 +244,9 @@ class Stage:
             return self._final_status
         if (supervisor := self._current_supervisor()) is not None:
             with suppress(StageNotFound):
-                return supervisor.status()
+                status = supervisor.status()
+                if status.state not in ("stopping", "stopped"):  # Only the cluster knows whether it is being replaced.
+                    return status
         with closing(self._connect()) as client:
             return status_from(client.describe(self._stage.group_id))
 

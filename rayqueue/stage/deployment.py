@@ -9,8 +9,10 @@ deployment has been stored. A supervisor that no process ends reads the entry, a
 from __future__ import annotations
 
 import logging
+import threading
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -156,7 +158,8 @@ def deploy(spec: StageSpec) -> tuple[StageIdentity, Supervisor | None]:
         old_letters = _prepare_dead_letter_topic(spec, metadata, connection)
         spec = _store(spec, client, [] if previous else old_letters)
         try:
-            return StageIdentity.of(spec), _replace_supervisor(spec, size, client, previous)
+            with _reporting_start(spec, client):
+                return StageIdentity.of(spec), _replace_supervisor(spec, size, client, previous)
         except (ConfigError, StageFailed) as error:
             _report(spec, client, stage_report("failed", first_line(error), str(error)))
             raise
@@ -208,18 +211,42 @@ def _prepare_dead_letter_topic(
 
 def _find_previous(spec: StageSpec, client: StageClient) -> tuple[StageSpec, StageDescription | None]:
     """Chooses the group, and returns the stage that the group has. Raises `ConfigError` if it cannot be replaced."""
-    named = client.find_named(spec.name) if spec.name else None
-    spec = replace(spec, group_id=spec.group_id or (spec.name if named is None else named.group_id))
-    previous = named if named is not None and named.group_id == spec.group_id else client.find(spec.group_id)
-    for stage in filter(None, (named, previous)):
-        if stage.source != spec.source:
+    supervisor = Supervisor.find(StageIdentity.of(spec).actor_name)
+    is_group_given = bool(spec.group_id)
+    if not is_group_given:
+        spec = replace(spec, group_id=_group_of(supervisor, spec.cluster_id) or spec.name)
+    previous = client.find(spec.group_id)
+    if previous is not None:
+        _check_source(spec, previous)
+    if spec.name and (previous is None or previous.name != spec.name) and (named := client.find_named(spec.name)):
+        _check_source(spec, named)
+        if not is_group_given:  # Any user can store a name with a group, so that group is not taken on trust.
             raise ConfigError(
-                f"The stage {stage.label!r} reads {stage.source!r}, not {spec.source!r}. Choose another name and "
-                f"group, or delete the stage with 'rayqueue stage delete {stage.label}'."
+                f"The stage {spec.name!r} stores its progress in the group {named.group_id!r}. Pass that as group_id "
+                "to continue from there, or another group to start at the beginning."
             )
-    if (supervisor := Supervisor.find(StageIdentity.of(spec).actor_name)) is not None:
+    if supervisor is not None:
         _check_replaceable(spec, supervisor)
     return spec, previous
+
+
+def _group_of(supervisor: Supervisor | None, cluster_id: str) -> str:
+    """Returns the group of a supervisor's stage in a cluster, or ""."""
+    if supervisor is None:
+        return ""
+    try:
+        identity = supervisor.identity(KILL_TIMEOUT_S)
+    except (StageNotFound, StageFailed, ray.exceptions.GetTimeoutError):
+        return ""
+    return identity.group_id if identity.cluster_id in (cluster_id, "") else ""
+
+
+def _check_source(spec: StageSpec, stage: StageDescription) -> None:
+    if stage.source != spec.source:
+        raise ConfigError(
+            f"The stage {stage.label!r} reads {stage.source!r}, not {spec.source!r}. Choose another name and group, or "
+            f"delete the stage with 'rayqueue stage delete {stage.label}'."
+        )
 
 
 def _check_replaceable(spec: StageSpec, supervisor: Supervisor) -> None:
@@ -282,7 +309,7 @@ def _replace_supervisor(
             break
         time.sleep(POLL_INTERVAL_S)
     try:
-        _wait_until_started(spec, supervisor, client)
+        supervisor.identity()  # This raises the error of a supervisor that cannot start.
     except StageNotFound:
         return None
     except StageFailed:
@@ -293,15 +320,22 @@ def _replace_supervisor(
     return supervisor
 
 
-def _wait_until_started(spec: StageSpec, supervisor: Supervisor, client: StageClient) -> None:
-    """Reports in the supervisor's place until it runs. Raises the error of a function that it cannot unpickle."""
-    has_started = False
-    while not has_started:
-        try:
-            supervisor.identity(CLUSTER_TIMEOUT_S)
-            has_started = True
-        except ray.exceptions.GetTimeoutError:
+@contextmanager
+def _reporting_start(spec: StageSpec, client: StageClient) -> Iterator[None]:
+    """Reports in the supervisor's place, so that a slow replacement does not count as a stage that is not running."""
+    has_ended = threading.Event()
+
+    def report_periodically() -> None:
+        while not has_ended.wait(CLUSTER_TIMEOUT_S):
             _report(spec, client, StageReport())
+
+    thread = threading.Thread(target=report_periodically, name="rayqueue-stage-start", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
 
 
 def _create_supervisor(spec: StageSpec, size: int) -> Supervisor | None:
@@ -326,6 +360,8 @@ def _report(spec: StageSpec, client: StageClient, report: StageReport) -> None:
     if not spec.has_entry:
         return
     try:
-        client.update(UpdateStageRequest(spec.group_id, deployment_id=spec.deployment_id, report=report))
+        client.update(
+            UpdateStageRequest(spec.group_id, deployment_id=spec.deployment_id, report=report), CLUSTER_TIMEOUT_S
+        )
     except RayQueueError as error:
         log.warning("Failed to store the state of the stage %r: %s", spec.label, error)

@@ -7,6 +7,7 @@ because Python cannot end a call that hangs.
 from __future__ import annotations
 
 import asyncio
+import errno
 import inspect
 import queue
 import threading
@@ -31,6 +32,21 @@ _CONVERTERS: dict[str, Callable[[pa.Table], Any]] = {
     "pandas": to_dataframe,
     "numpy": partial(convert_columns, column_to_numpy),
 }
+# These errors are not derived from the built-in ones, and often have no such cause. Each is a package and a class.
+_EQUIVALENT_ERRORS: dict[type, set[tuple[str, str]]] = {
+    ConnectionError: {
+        ("socket", "gaierror"),
+        ("http", "IncompleteRead"),
+        ("requests", "ConnectionError"),
+        ("urllib3", "ProtocolError"),
+        ("httpx", "NetworkError"),
+        ("httpx", "RemoteProtocolError"),
+        ("aiohttp", "ClientConnectionError"),
+        ("aiohttp", "ClientPayloadError"),
+    },
+    TimeoutError: {("requests", "Timeout"), ("httpx", "TimeoutException")},
+}
+_UNREACHABLE_ERRNOS = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH)
 
 
 def is_async(fn: Callable[..., Any]) -> bool:
@@ -53,12 +69,21 @@ def is_environment_error(error: BaseException, retry_exceptions: Sequence[type[B
         if id(current) in seen:
             continue
         seen.add(id(current))
-        if isinstance(current, tuple(retry_exceptions)) or (isinstance(current, RayQueueError) and current.retriable):
+        if _matches(current, retry_exceptions) or (isinstance(current, RayQueueError) and current.retriable):
             return True
         pending += [cause for cause in (current.__cause__, current.__context__) if cause is not None]
         if isinstance(current, BaseExceptionGroup):
             pending += current.exceptions
     return False
+
+
+def _matches(error: BaseException, retry_exceptions: Sequence[type[BaseException]]) -> bool:
+    if isinstance(error, tuple(retry_exceptions)):
+        return True
+    if ConnectionError in retry_exceptions and isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:
+        return True
+    names = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(error).__mro__}
+    return any(names & _EQUIVALENT_ERRORS.get(kind, set()) for kind in retry_exceptions)
 
 
 class UserFunction:

@@ -1,15 +1,16 @@
 """Turns the dead letters that a user has resent into batches for the stage's function.
 
-The entry of the stage has the requested range of each partition of the dead-letter topic. The worker that owns
+The entry of the stage stores the requested range of each partition of the dead-letter topic. The worker that owns
 partition 0 of the source takes a part of a range, and commits its position with the results, in the metadata of that
 partition's offset. The group therefore fences it like any other progress. The worker copies the position into the
-entry before it takes further letters, so one position is enough.
+entry after the commit and before it takes further letters, so one position is enough.
 
 A record is rebuilt from its letter, because retention may have deleted it from the source.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import groupby, islice
@@ -26,16 +27,18 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.consumer import Consumer, InternalConsumer
 from rayqueue.data.reader import RangeReader
 from rayqueue.dead_letters import read_letters
-from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch, UndecodableValue
+from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch, UndecodableValue, UnsupportedVersion
 from rayqueue.format.log.projection import projection
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.kafka.json_records import JsonCodec
-from rayqueue.protocol.stages import LetterRange, UpdateStageRequest
+from rayqueue.protocol.stages import LetterRange, StageEntry, UpdateStageRequest
 from rayqueue.stage.batch import Batch
 from rayqueue.stage.source import StageInput, decoding_settings
 from rayqueue.stage.spec import StageSpec
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TopicPartition
+
+log = logging.getLogger("rayqueue.stage")
 
 # The id of a dead-letter topic in hexadecimal digits, a partition and an offset.
 ResendPosition = tuple[str, int, int]
@@ -51,7 +54,7 @@ class ResentLetters(NamedTuple):
 
 
 class Resender:
-    """Finds the resent letters of a stage that has a dead-letter topic.
+    """Finds the resent letters of a stage.
 
     Args:
         spec: The stage.
@@ -66,24 +69,34 @@ class Resender:
         self._admin = AdminCore(member.core.metadata)
         self._stored_position: ResendPosition | None = None
 
-    def take(self, committed: ResendPosition | None) -> ResentLetters | None:
-        """Returns the next letters after the committed position, or None if no request is waiting."""
-        spec = self._spec
+    def store(self, committed: ResendPosition | None) -> StageEntry | None:
+        """Copies the committed position into the stage's entry, and returns the entry if the stage has one."""
         finished = []
         if committed is not None and committed != self._stored_position:
             topic_id, partition, offset = committed
             finished.append(LetterRange(bytes.fromhex(topic_id), partition, offset, offset))
-        entry = self._member.driver.run(self._admin.update_stage(UpdateStageRequest(spec.group_id, letters=finished)))
+        request = UpdateStageRequest(self._spec.group_id, letters=finished)
+        try:
+            entry = self._member.driver.run(self._admin.update_stage(request))
+        except UnsupportedVersion:
+            return None  # The stage gets its entry when the cluster's upgrade is finalized.
         self._stored_position = committed
+        return entry
+
+    def take(self, committed: ResendPosition | None) -> ResentLetters | None:
+        """Returns the next letters after the committed position, or None if no request is waiting."""
+        entry = self.store(committed)
         waiting = [letters for letters in (entry.letters if entry else ()) if letters.start < letters.end]
         if not waiting:
             return None
-        assert spec.dead_letter_topic is not None
-        topic = self._look_up(spec.dead_letter_topic)
         requested = waiting[0]
         letters: list[DeadLetter] = []
-        end = requested.end
-        if requested.topic_id == topic.topic_id:  # Otherwise the request was made for a topic that has been replaced.
+        # An earlier deployment can have had another dead-letter topic.
+        topic = self._member.driver.run(self._admin.topics_by_id()).get(requested.topic_id)
+        if topic is None:
+            log.warning("The stage %r skips resent letters whose topic has been deleted.", self._spec.label)
+            end = requested.end
+        else:
             letters, end = self._read(topic.name, requested)
         return ResentLetters(self._convert(letters), (requested.topic_id.hex(), requested.partition, end))
 

@@ -6,7 +6,8 @@ the records that fail are alone.
 An error such as `ConnectionError` can mean that a service is down, or that one record contains a bad address. Only
 other records can show which is true, so the worker reads ahead and tries them. A batch gets a *strike* when it fails
 again although a call that started after an earlier failure has succeeded. An outage gives no strikes, so it uses up
-no attempts. If records succeed after they have failed, the environment was at fault, and all strikes are void.
+no attempts. If records succeed after they have failed, the environment was at fault then. That voids the
+strikes of the batches that have not failed since.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ PLAUSIBLE_BAD_BATCHES = 10
 # A record is given up with this many strikes, or with one if no other record is left to try.
 STRIKES_TO_BLAME = 4
 # A service that has just recovered often fails again, so one strike is not enough for this time.
-RECOVERY_S = 60.0
+RECOVERY_S = 30.0
 
 
 @dataclass(eq=False)
@@ -45,10 +46,12 @@ class Call:
         attempts: The number of attempts with exactly these records.
         due_s: The earliest time of its next attempt.
         started_s: The time at which its last attempt started.
+        has_returned: Whether that attempt has ended. The thread of the call sets it, before the loop learns of that.
         sequence: The number of that attempt among all attempts of the worker, or 0.
         failed_sequence: The number of attempts that had started when it first failed with an error of the environment,
             or when it got its last strike. It is None if it has had no such error.
         has_failed_alone: Whether an attempt with exactly these records has had such an error.
+        failed_period: The number of calls that had succeeded at its last such error.
         strikes: The number of strikes, including those of the batches that it was a part of.
         deaths: The number of workers that have died on one of its records, as far as the worker knows.
         error: The error for which its only record was given up.
@@ -60,9 +63,11 @@ class Call:
     attempts: int = 0
     due_s: float = -math.inf
     started_s: float = math.inf
+    has_returned: bool = False
     sequence: int = 0
     failed_sequence: int | None = None
     has_failed_alone: bool = False
+    failed_period: int = 0
     strikes: int = 0
     deaths: int = 0
     results: list[pa.RecordBatch] | None = field(default=None, repr=False)
@@ -97,6 +102,7 @@ class CallSchedule:
         self._retry_delay_s = retry_delay_s
         self._lanes: dict[int, list[Call]] = {}  # No list is empty.
         self._sequence = 0
+        self._successes = 0
         self._success_sequence = 0  # The highest number among the attempts that have succeeded.
         self._recovered_s = -math.inf  # The time at which records that had failed were last processed.
         # The remaining attributes describe the errors of the environment since the last success.
@@ -104,6 +110,7 @@ class CallSchedule:
         self._failed_rounds = 0  # Calls that run at the same time count as one round.
         self._round_sequence = 0
         self._next_probe_s = -math.inf
+        self._awaits_read = False
 
     # Adding and removing batches
 
@@ -148,13 +155,20 @@ class CallSchedule:
             return None
         due = (call for call in self._candidates() if call.due_s <= now_s)
         if self.is_outage:
-            if self.running or now_s < self._next_probe_s:
+            if self.running or self._awaits_read or now_s < self._next_probe_s:
                 return None
             # Repeating the first batch detects a recovery, and trying another one detects a bad record.
             if self._failed_rounds % 2 == 0:
                 return min(due, key=lambda call: call.sequence, default=None)
-        call = next(due, None)
-        return None if call is not None and call.deaths and self.running else call
+            return next(due, None)
+        # However short the delay is, the retries of a batch must not keep the other records from being tried.
+        retry = None
+        for call in due:
+            if call not in self._failing or not call.has_failed_alone:
+                return None if call.deaths and self.running else call
+            retry = retry or call
+        is_held_back = self._awaits_read or (retry is not None and retry.deaths and self.running)
+        return None if is_held_back else retry
 
     def next_due_s(self) -> float:
         """Returns the time at which a retry becomes due. It is infinite if the end of a call must come first."""
@@ -165,8 +179,12 @@ class CallSchedule:
         due_s = min((call.due_s for call in self._candidates()), default=math.inf)
         return max(due_s, self._next_probe_s) if self.is_outage else due_s
 
-    def wants_records(self) -> bool:
-        """Returns whether the worker should read further records, when `next_call` has returned None."""
+    def offer_records(self) -> bool:
+        """Returns whether the worker should read further records, when `next_call` has returned None.
+
+        A batch that has failed with an error of the environment is retried only after the next call of this method.
+        """
+        self._awaits_read = False
         if not self._has_capacity():
             return False
         held = [call for calls in self._lanes.values() for call in calls]
@@ -210,24 +228,28 @@ class CallSchedule:
 
     def start(self, call: Call, now_s: float) -> None:
         self._sequence += 1
-        call.sequence, call.started_s = self._sequence, now_s
+        call.sequence, call.started_s, call.has_returned = self._sequence, now_s, False
         call.attempts += 1
         self.running = (*self.running, call)
 
     # The outcomes of calls
 
-    def end(self, call: Call) -> bool:
-        """Records that a call no longer runs. Returns whether the caller must pass its outcome to this class."""
+    def end(self, call: Call) -> None:
+        """Records that a call no longer runs. If the schedule `holds` it, the caller then passes its outcome."""
         self.running = tuple(other for other in self.running if other is not call)
+
+    def holds(self, call: Call) -> bool:
+        """Returns False if the lane of a call has been dropped since the call started."""
         return call in self._lanes.get(call.batch.lane, ())
 
     def succeed(self, call: Call, results: list[pa.RecordBatch]) -> None:
         call.results = results
+        self._successes += 1
         self._success_sequence = max(self._success_sequence, call.sequence)
         if call.has_failed_alone:
             self._recovered_s = call.started_s
             for waiting in self._unfinished():
-                if waiting.failed_sequence is not None:
+                if waiting.failed_sequence is not None and waiting.failed_period <= call.failed_period:
                     waiting.failed_sequence, waiting.strikes, waiting.attempts = None, 0, 0
                     waiting.due_s = -math.inf
         elif self.is_outage:
@@ -255,9 +277,10 @@ class CallSchedule:
         elif self._success_sequence > call.failed_sequence:
             call.strikes += 1
             call.failed_sequence = self._sequence
-        call.has_failed_alone = True
+        call.has_failed_alone, call.failed_period = True, self._successes
         call.due_s = now_s + self._delay_s(max(0, call.attempts - 1))
         self._failing.add(call)
+        self._awaits_read = True
         if call.sequence > self._round_sequence:
             self._next_probe_s = now_s + self._delay_s(self._failed_rounds)
             self._failed_rounds += 1
@@ -293,7 +316,8 @@ class CallSchedule:
         parts = []
         for start, end in pairwise(bounds):
             part = Call(call.batch.slice(start, end), retries, is_part=True, sequence=call.sequence, deaths=call.deaths)
-            part.failed_sequence, part.strikes = call.failed_sequence, call.strikes
+            part.failed_sequence, part.failed_period = call.failed_sequence, call.failed_period
+            part.strikes = call.strikes
             parts.append(part)
         calls = self._lanes[call.batch.lane]
         index = calls.index(call)

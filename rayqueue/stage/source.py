@@ -23,6 +23,7 @@ from rayqueue.data.record_consumer import RecordConsumer
 from rayqueue.data.topic_range import resolve_range
 from rayqueue.errors import OffsetOutOfRange, RequestTimeout
 from rayqueue.format.json.json_columns import encode_json
+from rayqueue.format.schema.log_schema import MetadataColumns
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.record_text.printed_records import table_records
@@ -33,6 +34,8 @@ from rayqueue.types import TopicPartition
 log = logging.getLogger("rayqueue.stage")
 
 READ_RECORD_TIMEOUT_S = 30.0
+# The number of a typed topic's metadata columns that a table has only on request.
+_EXTRA_COLUMNS = len(MetadataColumns._fields) - LEADING_COLUMNS
 
 
 def decoding_settings(spec: StageSpec) -> dict[str, Any]:
@@ -55,7 +58,7 @@ def find_decoded_schema(spec: StageSpec, client: MetadataClient, connection: Con
 
 
 class _DecodedLayout(TopicLayout):
-    """Has all metadata columns, because their names depend on the decoded ones. The key and the headers are last."""
+    """Contains all metadata columns, whose names depend on the decoded ones. The key and the headers are last."""
 
     @cached_property
     def table_schema(self) -> pa.Schema:
@@ -87,7 +90,6 @@ class StageInput:
         is_known = spec.schema_version is not None and spec.source_id == source.topic_id
         self._version = spec.schema_version if is_known else source.schema.version
         self._is_decoded = config.value_format is not None and not source.typed
-        self._metadata_count = 0  # The number of columns that `_DecodedLayout` adds to the default ones.
         self._rescued_count = 2 if config.on_bad_value == "rescue" else 0
         self._decoded = None if spec.decoded_schema is None else pa.ipc.read_schema(pa.py_buffer(spec.decoded_schema))
         self._target_columns = set(target_columns)
@@ -104,9 +106,7 @@ class StageInput:
     def create_layout(self, topic: TopicInfo, shows_rescued: bool = False, **_: Any) -> TopicLayout:
         """Implements `ConsumerOptions.create_layout`."""
         if self._is_decoded and topic.typed:  # The decoder describes its columns as a typed topic.
-            layout = _DecodedLayout(topic, shows_rescued=shows_rescued)
-            self._metadata_count = len(layout.extra_fields()) - self._rescued_count
-            return layout
+            return _DecodedLayout(topic, shows_rescued=shows_rescued)
         version = self._version if topic.typed and topic.topic_id == self._source_id else None
         return TopicLayout(topic, self._allow_pickle, version, shows_rescued)
 
@@ -130,7 +130,7 @@ class StageInput:
 
     def _select_decoded(self, table: pa.Table) -> pa.Table:
         """Selects the columns of the deployment. A field that this worker has not seen in any record is null."""
-        names = table.column_names[: table.num_columns - self._metadata_count]
+        names = table.column_names[: table.num_columns - _EXTRA_COLUMNS + self._rescued_count]
         if self._decoded is not None:
             names = self._fixed_names(names, self._decoded.names)
             for field in self._decoded:

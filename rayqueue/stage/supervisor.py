@@ -13,7 +13,7 @@ import logging
 import math
 import time
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -29,7 +29,7 @@ from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import ProducerFenced, RayQueueError, StageFailed, UnsupportedVersion
 from rayqueue.health.stages import StageDescription, StageState
 from rayqueue.protocol.api import MAX_SHORT_LIST
-from rayqueue.protocol.stages import StageEntry, StageReport, UpdateStageRequest
+from rayqueue.protocol.stages import FINAL_STATES, StageEntry, StageReport, UpdateStageRequest
 from rayqueue.ray_api import private
 from rayqueue.stage import stored_spec
 from rayqueue.stage.cluster_client import StageClient, deployment_of, stage_report
@@ -147,6 +147,7 @@ class _EntryFollower:
     """Sends the supervisor's reports to the group coordinator, and receives the stage's entry.
 
     Attributes:
+        deployment_id: The id of the supervisor's deployment. For one of release 0.2, it is the id of the actor.
         entry: The entry in the last response, or None.
         has_entry: Whether the stage has had an entry, so that a missing one means that it was deleted.
         has_responded: Whether the cluster has responded since the supervisor started.
@@ -154,12 +155,14 @@ class _EntryFollower:
     """
 
     def __init__(self, spec: StageSpec) -> None:
+        context = ray.get_runtime_context()
+        self.deployment_id = spec.deployment_id or context.get_actor_id() or ""
         self.entry: StageEntry | None = None
-        self.has_entry = spec.has_entry
+        self.has_entry = spec.has_entry or stored_spec.has_had_entry(self.deployment_id)
         self.has_responded = False
         self.problem = ""
         self._spec = spec
-        self._deployment = deployment_of(spec, spec.deployment_id or ray.get_runtime_context().get_actor_id() or "")
+        self._is_restarted = context.was_current_actor_reconstructed
         self._client: StageClient | None = None
         self._connecting = asyncio.Lock()
 
@@ -168,18 +171,35 @@ class _EntryFollower:
         """Whether the stage has been deployed again or deleted."""
         if self.entry is None:
             return self.has_entry and self.has_responded
-        return self.entry.deployment.deployment_id != self._deployment.deployment_id
+        return self.entry.deployment.deployment_id != self.deployment_id
+
+    @property
+    def own_entry(self) -> StageEntry | None:
+        """The entry, unless it belongs to another deployment."""
+        return None if self.is_replaced else self.entry
+
+    @property
+    def stop_timeout_s(self) -> float | None:
+        """The time that the workers have to finish if the deployment must end, or None."""
+        if self.is_replaced:
+            return STOP_TIMEOUT_S
+        if self.entry is None:
+            return None
+        if self.entry.stop_timeout_ms is not None:
+            return self.entry.stop_timeout_ms / 1000
+        return 0.0 if self.entry.report.state == "stopped" else None
 
     async def send(self, report: StageReport, busy_actors: list[str]) -> bool:
         """Returns whether the cluster has responded. A deployment that has no entry yet stores itself.
 
         That is one from a client of release 0.2, or one that was running when the cluster's upgrade was finalized.
+        Only the first request of a new supervisor may replace an entry, because a later deployment may own it.
         """
         request = UpdateStageRequest(
             self._spec.group_id,
-            deployment=None if self.has_entry else self._deployment,
-            only_if_missing=self.has_responded or self.has_entry,
-            deployment_id=self._deployment.deployment_id,
+            deployment=None if self.has_entry else deployment_of(self._spec, self.deployment_id),
+            only_if_missing=self.has_responded or self._is_restarted,
+            deployment_id=self.deployment_id,
             report=report,
             busy_actors=busy_actors[:MAX_SHORT_LIST],
         )
@@ -191,7 +211,9 @@ class _EntryFollower:
             log.debug("Failed to send the report of the stage %r: %s", self._spec.label, error)
             self.problem = "" if self.has_responded else f"It cannot register with the cluster: {summary(error)}."
             return False
-        self.has_entry = self.has_entry or self.entry is not None
+        if self.entry is not None and not self.has_entry:
+            self.has_entry = True
+            stored_spec.remember_entry(self.deployment_id)
         self.has_responded, self.problem = True, ""
         return True
 
@@ -243,7 +265,6 @@ class StageSupervisor:
         self._changed = asyncio.Event()
         self._supervising = asyncio.get_running_loop().create_task(self._supervise())
         self._scaling = asyncio.get_running_loop().create_task(self._scale())
-        self._scaling.add_done_callback(partial(_report_exception, "The supervisor cannot continue", self._fail))
 
     # Calls of the user and of the workers
 
@@ -282,7 +303,8 @@ class StageSupervisor:
     async def announce(self, slot: int, partition: int, offsets: Sequence[int]) -> int:
         if (worker := self._workers.get(slot)) is not None:
             worker.is_ready = True
-            worker.silent_since_s = worker.silent_since_s and time.monotonic()
+            if worker.silent_since_s is not None:
+                worker.silent_since_s = time.monotonic()
         return self._crashes.announce(slot, partition, offsets)
 
     # Supervising
@@ -342,7 +364,9 @@ class StageSupervisor:
 
     def _slot_ended(self, slot: int, task: asyncio.Task[None]) -> None:
         del self._slots[slot]
-        _report_exception("Failed to start a worker", self._fail, task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            details = "".join(traceback.format_exception(error)).rstrip()
+            self._fail(f"Failed to start a worker: {last_line(error)}\n{details}")
         self._changed.set()
 
     async def _fill_slot(self, slot: int) -> None:
@@ -411,31 +435,21 @@ class StageSupervisor:
         await self._read_progress()
         cluster = self._cluster
         while True:
+            self._missing_resources = await _find_missing_resources(self._workers, self._spec.actor_options)
             workers = list(self._workers.values())
-            self._missing_resources = await _find_missing_resources(workers, self._spec.actor_options)
-            for worker in workers:
-                if self._missing_resources and worker.is_unscheduled():
-                    worker.starting_since_s = time.monotonic()
-            report = self._state(sum(worker.is_ready for worker in self._workers.values()))
-            busy = [worker.actor_id for worker in workers if worker.silent_s() > CHECK_INTERVAL_S]
-            is_first = not cluster.has_responded
-            is_sent = await cluster.send(report, busy)
-            entry = None if cluster.is_replaced else cluster.entry
-            stop_timeout_s = STOP_TIMEOUT_S if cluster.is_replaced else None
-            if entry is not None:
+            report = self._state(sum(worker.is_ready for worker in workers))
+            is_sent = await cluster.send(report, _busy_actors(workers))
+            self._changed.set()
+            if (entry := cluster.own_entry) is not None:
                 self._autoscaler.set_limits(entry.deployment.min_workers, entry.deployment.max_workers)
                 if entry.report.state == "failed":  # Ray may have restarted the supervisor since then.
                     self._fail(entry.report.error)
-                if entry.stop_timeout_ms is not None or entry.report.state == "stopped":
-                    stop_timeout_s = (entry.stop_timeout_ms or 0) / 1000
-            if stop_timeout_s is not None:
-                self._begin_stop(stop_timeout_s)
-                is_reported = is_sent and report.state in ("stopped", "failed") and self._supervising.done()
-                if is_reported and time.monotonic() >= self._may_exit_s:
-                    stored_spec.forget(self._spec.deployment_id)
+            if (timeout_s := cluster.stop_timeout_s) is not None:
+                self._begin_stop(timeout_s)
+                has_ended = is_sent and report.state in FINAL_STATES and self._supervising.done()
+                if has_ended and time.monotonic() >= self._may_exit_s:
+                    stored_spec.forget(cluster.deployment_id)
                     ray.kill(ray.get_runtime_context().current_actor)
-            if is_first:
-                self._changed.set()
             if not self._autoscaler.is_fixed and self._stop_deadline_s is None:
                 await self._read_progress()
                 if self._status.lag is not None:
@@ -455,11 +469,6 @@ class StageSupervisor:
         )
 
 
-def _report_exception(subject: str, fail: Callable[[str], None], task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        fail(f"{subject}: {last_line(error)}\n{''.join(traceback.format_exception(error)).rstrip()}")
-
-
 def last_line(error: BaseException) -> str:
     """Returns the last line of one of Ray's errors, which names the cause after the traceback."""
     return str(error).strip().rpartition("\n")[2]
@@ -474,11 +483,16 @@ def _judge_workers(
             return "retrying", worker.report.problem
     if len(recent_deaths) > 1:
         return "retrying", recent_deaths[-1]
-    if any(worker.call_s() >= stall_s for worker in workers):
-        return "stalled", (
-            f"A call has been running for more than {stall_s:g} s. If it hangs, deploy the stage again with a "
-            "batch_timeout. If the work takes that long, pass a smaller batch_size or a higher max_poll_interval_ms."
-        )
+    for worker in workers:
+        if worker.call_s() >= stall_s:
+            # A worker whose call holds the GIL cannot report which call that is.
+            place = worker.report.call_place if worker.report and worker.report.call_s >= stall_s else ""
+            call = f"The call that starts at {place}" if place else "A call"
+            return "stalled", (
+                f"{call} has been running for more than {stall_s:g} s. If it hangs, deploy the stage again with a "
+                "batch_timeout. If the work takes that long, pass a smaller batch_size or a higher "
+                "max_poll_interval_ms."
+            )
     if any(worker.is_ready for worker in workers):
         return "running", missing_resources
     if any(time.monotonic() - worker.starting_since_s >= stall_s for worker in workers):
@@ -490,21 +504,39 @@ def _judge_workers(
     return "waiting" if is_waiting else "starting", missing_resources
 
 
-async def _find_missing_resources(workers: list[_Worker], options: Mapping[str, Any]) -> str:
-    """Returns why Ray has not started some of the workers, or ""."""
-    waiting_s = [time.monotonic() - worker.created_s for worker in workers if worker.is_unscheduled()]
-    if not waiting_s:
+def _busy_actors(workers: list[_Worker]) -> list[str]:
+    """Returns the actors of the workers that cannot send their heartbeats."""
+    return [worker.actor_id for worker in workers if worker.silent_s() > CHECK_INTERVAL_S]
+
+
+async def _find_missing_resources(workers: Mapping[int, _Worker], options: Mapping[str, Any]) -> str:
+    """Returns why Ray has not started some of the workers, or "". Such workers do not count as starting yet."""
+    waiting = [worker for worker in workers.values() if worker.is_unscheduled()]
+    if not waiting:
         return ""
+    waiting_s = time.monotonic() - min(worker.created_s for worker in waiting)
+    try:
+        reason = await asyncio.to_thread(_explain_wait, options, waiting_s)
+    except ray.exceptions.RayError as error:
+        log.warning("Failed to read the resources of the Ray cluster: %s", error)
+        return ""
+    if reason:
+        for worker in waiting:
+            worker.starting_since_s = time.monotonic()
+    return reason
+
+
+def _explain_wait(options: Mapping[str, Any], waiting_s: float) -> str:
     amounts = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
     needed = {name: amount for name, amount in {**amounts, **(options.get("resources") or {})}.items() if amount}
     needs = ", ".join(f"{name}: {amount:g}" for name, amount in needed.items())
     advice = "Add a node, or deploy the stage with smaller resources."
-    nodes = [node["Resources"] for node in await asyncio.to_thread(ray.nodes) if node["Alive"]]
+    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
     if not any(all(node.get(name, 0) >= amount for name, amount in needed.items()) for node in nodes):
         return f"No node of the Ray cluster has the resources of a worker ({needs}). {advice}"
-    if max(waiting_s) < STARTUP_S:
+    if waiting_s < STARTUP_S:
         return ""
-    available = await asyncio.to_thread(ray.available_resources)
+    available = ray.available_resources()
     if all(available.get(name, 0) >= amount for name, amount in needed.items()):
         return ""  # The node is slow, or Ray is installing the runtime environment.
     return (

@@ -67,6 +67,8 @@ ASSIGNMENT_TIMEOUT_S = 10.0
 # A loop that wakes up this late has been blocked by a call that holds the GIL.
 BLOCKED_LOOP_S = 1.0
 RESEND_CHECK_INTERVAL_S = 1.0
+# A worker that works off the batches which it has read ahead still polls this often.
+REBALANCE_CHECK_INTERVAL_S = 1.0
 
 # The group rejects the offsets of a member that has lost their partitions with these errors.
 _OWNERSHIP_ERRORS = (PartitionNotOwned, StaleMemberEpoch, UnknownMember)
@@ -95,6 +97,7 @@ class WorkerState:
         ready_s: The time since then.
         successes: The number of calls whose results it has added to its output.
         call_s: The age of its oldest running call, or 0.
+        call_place: The partition and the first offset of that call in words, or "".
         overdue_records: The ids of that call's records if it has exceeded `batch_timeout`.
         problem: Why it keeps retrying, or "".
         error: The last error with its traceback, or "".
@@ -105,6 +108,7 @@ class WorkerState:
     ready_s: float = 0.0
     successes: int = 0
     call_s: float = 0.0
+    call_place: str = ""
     overdue_records: Sequence[int] = ()
     problem: str = ""
     error: str = ""
@@ -161,6 +165,7 @@ class StageWorker:
     _consumer: InternalConsumer
     _producer: OutputProducer
     _input: StageInput
+    _resender: Resender
 
     def __init__(
         self, spec: StageSpec, slot: int, announce: Announce, count_failure: CountFailure = lambda *_: 0
@@ -179,6 +184,7 @@ class StageWorker:
         self._has_called = False
         self._is_polling = False
         self._is_paused = False
+        self._polled_s = -math.inf
         self._commits_before_calls_until_s = -math.inf
         # These attributes describe the work since the last commit.
         self._output = PendingOutput()
@@ -188,7 +194,6 @@ class StageWorker:
         self._rewinds = 0
         self._committed: dict[int, tuple[int | None, StageProgress]] = {}  # By partition.
         # These attributes describe the resending of dead letters.
-        self._resender: Resender | None = None
         self._resend_end: ResendPosition | None = None  # The end of the letters that are not committed yet.
         self._resend_check_s = -math.inf
         self._resend_problem = ""
@@ -211,7 +216,8 @@ class StageWorker:
         problem = self._problem or self._environment_problem or self._resend_problem
         if self._ready_at_s is None:
             return WorkerState(problem=problem, error=self._error)
-        now_s, waiting_since_s, running = time.monotonic(), self._waiting_since_s, self._schedule.running
+        now_s, waiting_since_s = time.monotonic(), self._waiting_since_s
+        running = [call for call in self._schedule.running if not call.has_returned]
         call_s = now_s - running[0].started_s if running else 0.0
         is_overdue = self._spec.batch_timeout is not None and call_s > self._spec.batch_timeout
         return WorkerState(
@@ -220,12 +226,14 @@ class StageWorker:
             ready_s=now_s - self._ready_at_s,
             successes=self._successes,
             call_s=call_s,
+            call_place=self._place(running[0].batch) if running else "",
             overdue_records=running[0].batch.record_ids() if is_overdue else (),
             problem=problem,
             error=self._error,
         )
 
     def _on_call_ended(self, call: Call, results: ResultBuilder, error: BaseException | None) -> None:
+        call.has_returned = True
         self._ended.put((call, results, error))
         if self._is_polling:
             self._consumer.wakeup()
@@ -237,7 +245,7 @@ class StageWorker:
 
         Raises:
             StageFailed: The class cannot be constructed, a record has failed, or the stage cannot continue. The first
-                line of the message has the cause and the way out, and the traceback follows it.
+                line of the message contains the cause and the way out, and the traceback follows it.
             ProducerFenced: Another worker has taken the slot.
         """
         try:
@@ -284,8 +292,7 @@ class StageWorker:
         )
         self._consumer = self._retry(partial(InternalConsumer, options, config))
         clients.enter_context(self._consumer)
-        if spec.has_entry and spec.dead_letter_topic is not None:
-            self._resender = Resender(spec, self._input, self._consumer)
+        self._resender = Resender(spec, self._input, self._consumer)
 
     def _find_input(self) -> StageInput:
         with connect(self._spec.connection) as (client, _):
@@ -338,12 +345,16 @@ class StageWorker:
     def _step(self) -> None:
         """Handles what has happened since the last step, starts the calls that are due, and waits for one event."""
         self._collect(0.0)
+        now_s = time.monotonic()
+        if now_s - self._polled_s >= REBALANCE_CHECK_INTERVAL_S and self._schedule.next_call(now_s) is not None:
+            self._poll(0.0, wants_records=False)
+            return
         self._take_resent_letters()
         self._start_calls()
         self._release()  # A record on which workers have died is given up without a call.
         now_s = time.monotonic()
         timeout = max(0.0, min(MAX_POLL_S, self._commit_at_s - now_s, self._schedule.next_due_s() - now_s))
-        wants_records = self._schedule.wants_records()
+        wants_records = self._schedule.offer_records()
         if self._schedule.running and not wants_records:
             self._collect(timeout)
         else:
@@ -351,9 +362,11 @@ class StageWorker:
 
     def _poll(self, timeout: float, wants_records: bool) -> None:
         """Reads the next records. A worker that wants none still polls, so that it takes part in rebalances."""
-        if self._is_paused or not wants_records:
-            (self._consumer.resume if wants_records else self._consumer.pause)(self._consumer.assignment())
-            self._is_paused = not wants_records
+        if not wants_records:
+            self._consumer.pause(self._consumer.assignment())
+        elif self._is_paused:
+            self._consumer.resume(self._consumer.assignment())
+        self._is_paused = not wants_records
         self._waiting_since_s = started_s = time.monotonic()
         self._is_polling = True
         try:
@@ -371,7 +384,7 @@ class StageWorker:
             self._consumer.seek(TopicPartition(error.topic, error.partition, error.offset + 1))
             return
         finally:
-            self._is_polling = False
+            self._is_polling, self._polled_s = False, time.monotonic()
             self._waiting_since_s, self._idle_s = None, self._idle_s + time.monotonic() - started_s
         for batch in self._input.batches(table):
             self._schedule.add(batch)
@@ -405,8 +418,11 @@ class StageWorker:
                 ended.append(self._ended.get_nowait())
         if (now_s := time.monotonic()) - deadline_s >= BLOCKED_LOOP_S:
             self._commits_before_calls_until_s = now_s + SUSPICION_S
-        for call, results, error in [outcome for outcome in ended if self._schedule.end(outcome[0])]:
-            self._handle_outcome(call, results, error)
+        for call, _, _ in ended:  # This comes first, because an outcome can end the loop with an error.
+            self._schedule.end(call)
+        for call, results, error in ended:
+            if self._schedule.holds(call):
+                self._handle_outcome(call, results, error)
         self._release()
         if time.monotonic() >= self._commit_at_s:
             self._commit()
@@ -476,7 +492,7 @@ class StageWorker:
         """Adds the dead letter of one record to the output, with the headers of KIP-1191."""
         spec, batch, offset = self._spec, call.batch, int(call.batch.offsets[0])
         self._error = _describe(error)
-        place = f"offset {offset} of {spec.source}-{batch.partition}"
+        place = self._place(batch)
         if spec.dead_letter_topic is None:
             advice = "Fix the function and deploy the stage again, or pass dead_letter_topic to skip such records."
             raise _DeploymentFailed(batch, f"The record at {place} has failed: {summary(error)}", advice, error)
@@ -499,6 +515,9 @@ class StageWorker:
             )
             advice = "Fix the function, deploy the stage again, and resend its dead letters."
             raise _DeploymentFailed(batch, reason, advice, error)
+
+    def _place(self, batch: Batch) -> str:
+        return f"offset {batch.offsets[0]} of {self._spec.source}-{batch.partition}"
 
     def _remaining_failures(self, batch: Batch) -> float:
         """Counts a failed record, and returns how many more may follow it. A letter that fails again does not count."""
@@ -540,8 +559,10 @@ class StageWorker:
 
     def _take_resent_letters(self) -> None:
         """Adds the next resent letters to the schedule, if the worker owns partition 0 and has committed the others."""
-        if self._resender is None or self._resend_end is not None or time.monotonic() < self._resend_check_s:
+        if self._resend_end is not None or time.monotonic() < self._resend_check_s:
             return
+        # Without a dead-letter topic, only a request from before the deployment can be waiting.
+        interval_s = RESEND_CHECK_INTERVAL_S if self._spec.dead_letter_topic else MAX_RETRY_DELAY_S
         self._resend_check_s = time.monotonic() + RESEND_CHECK_INTERVAL_S
         if 0 not in self._positions():
             self._resend_problem = ""
@@ -553,13 +574,19 @@ class StageWorker:
             self._resend_problem = f"It cannot read the dead letters that were resent: {summary(error)}."
             log.warning("The stage %r tries again later. %s", self._spec.label, self._resend_problem)
             return
-        self._resend_problem = ""
+        self._resend_check_s, self._resend_problem = time.monotonic() + interval_s, ""
         if letters is not None:
             self._resend_end, self._resend_check_s = letters.end, -math.inf
             for batch, batch_error in letters.batches:
                 self._schedule.add(batch, batch_error)
             if not letters.batches:
                 self._commit_at_s = -math.inf
+
+    def _store_resend_position(self) -> None:
+        try:
+            self._resender.store(self._committed[0][1].resend_position)
+        except RayQueueError as error:  # The next owner of partition 0 stores it before it takes further letters.
+            log.warning("The stage %r failed to store the progress of its resent letters: %s", self._spec.label, error)
 
     def _resend_position(self) -> ResendPosition | None:
         """Returns the position after the letters that have been released, or None if there are no letters."""
@@ -617,9 +644,11 @@ class StageWorker:
             self._run_transaction(offsets)
             self._committed.update(commits)
             self._rewinds = 0
+        self._output, self._counts, self._commit_at_s = PendingOutput(), {}, math.inf
+        if self._resend_end is not None and 0 in commits:
+            self._store_resend_position()
         if RESENT_LANE not in self._schedule.positions():
             self._resend_end = None
-        self._output, self._counts, self._commit_at_s = PendingOutput(), {}, math.inf
 
     def _run_transaction(self, offsets: list[TopicPartition]) -> None:
         """Repeats the transaction until it commits, so that no call is repeated because of the cluster."""

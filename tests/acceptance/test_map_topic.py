@@ -157,7 +157,7 @@ def test_stage_is_replaced_scaled_and_deleted(env: Env, tmp_path: Path) -> None:
             start(env, len, env.topic(), target, name=name, group_id=None)
 
         def deploy(_: int) -> rayqueue.Stage:
-            options = {"name": name, "group_id": None, "fn_constructor_args": [str(tmp_path)]}
+            options = {"name": name, "group_id": group, "fn_constructor_args": [str(tmp_path)]}
             return start(env, recording_class(), source, target, **options)
 
         with ThreadPoolExecutor(2) as pool:
@@ -171,6 +171,8 @@ def test_stage_is_replaced_scaled_and_deleted(env: Env, tmp_path: Path) -> None:
         return {path.name for path in tmp_path.iterdir() if psutil.pid_exists(int(path.name))}
 
     loaded = wait_until(lambda: len(workers := live_workers()) == 1 and workers, TIMEOUT, "the end of other workers")
+    with pytest.raises(errors.ConfigError):
+        stage.scale(10**12)
     first.scale(2)
     wait_until(lambda: stage.status().workers == 2, TIMEOUT, "the second worker")
     assert loaded < live_workers()

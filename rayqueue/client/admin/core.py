@@ -174,7 +174,6 @@ from rayqueue.protocol.groups import (
     GroupPartition,
     ListGroupsRequest,
     OffsetCommitRequest,
-    pipeline_mark,
 )
 from rayqueue.protocol.health import DESCRIBE_HEALTH, REPORT_TIMEOUT_S
 from rayqueue.protocol.replica import (
@@ -690,7 +689,10 @@ class AdminCore:
                 request = AlterShareOffsetsRequest(group, starts[first : first + MAX_CHANGED_PARTITIONS])
                 await self._call_group(group, ALTER_SHARE_OFFSETS, request)
         elif after and not dry_run:
-            marks = {(commit.topic_id, commit.partition): pipeline_mark(commit.metadata) for commit in committed}
+            marks = {
+                (commit.topic_id, commit.partition): stages.metadata_after_reset(commit.metadata)
+                for commit in committed
+            }
             offsets = []
             for (name, number), offset in after.items():
                 topic_id = infos[name].topic_id
@@ -879,7 +881,7 @@ class AdminCore:
         names = [one.transactional_id for shard in shards for one in shard]
         responses = filter(None, await self._look_up_each(describe, names))
         hanging = await self._bounded(self._network.retry(list_hanging)) if topic else []
-        topics = await self._topics_by_id()
+        topics = await self.topics_by_id()
         found = [transactions.describe_transaction(response, topics, wall_ms()) for response in responses]
         found += transactions.describe_hanging(hanging, topics, wall_ms())
         return sorted((one for one in found if include_idle or one.age_s is not None), key=transactions.oldest_first)
@@ -887,7 +889,7 @@ class AdminCore:
     async def describe_transaction(self, transactional_id: str) -> TransactionDescription:
         async def find_hanging() -> TransactionDescription | None:
             hanging, _ = await self._ask_participants(transaction_rpc.LIST_HANGING, Empty())
-            described = transactions.describe_hanging(hanging, await self._topics_by_id(), wall_ms())
+            described = transactions.describe_hanging(hanging, await self.topics_by_id(), wall_ms())
             return next((found for found in described if found.transactional_id == transactional_id), None)
 
         await self._check_transactional_id(transactional_id)
@@ -899,7 +901,7 @@ class AdminCore:
             return hanging
         if response.started_ms < 0 and (hanging := await find_hanging()) is not None:
             return hanging
-        return transactions.describe_transaction(response, await self._topics_by_id(), wall_ms())
+        return transactions.describe_transaction(response, await self.topics_by_id(), wall_ms())
 
     async def abort_transaction(
         self, transactional_id: str | None, partition: PartitionLike | None = None, group: str | None = None
@@ -1124,7 +1126,7 @@ class AdminCore:
         if is_topic_name(name):
             await self._refresh([name])
 
-    async def _topics_by_id(self) -> dict[bytes, TopicInfo]:
+    async def topics_by_id(self) -> dict[bytes, TopicInfo]:
         return {topic.topic_id: topic for topic in (await self._refresh()).topics}
 
     async def _topics(self, names: Iterable[str]) -> dict[str, TopicInfo]:

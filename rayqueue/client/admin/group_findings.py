@@ -26,7 +26,7 @@ _STAGE_TEXTS = {
     "failed": ("has failed.", "When you deploy it again with map_topic, it continues where it has stopped."),
     "not running": ("is not running.", "Deploy it again with map_topic, and it continues where it has stopped."),
     "retrying": ("is retrying.", "It continues when you have removed the cause, or deployed it again with map_topic."),
-    "stalled": ("is stalled.", "It continues when the call returns."),
+    "stalled": ("is stalled.", "It continues when that code returns."),
     "waiting": ("is waiting.", "It starts as soon as Ray has the resources."),
     OVERTAKEN: (
         "cannot continue, because records that it has not processed were deleted from {partitions}, probably by "

@@ -60,6 +60,14 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
             return None
 
 
+def metadata_after_reset(metadata: str) -> str:
+    """Returns what an offset keeps of its metadata in a reset. A stage must not process its resent letters again."""
+    progress = StageProgress.decode(metadata)
+    if progress is None or progress.resend_position is None:
+        return pipeline_mark(metadata)
+    return StageProgress(progress.target, progress.name, resend_position=progress.resend_position).encode()
+
+
 def has_stage(group: DescribeGroupResponse) -> bool:
     """Returns whether a group stores the progress of a stage."""
     return group.stage is not None or any(pipeline_mark(offset.metadata) == STAGE_MARK for offset in group.offsets)

@@ -5,14 +5,22 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rayqueue.errors import ConfigError
-from rayqueue.protocol.stages import FINAL_STATES, Deployment, LetterRange, StageEntry, StageReport, UpdateStageRequest
+from rayqueue.protocol.stages import (
+    FINAL_STATES,
+    MAX_SCALED_WORKERS,
+    Deployment,
+    LetterRange,
+    StageEntry,
+    StageReport,
+    UpdateStageRequest,
+)
 
 
 def updated_entry(entry: StageEntry | None, request: UpdateStageRequest, wall_ms: int) -> StageEntry | None:
     """Returns the entry of a stage after a request. Only a deployment creates an entry.
 
     Raises:
-        ConfigError: The request deploys the stage with another source, or its limits for the workers are reversed.
+        ConfigError: The request deploys the stage with another source, or its limits for the workers are invalid.
     """
     if request.deployment is not None and (entry is None or not request.only_if_missing):
         entry = _deploy(entry, request.group_id, request.deployment, wall_ms)
@@ -25,6 +33,8 @@ def updated_entry(entry: StageEntry | None, request: UpdateStageRequest, wall_ms
             entry = replace(entry, stop_timeout_ms=request.stop_timeout_ms)
     if request.concurrency is not None:
         minimum, maximum = request.concurrency
+        if minimum > MAX_SCALED_WORKERS:
+            raise ConfigError(f"A stage can be scaled to at most {MAX_SCALED_WORKERS} workers, not {minimum}.")
         entry = replace(entry, deployment=replace(entry.deployment, min_workers=minimum, max_workers=maximum))
     if entry.deployment.min_workers > entry.deployment.max_workers:
         raise ConfigError("The lowest number of workers must not exceed the highest one.")

@@ -31,6 +31,7 @@ class Run:
     batch_size: int = 16
     max_in_flight: int = 1
     max_retries: int = 3
+    retry_delay_s: float = 0.1
     arrival: Callable[[int], float] = lambda _: 0.0
     duration: Callable[[], float] = lambda: 0.01
     results: list[int] = field(default_factory=list)
@@ -41,7 +42,7 @@ class Run:
     most_in_flight: int = 0
 
     def __post_init__(self) -> None:
-        self.schedule = CallSchedule(self.max_in_flight, self.max_retries, 0.1)
+        self.schedule = CallSchedule(self.max_in_flight, self.max_retries, self.retry_delay_s)
         self._ends: dict[Call, float] = {}
 
     def until(self, end_s: float) -> Run:
@@ -53,11 +54,11 @@ class Run:
                 self.calls.append((self.now_s, call.batch.offsets.tolist()))
                 self.most_in_flight = max(self.most_in_flight, len(schedule.running))
             next_arrival_s = math.inf
-            if schedule.wants_records() and self.read < self.count:
+            if schedule.offer_records() and self.read < self.count:
                 if self._read():
                     continue
                 next_arrival_s = self.arrival(self.read)
-            self.now_s = min(end_s, schedule.next_due_s(), next_arrival_s, *self._ends.values())
+            self.now_s = max(self.now_s, min(end_s, schedule.next_due_s(), next_arrival_s, *self._ends.values()))
             for call in [call for call, ended_s in self._ends.items() if ended_s <= self.now_s]:
                 self._end(call)
             while (call := schedule.next_finished()) is not None:
@@ -75,7 +76,7 @@ class Run:
 
     def _end(self, call: Call) -> None:
         del self._ends[call]
-        assert self.schedule.end(call)
+        self.schedule.end(call)
         error = self.function(call.batch.offsets.tolist(), call.started_s)
         if error is None:
             self.schedule.succeed(call, [])
@@ -122,16 +123,23 @@ def test_long_outage_gives_up_no_record(count: int, batch_size: int, max_in_flig
 
 
 @pytest.mark.parametrize("max_in_flight", [1, 8])
-@pytest.mark.parametrize("max_retries", [0, 3])
+@pytest.mark.parametrize(("max_retries", "retry_delay_s"), [(0, 0.1), (3, 0.1), (3, 0.0)])
 @pytest.mark.parametrize(
     ("count", "batch_size", "unreachable"),
     [(3, 16, {1}), (2, 16, {0}), (2, 16, {1}), (100, 1024, {0, 1, 50, 99}), (100, 1, {0, 7, 8}), (900, 16, {5, 500})],
 )
 def test_connection_error_is_the_records_if_others_succeed(
-    count: int, batch_size: int, unreachable: set[int], max_retries: int, max_in_flight: int
+    count: int, batch_size: int, unreachable: set[int], max_retries: int, retry_delay_s: float, max_in_flight: int
 ) -> None:
-    run = Run(failing(unreachable=unreachable), count, batch_size, max_in_flight, max_retries)
+    run = Run(failing(unreachable=unreachable), count, batch_size, max_in_flight, max_retries, retry_delay_s)
     run.until(30).assert_letters(unreachable)
+
+
+@pytest.mark.parametrize("outage_s", [0.5, 10, 600])
+@pytest.mark.parametrize("unreachable", [0, 11, 19])
+def test_unreachable_record_is_found_after_an_outage_without_further_records(unreachable: int, outage_s: float) -> None:
+    run = Run(failing(unreachable={unreachable}, outages=[(0, outage_s)]), 40, 8)
+    run.until(outage_s + 60).assert_letters({unreachable})
 
 
 def test_last_record_is_blamed_only_when_another_one_has_succeeded() -> None:
@@ -210,7 +218,7 @@ def test_records_on_which_workers_have_died_run_alone_and_are_given_up() -> None
     last = schedule.next_call(0)
     assert schedule.admit(last, 2)
     schedule.start(last, 0)
-    assert not schedule.wants_records()
+    assert not schedule.offer_records()
 
 
 def test_outcome_of_a_dropped_lane_is_ignored() -> None:
@@ -219,5 +227,5 @@ def test_outcome_of_a_dropped_lane_is_ignored() -> None:
     schedule.start(call := schedule.next_call(0), 0)
     schedule.drop(0)
     schedule.add(batch_of([5]))
-    assert not schedule.end(call)
+    assert not schedule.holds(call)
     assert schedule.positions() == {0: 5}

@@ -9,9 +9,12 @@ import pytest
 import ray
 
 from rayqueue.errors import UnsupportedVersion
+from rayqueue.protocol.stages import StageEntry, StageReport, UpdateStageRequest
+from rayqueue.server.groups.stages import updated_entry
+from rayqueue.stage.cluster_client import deployment_of
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
-from rayqueue.stage.supervisor import StageSupervisor
+from rayqueue.stage.supervisor import StageSupervisor, _EntryFollower
 from rayqueue.stage.worker import WorkerReport
 from tests.acceptance.support import TIMEOUT
 
@@ -25,6 +28,7 @@ def test_worker_that_the_memory_monitor_kills_is_replaced(monkeypatch: pytest.Mo
     monkeypatch.setattr(ray, "kill", mock.Mock())
     monkeypatch.setattr(ray, "get_runtime_context", mock.Mock())
     monkeypatch.setattr(ray, "nodes", list)
+    monkeypatch.setattr("rayqueue.ray_api.private.has_value", lambda _: False)
     old_cluster = mock.Mock(update=mock.Mock(side_effect=UnsupportedVersion), find=mock.Mock(return_value=None))
     monkeypatch.setattr("rayqueue.stage.supervisor.StageClient", lambda _: old_cluster)
 
@@ -42,3 +46,35 @@ def test_worker_that_the_memory_monitor_kills_is_replaced(monkeypatch: pytest.Mo
 
     status = asyncio.run(asyncio.wait_for(main(), TIMEOUT))
     assert (status.state, status.restarts) == ("stopped", 1)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["replaced", "deleted"])
+def test_restarted_supervisor_of_release_0_2_does_not_take_its_stage_back(
+    monkeypatch: pytest.MonkeyPatch, is_deleted: bool
+) -> None:
+    spec, stored, values = StageSpec(len, "source", "target", "group"), {}, {}
+
+    def update(request: UpdateStageRequest, _: float = 0.0) -> StageEntry | None:
+        stored["entry"] = updated_entry(stored.get("entry"), request, 0)
+        return stored["entry"]
+
+    context = mock.Mock(was_current_actor_reconstructed=False, get_actor_id=lambda: "actor")
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: context)
+    monkeypatch.setattr("rayqueue.ray_api.private.has_value", values.__contains__)
+    monkeypatch.setattr("rayqueue.ray_api.private.store_value", values.__setitem__)
+    monkeypatch.setattr("rayqueue.stage.supervisor.StageClient", lambda _: mock.Mock(update=update))
+
+    async def start() -> bool:
+        follower = _EntryFollower(spec)
+        assert await follower.send(StageReport(), [])
+        return follower.is_replaced
+
+    assert not asyncio.run(start())
+    if is_deleted:
+        stored.clear()
+    else:
+        values.clear()  # The deployment that replaces it removes its values.
+        update(UpdateStageRequest("group", deployment_of(spec, "successor")))
+    expected, context.was_current_actor_reconstructed = stored.get("entry"), True
+    assert asyncio.run(start())
+    assert stored["entry"] == expected

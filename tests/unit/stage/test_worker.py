@@ -219,7 +219,7 @@ def test_outage_of_a_service_is_reported_and_gives_up_no_record(env: Env) -> Non
 
     def function(batch: pa.Table) -> pa.Table:
         try:
-            if not is_up.is_set() or 11 in batch["n"].to_pylist():
+            if not is_up.is_set():
                 raise ConnectionRefusedError
         except OSError:
             raise RuntimeError("The library hides the cause.") from None
@@ -230,9 +230,20 @@ def test_outage_of_a_service_is_reported_and_gives_up_no_record(env: Env) -> Non
     with running_worker(worker) as run:
         assert "RuntimeError" in wait_until(lambda: worker.report().problem, TIMEOUT, "the report")
         is_up.set()
-        assert wait_for_records(env, spec, run, 20) == [number for number in range(20) if number != 11]
+        assert wait_for_records(env, spec, run, 20) == list(range(20))
         assert not worker.report().problem and "RuntimeError" in worker.report().error
-    assert [letter.value for letter in env.read(spec.dead_letter_topic)] == [b'{"n":11}']
+    assert env.read(spec.dead_letter_topic) == []
+
+
+def test_connection_error_of_one_record_makes_it_a_dead_letter(env: Env) -> None:
+    def function(batch: pa.Table) -> pa.Table:
+        if 11 in batch["n"].to_pylist():
+            raise ConnectionRefusedError
+        return batch
+
+    spec = new_spec(env, function, dead_letter_topic=env.topic())
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 20) == [number for number in range(20) if number != 11]
 
 
 def test_constructor_is_retried_during_an_outage(env: Env) -> None:
@@ -492,3 +503,42 @@ def test_letters_are_not_resent_to_a_compacted_target(env: Env) -> None:
     spec = with_entry(new_spec(env, fail_on(), count=0, target=target, dead_letter_topic=env.topic()))
     with pytest.raises(errors.ConfigError):
         env.admin.resend_dead_letters(spec.group_id)
+
+
+@pytest.mark.parametrize("has_other_topic", [True, False])
+def test_resent_letters_survive_another_dead_letter_topic_and_a_reset(env: Env, has_other_topic: bool) -> None:
+    spec = with_entry(new_spec(env, fail_on(1), count=3, dead_letter_topic=env.topic()))
+    with running(spec) as run:
+        wait_for_progress(env, spec, run, 3)
+    assert env.admin.resend_dead_letters(spec.group_id).resent == 1
+    # A worker that has started before the upgrade was finalized does not know of the entry.
+    fixed = replace(spec, fn=fail_on(), dead_letter_topic=env.topic() if has_other_topic else None, has_entry=False)
+    with running(fixed) as run:
+        assert wait_for_records(env, spec, run, 4) == [0, 2, 1]
+    assert not env.admin.describe_stage(spec.group_id).is_resending
+    env.admin.reset_group_offsets(spec.group_id, "latest")
+    assert progress(env, spec)[0].resend_position is not None
+
+
+def test_call_that_has_returned_does_not_age_while_a_commit_waits(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    is_committing, may_commit, write = threading.Event(), threading.Event(), OutputProducer.write
+
+    def write_slowly(producer: OutputProducer, output: Any, *arguments: Any) -> None:
+        if output.results:
+            is_committing.set()
+            may_commit.wait(TIMEOUT)
+        write(producer, output, *arguments)
+
+    def function(batch: pa.Table) -> pa.Table:
+        if 8 in batch["n"].to_pylist():
+            is_committing.wait(TIMEOUT)
+        return batch
+
+    monkeypatch.setattr(OutputProducer, "write", write_slowly)
+    spec = new_spec(env, function, commit_interval=0.5)
+    worker = StageWorker(spec, 0, lambda *_: 0)
+    with running_worker(worker) as run:
+        assert is_committing.wait(TIMEOUT)
+        wait_until(lambda: worker.report().call_s == 0, TIMEOUT / 2, "the end of the call")
+        may_commit.set()
+        assert wait_for_records(env, spec, run, 20) == list(range(20))
