@@ -1,4 +1,4 @@
-"""Plants bugs in the server processes, without any support from the product.
+"""Plants bugs in the server processes and in the workers of a stage, without any support from the product.
 
 Ray calls a setup hook in each new worker process, before that process becomes an actor. The hook replaces a method with
 a mutant, usually one of the simulator's. A process that Ray restarts therefore has the bug too.
@@ -9,14 +9,33 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
+import pyarrow as pa
+from msgspec.structs import replace
 from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
 
+from rayqueue.client.admin.queues import DeadLetter
 from rayqueue.format.tiered.manifests import RemoteTopic
+from rayqueue.protocol.stages import LetterRange
 from rayqueue.server.tiering.checkpoints import Checkpoint
+from rayqueue.stage.output import PendingOutput
+from rayqueue.stage.resending import Resender
 from tests.chaos.processes import python_environment
 from tests.simulation.partitions.mutants import TIERED_MUTANTS
 from tests.simulation.shares import mutants as share_mutants
 from tests.simulation.transactions import mutants as transaction_mutants
+
+_read_letters = Resender._read
+
+
+def _read_earlier_letters_too(resender: Resender, topic: str, requested: LetterRange) -> tuple[list[DeadLetter], int]:
+    earlier, _ = _read_letters(resender, topic, replace(requested, start=0, end=requested.start))
+    letters, end = _read_letters(resender, topic, requested)
+    return earlier + letters, end
+
+
+def _add_results_in_front(output: PendingOutput, partition: int, results: list[pa.RecordBatch]) -> None:
+    output.results[:0] = [(partition, result) for result in results]
+
 
 MUTANTS = {
     **share_mutants.MUTANTS,
@@ -24,6 +43,8 @@ MUTANTS = {
     **TIERED_MUTANTS,
     "garbage is never collected": (RemoteTopic, "collect_garbage", lambda topic, partition, committed: False),
     "offsets are published before their results": (Checkpoint, "awaited_partition", lambda checkpoint, state: None),
+    "finished letters are resent again": (Resender, "_read", _read_earlier_letters_too),
+    "a transaction starts with its last result": (PendingOutput, "add_results", _add_results_in_front),
 }
 MUTANT_VARIABLE = "RAYQUEUE_CHAOS_MUTANT"
 

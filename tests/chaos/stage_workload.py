@@ -26,7 +26,10 @@ class StageWorkload(TransactionWorkload):
     """Runs a named stage over the plain topic, while two operators replace and scale it and resend its dead letters."""
 
     anomaly_kinds = stage_checker.KINDS
-    planted_bugs: ClassVar = {}
+    planted_bugs: ClassVar = {
+        "letters-resent-again": PlantedBug("repeated-result", "finished letters are resent again"),
+        "results-in-reverse": PlantedBug("reordered-result", "a transaction starts with its last result"),
+    }
     client_libraries = ("native",)
     has_stage = True
     coordinator_topic = GROUPS_TOPIC

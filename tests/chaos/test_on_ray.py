@@ -54,6 +54,16 @@ TRANSACTION_FAULTS = (
     "cut-clients-from-leader",
     "cut-node-off",
 )
+STAGE_FAULTS = (
+    "kill-stage-worker",
+    "kill-stage-supervisor",
+    "stop-stage-worker",
+    "kill-client",
+    "kill-leader",
+    "kill-broker",
+    "kill-coordinator",
+    "kill-group-coordinator",
+)
 TIERING_FAULTS = ("fail-store", "disconnect-store", "stall-store", "kill-uploaders", "kill-leader", "kill-broker")
 SEED = 2
 ROUNDS = 10
@@ -160,6 +170,26 @@ def test_checker_finds_bug_in_transactions(bug: str, anomaly: str, clients: str,
     assert result.returncode == 0, result.stdout
     assert report["anomalies"][anomaly] and not report["valid"]
     assert report["problems"] == []  # A server that crashes would cause anomalies for another reason.
+
+
+def test_faults_cause_no_anomaly_in_a_stage_that_is_replaced_and_scaled(tmp_path: Path) -> None:
+    options = ["--workload=stage", f"--rounds={ROUNDS}", f"--faults={','.join(STAGE_FAULTS)}"]
+    result, report = run_chaos(tmp_path / "run", str(SEED), *options)
+    assert result.returncode == 0, result.stdout
+    assert set(report["anomalies"].values()) == {0} and report["problems"] == []
+    assert {fault["fault"] for fault in report["faults"] if fault["evidence"]} == set(STAGE_FAULTS), result.stdout
+    assert report["operations"].keys() >= {"deployed", "scaled", "resent", "dead-letter", "counted"}
+
+
+@pytest.mark.parametrize(
+    ("bug", "anomaly"), [("letters-resent-again", "repeated-result"), ("results-in-reverse", "reordered-result")]
+)
+def test_checker_finds_bug_in_a_stage(bug: str, anomaly: str, tmp_path: Path) -> None:
+    options = [f"--planted={bug}", "--seconds=45", "--faults=stop-leader-briefly"]
+    result, report = run_chaos(tmp_path / "run", "5", "--workload=stage", *options)
+    assert result.returncode == 0, result.stdout
+    assert report["anomalies"][anomaly] and not report["valid"]
+    assert report["problems"] == []
 
 
 def test_faults_cause_no_anomaly_in_tiered_storage(tmp_path: Path) -> None:

@@ -347,7 +347,7 @@ def cluster_is_moved(app: Feature) -> None:
     app.scale(0)
     app.feed()
     world.cluster.stop()
-    _restore_in_a_new_cluster(world)
+    restore_in_a_new_cluster(world)
     world.admin.alter_topic_config(SOURCE, TIERED)
     app.scale(1)
 
@@ -360,9 +360,9 @@ def cluster_is_lost(app: Feature) -> None:
     app.keep_working()
     app.scale(0)
     app.feed()
-    _wait_for_upload(world)
+    wait_for_upload(world)
     world.cluster.stop(timeout_s=0)
-    _restore_in_a_new_cluster(world, force=True)
+    restore_in_a_new_cluster(world, force=True)
     app.may_repeat = app.has_workers
     app.scale(1)
 
@@ -371,7 +371,7 @@ def cluster_is_lost(app: Feature) -> None:
 def restore_is_tested(app: Feature) -> None:
     world = app.world
     world.admin.alter_topic_config(SOURCE, {"local.retention.bytes": 0})
-    _wait_for_upload(world)
+    wait_for_upload(world)
     wait_until(lambda: all(p.local_start_offset for p in world.admin.describe_topic(SOURCE).partitions), TIMEOUT)
     trial = world.start_cluster()
     with rayqueue.AdminClient(trial.bootstrap_servers) as admin:
@@ -386,11 +386,11 @@ def restore_is_tested(app: Feature) -> None:
     assert set(world.read(SOURCE)) == world.expected
 
 
-def _wait_for_upload(world: World) -> None:
+def wait_for_upload(world: World) -> None:
     wait_until(lambda: all(p.upload_lag == 0 for p in world.admin.describe_topic(SOURCE).partitions), TIMEOUT)
 
 
-def _restore_in_a_new_cluster(world: World, force: bool = False) -> None:
+def restore_in_a_new_cluster(world: World, force: bool = False) -> None:
     world.use(world.start_cluster())
     for topic in world.admin.list_stored_topics(world.store):
         world.admin.restore_topic(topic.name, force=force)

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 import rayqueue
-from rayqueue import errors
+from rayqueue import Acl, errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.ordinary_events.feature import Feature, Reported, Worker
 from tests.ordinary_events.world import GROUP, SCHEMA, SOURCE, TARGET, TIMEOUT, World
@@ -45,6 +45,11 @@ class Stage(Feature):
 
     def results(self) -> list[int]:
         return self.world.read(TARGET)
+
+    def producer_settings(self) -> dict[str, Any]:
+        """Ignores the longer transaction timeout of an event, because a stage must not need it."""
+        self.producer_overrides.clear()
+        return super().producer_settings()
 
     def scale(self, count: int) -> None:
         self._concurrency = max(count, MIN_WORKERS)
@@ -93,6 +98,13 @@ class Stage(Feature):
         assert (stage.state, stage.lag, stage.dead_letters, stage.restarts) == ("stopped", 0, 0, 0), stage
 
     def intrusions(self, guest: dict[str, Any]) -> list[Callable[[], object]]:
+        """Checks that the stage is hidden from the guest, and then lets the guest see it but change nothing."""
+        with rayqueue.AdminClient(**guest) as admin:
+            assert admin.list_stages() == []
+            may_describe = [Acl("guest", "describe", "group", GROUP), Acl("guest", "describe", "topic", SOURCE)]
+            self.world.admin.create_acls(may_describe)
+            wait_until(admin.list_stages, TIMEOUT, "the guest to see the stage")
+
         def call(method: str, *arguments: Any) -> Callable[[], object]:
             def attempt() -> None:
                 with rayqueue.AdminClient(**guest) as admin:
@@ -105,7 +117,7 @@ class Stage(Feature):
             lambda: self._deploy(guest),
             lambda: self._deploy(own_topics, "guest-notes", "guest-copies"),
             call("scale_stage", 1),
-            *map(call, ["describe_stage", "stop_stage", "delete_stage", "list_dead_letters", "resend_dead_letters"]),
+            *map(call, ["stop_stage", "delete_stage", "list_dead_letters", "resend_dead_letters"]),
         ]
 
     def rehearse(self, trial: InProcessCluster) -> None:
