@@ -37,6 +37,8 @@ from tests.chaos.waiting import pause, wait_for
 
 DEAD_LETTER_TOPIC = "failed"
 MEAN_OPERATION_INTERVAL_S = 8.0
+# On a busy machine, constant replacements would leave the workers no time to start. Most of them wait for progress.
+EARLY_REPLACEMENT_PROBABILITY = 0.1
 RETRY_DELAY_S = 1.0
 STOP_TIMEOUTS_S = (0, 10)  # Without any time, the workers are killed in the middle of their transactions.
 CONCURRENCIES = (1, 2, 3, (1, 3))  # Each of the three nodes has the CPU for one worker.
@@ -76,14 +78,17 @@ class Operator:
         self._args = args
         self._history = history
         self._random = random.Random(f"{args.name} {args.seed}")
+        self._records_in = 0
         self._admin = rayqueue.AdminClient(connection(args))
 
     def run(self, stop: threading.Event) -> None:
         """Performs random operations until `stop` is set."""
-        operations = [self._replace, self._scale, self._resend, self._stop_and_deploy]
         self._replace()
         while not stop.wait(self._random.expovariate(1 / MEAN_OPERATION_INTERVAL_S)):
-            self._random.choices(operations, weights=[2, 4, 4, 1])[0]()
+            operations = [self._scale, self._resend, self._resend]
+            if self._is_working() or self._random.random() < EARLY_REPLACEMENT_PROBABILITY:
+                operations += [self._scale, self._replace, self._replace, self._stop_and_deploy]
+            self._random.choice(operations)()
 
     def finish(self) -> None:
         """Lets the stage catch up without help. It then deploys a correct model, and resends all dead letters once."""
@@ -94,12 +99,21 @@ class Operator:
         stage = self._admin.stop_stage(STAGE_GROUP)
         counts = {"records_out": stage.records_out, "dead_letters": stage.dead_letters, "resent": stage.resent}
         self._history.add("counted", counts=counts)
-        settings = {**connection(self._args), "auto.offset.reset": "earliest", "stop.at": "latest"}
-        with rayqueue.Consumer(settings) as consumer:
+        with rayqueue.Consumer(connection(self._args), auto_offset_reset="earliest", stop_at="latest") as consumer:
             consumer.subscribe([DEAD_LETTER_TOPIC])
             for letter in consumer:
                 error, _ = read_error(letter.headers)
                 self._history.add("dead-letter", value=value_of(letter.value), error=error)
+
+    def _is_working(self) -> bool:
+        """Returns whether the stage has workers, and has committed records since the last call."""
+        try:
+            stage = self._admin.describe_stage(STAGE_GROUP)
+        except RayQueueError as error:
+            self._history.add("operation-failed", error=describe_error(error))
+            return False
+        previous, self._records_in = self._records_in, stage.records_in
+        return stage.state == "running" and stage.records_in > previous
 
     def _replace(self) -> None:
         self._deploy(self._random.randrange(1_000_000))
