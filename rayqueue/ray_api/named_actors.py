@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import ray
@@ -164,8 +165,14 @@ def invoke(handle: Any, method: str, *args: Any) -> Any:
 
 def result(reference: Any, method: str, timeout_s: float) -> Any:
     """Waits for the result of an actor call or a task. Raises the same errors as `call`."""
-    try:
+    with _translating_errors(method):
         return ray.get(reference, timeout=timeout_s)
+
+
+@contextmanager
+def _translating_errors(method: str) -> Iterator[None]:
+    try:
+        yield
     except ray.exceptions.RayTaskError as error:
         if isinstance(error.cause, RayQueueError):
             raise type(error.cause)(str(error.cause)) from error
@@ -190,7 +197,9 @@ def first_overview(coordinators: list[Any], timeout_s: float) -> Any:
         if not done:
             break
         try:
-            response = result(done[0], "overview", timeout_s)
+            # In an async actor, `ray.get` prints a warning, even on another thread than that of the event loop.
+            with _translating_errors("overview"):
+                response = done[0].future().result()
         except RayQueueError as error:
             response = str(error)
         if not isinstance(response, str):

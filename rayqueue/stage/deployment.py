@@ -8,6 +8,7 @@ deployment has been stored. A supervisor that no process ends reads the entry, a
 
 from __future__ import annotations
 
+import itertools
 import logging
 import threading
 import time
@@ -53,6 +54,8 @@ NAMESPACE = "rayqueue-stages"
 POLL_INTERVAL_S = 0.2
 # Ray kills an actor in the background, so its old process can still respond for a while.
 KILL_TIMEOUT_S = 30.0
+# A deployment logs what it is waiting for after it has sent this many reports.
+SLOW_START_REPORTS = 3
 
 
 class StageIdentity(NamedTuple):
@@ -162,6 +165,11 @@ def deploy(spec: StageSpec) -> tuple[StageIdentity, Supervisor | None]:
                 return StageIdentity.of(spec), _replace_supervisor(spec, size, client, previous)
         except (ConfigError, StageFailed) as error:
             _report(spec, client, stage_report("failed", first_line(error), str(error)))
+            raise
+        except KeyboardInterrupt:  # The previous supervisor ends in any case, because the entry is no longer its own.
+            reason = "Its deployment was interrupted."
+            log.warning("The stage %r does not run, because its deployment was interrupted.", spec.label)
+            _report(spec, client, stage_report("failed", reason, reason))
             raise
 
 
@@ -302,7 +310,6 @@ def _replace_supervisor(
                 if name == identity.actor_name:
                     raise
                 continue  # The previous name has passed to another stage.
-            log.info("Replacing the stage %r. Its workers finish their batches first.", spec.label)
             with suppress(StageNotFound):
                 supervisor.stop(STOP_TIMEOUT_S)
         if (supervisor := _create_supervisor(spec, size)) is not None:
@@ -326,8 +333,17 @@ def _reporting_start(spec: StageSpec, client: StageClient) -> Iterator[None]:
     has_ended = threading.Event()
 
     def report_periodically() -> None:
-        while not has_ended.wait(CLUSTER_TIMEOUT_S):
+        for number in itertools.count(1):
+            if has_ended.wait(CLUSTER_TIMEOUT_S):
+                return
             _report(spec, client, StageReport())
+            if number == SLOW_START_REPORTS:
+                log.warning(
+                    "Still deploying the stage %r. Its old workers have %g s to finish their batches, and Ray then "
+                    "starts the new ones.",
+                    spec.label,
+                    STOP_TIMEOUT_S,
+                )
 
     thread = threading.Thread(target=report_periodically, name="rayqueue-stage-start", daemon=True)
     thread.start()

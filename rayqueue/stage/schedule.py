@@ -32,7 +32,7 @@ READ_AHEAD_BYTES = 64 << 20
 PLAUSIBLE_BAD_BATCHES = 10
 # A record is given up with this many strikes, or with one if no other record is left to try.
 STRIKES_TO_BLAME = 4
-# A service that has just recovered often fails again, so one strike is not enough for this time.
+# A service that has just recovered often fails again, so a record needs twice as many strikes for this time.
 RECOVERY_S = 30.0
 
 
@@ -289,12 +289,17 @@ class CallSchedule:
         if len(call.batch) > 1:
             if is_exhausted or call.is_part:
                 self._halve(call, call.retries)
-        elif is_exhausted and (call.strikes >= STRIKES_TO_BLAME or self._are_only_suspects_left(now_s)):
+        elif is_exhausted and self._is_to_blame(call, now_s):
             self._give_up(call, error)
 
-    def _are_only_suspects_left(self, now_s: float) -> bool:
+    def _is_to_blame(self, call: Call, now_s: float) -> bool:
+        if now_s - self._recovered_s < RECOVERY_S:
+            return call.strikes >= 2 * STRIKES_TO_BLAME
+        return call.strikes >= STRIKES_TO_BLAME or self._are_only_suspects_left()
+
+    def _are_only_suspects_left(self) -> bool:
         """Returns whether all unfinished records have a strike, and no record is left that could give them more."""
-        if self._may_be_environment() or now_s - self._recovered_s < RECOVERY_S:
+        if self._may_be_environment():
             return False
         return all(call in self._failing and call.attempts and len(call.batch) == 1 for call in self._unfinished())
 

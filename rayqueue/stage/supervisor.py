@@ -13,6 +13,7 @@ import logging
 import math
 import time
 import traceback
+import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -162,7 +163,8 @@ class _EntryFollower:
         self.has_responded = False
         self.problem = ""
         self._spec = spec
-        self._is_restarted = context.was_current_actor_reconstructed
+        with warnings.catch_warnings(action="ignore"):  # Ray's property uses another one that Ray has deprecated.
+            self._is_restarted = context.was_current_actor_reconstructed
         self._client: StageClient | None = None
         self._connecting = asyncio.Lock()
 

@@ -321,3 +321,22 @@ def test_every_input_appears_once_after_fifty_kills(start_cluster: Callable[...,
     assert sorted(results(env, target)) == list(range(count))
     assert status.records_in == status.records_out == count
     assert len(list(tmp_path.iterdir())) > 25
+
+
+HEALTHY_SCRIPT = """
+import sys, ray, rayqueue
+ray.init(sys.argv[1])
+with rayqueue.start("quiet", data_dir=sys.argv[2], config={"console.enable": False}):
+    with rayqueue.AdminClient(cluster="quiet") as admin:
+        for topic in ("in", "out"):
+            admin.create_topic(topic)
+    with rayqueue.map_topic(lambda batch: batch, "in", "out", name="quiet", num_cpus=0, cluster="quiet") as stage:
+        stage.wait(until_caught_up=True)
+"""
+
+
+@pytest.mark.soak
+def test_actors_of_a_healthy_stage_print_nothing(ray_address: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", HEALTHY_SCRIPT, ray_address, str(tmp_path)]
+    script = subprocess.run(command, check=True, timeout=2 * TIMEOUT, capture_output=True, text=True)
+    assert [line for line in (script.stdout + script.stderr).splitlines() if "(Stage" in line] == []
