@@ -98,16 +98,16 @@ class Stage(Feature):
         assert (stage.state, stage.lag, stage.dead_letters, stage.restarts) == ("stopped", 0, 0, 0), stage
 
     def intrusions(self, guest: dict[str, Any]) -> list[Callable[[], object]]:
-        """Checks that the stage is hidden from the guest, and then lets the guest see it but change nothing."""
+        """The stage is hidden from the guest. Even a guest who may see it cannot change it or read its letters."""
         with rayqueue.AdminClient(**guest) as admin:
             assert admin.list_stages() == []
-            may_describe = [Acl("guest", "describe", "group", GROUP), Acl("guest", "describe", "topic", SOURCE)]
-            self.world.admin.create_acls(may_describe)
-            wait_until(admin.list_stages, TIMEOUT, "the guest to see the stage")
+        may_describe = [Acl("guest", "describe", "group", GROUP), Acl("guest", "describe", "topic", SOURCE)]
 
         def call(method: str, *arguments: Any) -> Callable[[], object]:
             def attempt() -> None:
+                self.world.admin.create_acls(may_describe)
                 with rayqueue.AdminClient(**guest) as admin:
+                    wait_until(admin.list_stages, TIMEOUT, "the guest to see the stage")
                     getattr(admin, method)(GROUP, *arguments)
 
             return attempt

@@ -6,6 +6,7 @@ A pair that the table does not list must continue correctly without help.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -112,6 +113,18 @@ _SOAK = {
     (TieredTopic, "cluster_is_down"),
     (TieredTopic, "brokers_are_restarted_in_turn"),
 }
+# Each deployment of a stage starts three processes, so CI runs only these pairs of the stages.
+_STAGES_IN_CI = {
+    (Stage, "redeployed"),
+    (Stage, "scaled_beyond_the_partitions_and_back"),
+    (Stage, "source_gains_a_column"),
+    (Stage, "dependency_is_down"),
+    (Stage, "every_call_holds_the_gil"),
+    (Stage, "second_user_works_in_the_cluster"),
+    (Stage, "restore_is_tested"),
+    (AsyncStage, "cluster_is_down"),
+}
+_SOAK |= set(itertools.product([Stage, AsyncStage], EVENTS)) - _STAGES_IN_CI
 
 
 def pairs(*features: type[Feature]) -> list[Any]:
