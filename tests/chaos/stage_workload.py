@@ -11,6 +11,7 @@ import rayqueue
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from tests.chaos import stage_checker
 from tests.chaos.history import Anomaly, Event
+from tests.chaos.planted import PlantedBug
 from tests.chaos.stage_clients import DEAD_LETTER_TOPIC
 from tests.chaos.transaction_checker import TOPICS
 from tests.chaos.transaction_clients import STAGE_GROUP
