@@ -86,7 +86,7 @@ class Operator:
         self._replace()
         while not stop.wait(self._random.expovariate(1 / MEAN_OPERATION_INTERVAL_S)):
             operations = [self._scale, self._resend, self._resend]
-            if self._is_working() or self._random.random() < EARLY_REPLACEMENT_PROBABILITY:
+            if self._may_replace():
                 operations += [self._scale, self._replace, self._replace, self._stop_and_deploy]
             self._random.choice(operations)()
 
@@ -105,15 +105,17 @@ class Operator:
                 error, _ = read_error(letter.headers)
                 self._history.add("dead-letter", value=value_of(letter.value), error=error)
 
-    def _is_working(self) -> bool:
-        """Returns whether the stage has workers, and has committed records since the last call."""
+    def _may_replace(self) -> bool:
+        """Returns whether the stage has made progress since the last call. Once it has worked, chance can suffice."""
         try:
             stage = self._admin.describe_stage(STAGE_GROUP)
         except RayQueueError as error:
             self._history.add("operation-failed", error=describe_error(error))
             return False
         previous, self._records_in = self._records_in, stage.records_in
-        return stage.state == "running" and stage.records_in > previous
+        if stage.state == "running" and stage.records_in > previous:
+            return True
+        return stage.records_in > 0 and self._random.random() < EARLY_REPLACEMENT_PROBABILITY
 
     def _replace(self) -> None:
         self._deploy(self._random.randrange(1_000_000))
