@@ -228,7 +228,9 @@ def _find_previous(spec: StageSpec, client: StageClient) -> tuple[StageSpec, Sta
         _check_source(spec, previous)
     if spec.name and (previous is None or previous.name != spec.name) and (named := client.find_named(spec.name)):
         _check_source(spec, named)
-        if not is_group_given:  # Any user can store a name with a group, so that group is not taken on trust.
+        if named.group_id == spec.group_id:  # Another process has deployed the stage since the first lookup.
+            previous = named
+        elif not is_group_given:  # Any user can store a name with a group, so that group is not taken on trust.
             raise ConfigError(
                 f"The stage {spec.name!r} stores its progress in the group {named.group_id!r}. Pass that as group_id "
                 "to continue from there, or another group to start at the beginning."
