@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
 from typing import Any, TypeVar
@@ -319,9 +319,7 @@ def _typed_tables(topic: TopicInfo, letters: Mapping[int, DeadLetter], obstacles
     codec, now_ms = JsonCodec(schema), wall_ms()
 
     def convert(indexes: list[int]) -> list[pa.Table]:
-        rows = [(letters[i].key, letters[i].value, letters[i].headers or None, now_ms) for i in indexes]
-        columns = zip(zip(*rows, strict=True), DEFAULT_SCHEMA.types, strict=True)
-        records = pa.record_batch([pa.array(values, kind) for values, kind in columns], schema=DEFAULT_SCHEMA)
+        records = as_records([letters[index] for index in indexes], [now_ms] * len(indexes))
         try:
             table = pa.Table.from_batches([codec.to_batch(records, config)])
         except (InvalidJsonRecord, RecordTooLarge) as error:
@@ -332,6 +330,18 @@ def _typed_tables(topic: TopicInfo, letters: Mapping[int, DeadLetter], obstacles
         return [with_declared_types(table, schema.declared)]
 
     return convert(list(letters))
+
+
+def as_records(letters: Sequence[DeadLetter], timestamps_ms: Sequence[int]) -> pa.RecordBatch:
+    """Returns the content of dead letters with the columns of an untyped topic."""
+    columns = [
+        [letter.key for letter in letters],
+        [letter.value for letter in letters],
+        [letter.headers or None for letter in letters],
+        timestamps_ms,
+    ]
+    arrays = [pa.array(values, kind) for values, kind in zip(columns, DEFAULT_SCHEMA.types, strict=True)]
+    return pa.record_batch(arrays, schema=DEFAULT_SCHEMA)
 
 
 def read_dead_letters(

@@ -11,6 +11,11 @@ def first_line(error: BaseException) -> str:
     return str(error).partition("\n")[0]
 
 
+def last_line(error: BaseException) -> str:
+    """Returns the last line of an error message. In Ray's messages, it names the cause after the traceback."""
+    return str(error).strip().rpartition("\n")[2]
+
+
 def causes(error: BaseException) -> Iterator[BaseException]:
     """Yields an error and then its causes, including those that Ray has carried over from a task."""
     cause: object = error

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import ray
 
-from rayqueue._internal.error_text import first_line
+from rayqueue._internal.error_text import first_line, last_line
 from rayqueue.admin import AdminClient
 from rayqueue.client.admin.queues import is_queue
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
@@ -46,7 +46,7 @@ from rayqueue.stage.cluster_client import StageClient, deployment_of, stage_repo
 from rayqueue.stage.source import find_decoded_schema
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
-from rayqueue.stage.supervisor import CLUSTER_TIMEOUT_S, StageSupervisor, last_line
+from rayqueue.stage.supervisor import CLUSTER_TIMEOUT_S, StageSupervisor
 
 log = logging.getLogger("rayqueue.stage")
 

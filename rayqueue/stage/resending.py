@@ -17,7 +17,6 @@ from itertools import groupby, islice
 from typing import NamedTuple
 
 import numpy as np
-import pyarrow as pa
 
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.queues import DeadLetter
@@ -26,10 +25,9 @@ from rayqueue.client.conversion.tables import PartitionRows, TableBuilder
 from rayqueue.config.topic import TopicConfig
 from rayqueue.consumer import Consumer, InternalConsumer
 from rayqueue.data.reader import RangeReader
-from rayqueue.dead_letters import read_letters
+from rayqueue.dead_letters import as_records, read_letters
 from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch, UndecodableValue, UnsupportedVersion
 from rayqueue.format.log.projection import projection
-from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.kafka.json_records import JsonCodec
 from rayqueue.protocol.stages import LetterRange, StageEntry, UpdateStageRequest
@@ -142,13 +140,12 @@ class Resender:
     def _to_batches(self, reader: RangeReader, source: TopicInfo, letters: tuple[DeadLetter, ...]) -> Iterator[Batch]:
         """Converts letters as if a Kafka client had produced them to the source, and a worker had read them."""
         layout = self._input.create_layout(source)
-        records = _to_records(letters)
+        records = as_records(letters, [_timestamp_of(letter) for letter in letters])
         if source.typed:
             current = layout.schemas.current
             stored = JsonCodec(current).to_batch(records, TopicConfig.parse(source.configs))
-            records = projection(current, current.attributes_of(stored), layout.schema, layout.stored_columns).apply(
-                stored
-            )
+            to_deployed = projection(current, current.attributes_of(stored), layout.schema, layout.stored_columns)
+            records = to_deployed.apply(stored)
         offsets = np.array([_offset_of(letter) for letter in letters], np.int64)
         rows = PartitionRows(layout, _partition_of(letters[0]), TIMESTAMP_CREATE_TIME, [records], offsets)
         start = 0
@@ -156,16 +153,6 @@ class Resender:
             table = TableBuilder().build([decoded], self._input.columns)
             yield self._input.batch(table, letters[start : start + table.num_rows])
             start += table.num_rows
-
-
-def _to_records(letters: tuple[DeadLetter, ...]) -> pa.RecordBatch:
-    """Returns the content of letters with the columns of an untyped topic."""
-    rows = []
-    for letter in letters:
-        timestamp = letter.timestamp if letter.source_timestamp is None else letter.source_timestamp
-        rows.append((letter.key, letter.value, letter.headers or None, timestamp % 2**63))
-    columns = zip(zip(*rows, strict=True), DEFAULT_SCHEMA.types, strict=True)
-    return pa.record_batch([pa.array(values, kind) for values, kind in columns], schema=DEFAULT_SCHEMA)
 
 
 # Any writer of the dead-letter topic can forge the headers, so their numbers may exceed the types of the columns.
@@ -177,3 +164,8 @@ def _partition_of(letter: DeadLetter) -> int:
 
 def _offset_of(letter: DeadLetter) -> int:
     return (letter.source_offset or 0) % 2**63
+
+
+def _timestamp_of(letter: DeadLetter) -> int:
+    """Returns the time of the record. A letter of release 0.2 lacks it, so its own time takes that place."""
+    return letter.timestamp if letter.source_timestamp is None else letter.source_timestamp % 2**63

@@ -24,7 +24,7 @@ from typing import Any
 import ray
 
 from rayqueue._internal.backoff import doubled
-from rayqueue._internal.error_text import summary
+from rayqueue._internal.error_text import last_line, summary
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import ProducerFenced, RayQueueError, StageFailed, UnsupportedVersion
@@ -469,11 +469,6 @@ class StageSupervisor:
         self._status = replace(
             status_from(stage), name=own.name, target=own.target, restarts=own.restarts, error=own.error
         )
-
-
-def last_line(error: BaseException) -> str:
-    """Returns the last line of one of Ray's errors, which names the cause after the traceback."""
-    return str(error).strip().rpartition("\n")[2]
 
 
 def _judge_workers(
