@@ -24,7 +24,6 @@ from rayqueue.admin import AdminClient
 from rayqueue.client.admin.queues import is_queue
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.names import INTERNAL_TOPICS
-from rayqueue.config.topic import MAX_RECORD_BYTES
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.data.reader import check_selection
 from rayqueue.errors import (
@@ -204,17 +203,22 @@ def _prepare_dead_letter_topic(
     try:
         topic = metadata.topic(name, refresh=True)
     except UnknownTopicOrPartition:
-        # A letter must wait until someone repairs the function, and its JSON can be larger than its record.
-        source_limit = int(metadata.topic(spec.source).configs["max.message.bytes"])
-        config = {"retention.ms": -1, "max.message.bytes": min(4 * source_limit, max(source_limit, MAX_RECORD_BYTES))}
-        with AdminClient(**connection) as admin, suppress(TopicAlreadyExists):
-            admin.create_topic(name, partitions=1, config=config)
+        _create_dead_letter_topic(name, int(metadata.topic(spec.source).configs["max.message.bytes"]), connection)
         topic = metadata.topic(name, refresh=True)
     _check_writable(topic, "dead-letter topic")
     if topic.typed:
         raise ConfigError(f"The dead-letter topic {name!r} must be untyped.")
     ends = metadata.list_offsets(name, dict.fromkeys(range(len(topic.partitions)), LATEST_TIMESTAMP))
     return [LetterRange(topic.topic_id, partition, end, end) for partition, end in ends.items() if end]
+
+
+def _create_dead_letter_topic(name: str, source_limit: int, connection: ConnectionSettings) -> None:
+    """A letter must wait until someone repairs the function, and its JSON can be larger than its record."""
+    with AdminClient(**connection) as admin, suppress(TopicAlreadyExists):
+        try:
+            admin.create_topic(name, partitions=1, config={"retention.ms": -1, "max.message.bytes": 4 * source_limit})
+        except ConfigError:  # The limit exceeds that of the cluster's requests.
+            admin.create_topic(name, partitions=1, config={"retention.ms": -1, "max.message.bytes": source_limit})
 
 
 def _find_previous(spec: StageSpec, client: StageClient) -> tuple[StageSpec, StageDescription | None]:

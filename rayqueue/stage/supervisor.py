@@ -274,7 +274,8 @@ class StageSupervisor:
         await self._read_progress()
         ready = sum(worker.is_ready for worker in self._workers.values())
         report = self._state(ready)
-        if self._has_failed:  # The cluster must not show another state after the caller has seen the failure.
+        entry = self._cluster.own_entry
+        if entry is not None and entry.report.state != report.state:  # The caller may ask the cluster next.
             await self._cluster.send(report, [])
         state: Any = report.state
         return replace(

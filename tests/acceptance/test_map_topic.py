@@ -140,7 +140,9 @@ def test_detached_stage_outlives_its_driver(env: Env, ray_address: str) -> None:
 
 def test_failed_stage_reports_its_reason(env: Env) -> None:
     source, target = numbers_topic(env, 1, 10), env.topic(schema=NUMBERS)
-    with start(env, recording_class(), source, target, fn_constructor_args=["/missing"]) as stage:
+    env.admin.alter_topic_config(source, {"max.message.bytes": 60 << 20})
+    options = {"fn_constructor_args": ["/missing"], "dead_letter_topic": unique_name("dlq")}
+    with start(env, recording_class(), source, target, **options) as stage:
         with pytest.raises(errors.StageFailed, match="FileNotFoundError"):
             stage.wait(TIMEOUT)
         assert stage.status().state == "failed"
