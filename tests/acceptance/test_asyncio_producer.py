@@ -9,6 +9,7 @@ import random
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 
 import pyarrow as pa
 import pytest
@@ -128,7 +129,10 @@ async def test_timeouts_and_a_cancelled_close_give_every_record_an_outcome(singl
     topic = single.topic()
     producers = [producer_for(single, max_block_ms=50, buffer_memory=2000) for _ in range(2)]
     for producer in producers:
-        await producer.send_and_wait(topic, b"v")
+        while True:
+            with suppress(errors.BrokerNotAvailable):  # The first lookup can take longer than `max_block_ms`.
+                await producer.send_and_wait(topic, b"v")
+                break
     with single.cluster.cut_client_link(0):
         futures = [await producer.produce_batch(topic, pa.table({"value": [bytes(500)] * 3})) for producer in producers]
         with pytest.raises(errors.BufferFull):
