@@ -31,6 +31,11 @@ def summary(error: BaseException) -> str:
     return text.partition("\n")[0][:500].encode(errors="replace").decode().rstrip(".")
 
 
+def with_traceback(error: BaseException) -> str:
+    """Returns an error as Python prints it. The text is valid Unicode even if the error's message is not."""
+    return "".join(traceback.format_exception(error)).rstrip().encode(errors="backslashreplace").decode()
+
+
 def printable(text: str) -> str:
     """Escapes the line breaks in a text from another client, and the characters that could control a terminal."""
     if text.isprintable():

@@ -49,6 +49,11 @@ class Batch:
         return RESENT_LANE if self.letters else self.partition
 
     @property
+    def progress_partition(self) -> int:
+        """The partition whose offset stores the batch's figures. The owner of partition 0 processes resent letters."""
+        return 0 if self.letters else self.partition
+
+    @property
     def position(self) -> int:
         """The offset at which the lane continues while this is its first unfinished batch."""
         return self.letters[0].offset if self.letters else int(self.offsets[0])

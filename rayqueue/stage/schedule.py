@@ -262,7 +262,7 @@ class CallSchedule:
         """Handles an error that a record has caused. The halves of a batch get no retries, so the search is quick."""
         self._failing.discard(call)
         if call.retries > 0:
-            call.due_s = now_s + self._delay_s(self._max_retries - call.retries)
+            call.due_s = now_s + self.delay_s(self._max_retries - call.retries)
             call.retries -= 1
         elif len(call.batch) > 1:
             self._halve(call, retries=0)
@@ -278,11 +278,11 @@ class CallSchedule:
             call.strikes += 1
             call.failed_sequence = self._sequence
         call.has_failed_alone, call.failed_period = True, self._successes
-        call.due_s = now_s + self._delay_s(max(0, call.attempts - 1))
+        call.due_s = now_s + self.delay_s(max(0, call.attempts - 1))
         self._failing.add(call)
         self._awaits_read = True
         if call.sequence > self._round_sequence:
-            self._next_probe_s = now_s + self._delay_s(self._failed_rounds)
+            self._next_probe_s = now_s + self.delay_s(self._failed_rounds)
             self._failed_rounds += 1
             self._round_sequence = self._sequence
         is_exhausted = call.attempts > self._max_retries
@@ -306,7 +306,8 @@ class CallSchedule:
     def _unfinished(self) -> Iterator[Call]:
         return (call for calls in self._lanes.values() for call in calls if not call.is_finished)
 
-    def _delay_s(self, failures: int) -> float:
+    def delay_s(self, failures: int) -> float:
+        """Returns the time before a retry of the user's code that follows a number of earlier retries."""
         return doubled(self._retry_delay_s, failures, max(self._retry_delay_s, MAX_RETRY_DELAY_S))
 
     def _give_up(self, call: Call, error: BaseException) -> None:

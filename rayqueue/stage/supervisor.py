@@ -12,7 +12,6 @@ import asyncio
 import logging
 import math
 import time
-import traceback
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -24,7 +23,7 @@ from typing import Any
 import ray
 
 from rayqueue._internal.backoff import doubled
-from rayqueue._internal.error_text import last_line, summary
+from rayqueue._internal.error_text import last_line, summary, with_traceback
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import ProducerFenced, RayQueueError, StageFailed, UnsupportedVersion
@@ -368,8 +367,7 @@ class StageSupervisor:
     def _slot_ended(self, slot: int, task: asyncio.Task[None]) -> None:
         del self._slots[slot]
         if not task.cancelled() and (error := task.exception()) is not None:
-            details = "".join(traceback.format_exception(error)).rstrip()
-            self._fail(f"Failed to start a worker: {last_line(error)}\n{details}")
+            self._fail(f"Failed to start a worker: {last_line(error)}\n{with_traceback(error)}")
         self._changed.set()
 
     async def _fill_slot(self, slot: int) -> None:

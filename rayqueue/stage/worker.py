@@ -13,7 +13,6 @@ import math
 import queue
 import threading
 import time
-import traceback
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, fields
@@ -21,7 +20,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from rayqueue._internal.backoff import doubled
-from rayqueue._internal.error_text import summary
+from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.stages import StageProgress
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.consumer import Consumer, InternalConsumer
@@ -182,7 +181,6 @@ class StageWorker:
         self._records = RecordReader(spec.source, spec.connection)
         self._streak = FailureStreak()
         self._has_called = False
-        self._is_polling = False
         self._is_paused = False
         self._polled_s = -math.inf
         self._commits_before_calls_until_s = -math.inf
@@ -235,7 +233,7 @@ class StageWorker:
     def _on_call_ended(self, call: Call, results: ResultBuilder, error: BaseException | None) -> None:
         call.has_returned = True
         self._ended.put((call, results, error))
-        if self._is_polling:
+        if self._waiting_since_s is not None:  # The loop is polling.
             self._consumer.wakeup()
 
     # Starting
@@ -269,9 +267,9 @@ class StageWorker:
         except (StageFailed, ProducerFenced):
             raise
         except _DeploymentFailed as failure:
-            raise StageFailed(f"{failure.reason}. {failure.advice}\n{_describe(failure.error)}") from failure.error
+            raise StageFailed(f"{failure.reason}. {failure.advice}\n{with_traceback(failure.error)}") from failure.error
         except Exception as error:
-            raise StageFailed(f"The stage cannot continue: {summary(error)}.\n{_describe(error)}") from error
+            raise StageFailed(f"The stage cannot continue: {summary(error)}.\n{with_traceback(error)}") from error
 
     def _connect(self, clients: ExitStack) -> None:
         spec = self._spec
@@ -311,9 +309,11 @@ class StageWorker:
                 return
             cause = f"Failed to construct {spec.fn.__name__}: {summary(error)}."
             if not is_environment_error(error, spec.retry_exceptions):
-                raise StageFailed(f"{cause} Fix the class, and deploy the stage again.\n{_describe(error)}") from error
+                raise StageFailed(
+                    f"{cause} Fix the class, and deploy the stage again.\n{with_traceback(error)}"
+                ) from error
             self._report_problem(cause, error)
-            self._pause(doubled(spec.retry_delay, failures, max(spec.retry_delay, MAX_RETRY_DELAY_S)))
+            self._pause(self._schedule.delay_s(failures))
             failures += 1
 
     def _subscribe(self) -> None:
@@ -368,7 +368,6 @@ class StageWorker:
             self._consumer.resume(self._consumer.assignment())
         self._is_paused = not wants_records
         self._waiting_since_s = started_s = time.monotonic()
-        self._is_polling = True
         try:
             timeout = timeout if self._ended.empty() else 0.0
             table = self._consumer.consume_arrow(self._spec.batch_size, timeout, self._input.columns)
@@ -377,15 +376,15 @@ class StageWorker:
         except OffsetOutOfRange as error:
             raise StageFailed(
                 "The source no longer has the stage's next record. To continue with its oldest record, deploy the "
-                f"stage with on_missing='earliest'.\n{_describe(error)}"
+                f"stage with on_missing='earliest'.\n{with_traceback(error)}"
             ) from error
         except UndecodableValue as error:  # Decoding the record again would have the same result.
             self._schedule.add(Batch.unreadable(error.partition, error.offset), error)
             self._consumer.seek(TopicPartition(error.topic, error.partition, error.offset + 1))
             return
         finally:
-            self._is_polling, self._polled_s = False, time.monotonic()
-            self._waiting_since_s, self._idle_s = None, self._idle_s + time.monotonic() - started_s
+            self._polled_s = time.monotonic()
+            self._waiting_since_s, self._idle_s = None, self._idle_s + self._polled_s - started_s
         for batch in self._input.batches(table):
             self._schedule.add(batch)
         if not table.num_rows and self._commit_at_s == math.inf and not self._needs_rewind:
@@ -442,7 +441,7 @@ class StageWorker:
             )
             raise _DeploymentFailed(call.batch, reason, advice, error.__cause__ or error)
         if error is not None:
-            self._error = _describe(error)
+            self._error = with_traceback(error)
             if not call.is_part:
                 log.warning("A call of the stage %r has failed: %s", spec.label, error_text(error))
             if is_environment_error(error, spec.retry_exceptions):
@@ -478,8 +477,7 @@ class StageWorker:
         """Moves past a batch whose output has been added, and returns the figures that count that output."""
         self._schedule.remove(call)
         batch = call.batch
-        # Partition 0 stores everything about resent letters, because the worker may own no other partition.
-        counts = self._counts.setdefault(0 if batch.letters else batch.partition, _Counts())
+        counts = self._counts.setdefault(batch.progress_partition, _Counts())
         if batch.letters:
             counts.resent += len(batch)
         else:
@@ -491,7 +489,7 @@ class StageWorker:
     def _give_up(self, call: Call, error: BaseException) -> None:
         """Adds the dead letter of one record to the output, with the headers of KIP-1191."""
         spec, batch, offset = self._spec, call.batch, int(call.batch.offsets[0])
-        self._error = _describe(error)
+        self._error = with_traceback(error)
         place = self._place(batch)
         if spec.dead_letter_topic is None:
             advice = "Fix the function and deploy the stage again, or pass dead_letter_topic to skip such records."
@@ -532,7 +530,7 @@ class StageWorker:
     def _stop_at(self, failure: _DeploymentFailed) -> None:
         """Commits the work before a failed batch, so that the next deployment begins with that batch."""
         try:
-            self._commit(errors={0 if failure.batch.letters else failure.batch.partition: failure.reason})
+            self._commit(errors={failure.batch.progress_partition: failure.reason})
         except RayQueueError as error:
             log.warning("The stage %r failed to commit its last results: %s", self._spec.label, error)
 
@@ -719,7 +717,7 @@ class StageWorker:
             failures += 1
 
     def _report_problem(self, problem: str, error: BaseException) -> None:
-        self._problem, self._error = problem, _describe(error)
+        self._problem, self._error = problem, with_traceback(error)
         log.warning("The stage %r tries again. %s", self._spec.label, problem)
 
     def _pause(self, seconds: float) -> None:
@@ -733,7 +731,3 @@ def _is_transient(error: RayQueueError) -> bool:
         # The leader has rejected a record, or the target was deleted. The same would happen again.
         return not isinstance(error.__cause__, ValueError | UnknownTopicOrPartition)
     return error.retriable
-
-
-def _describe(error: BaseException) -> str:
-    return "".join(traceback.format_exception(error)).rstrip().encode(errors="backslashreplace").decode()

@@ -67,6 +67,17 @@ def recording_class() -> type:
     return Model
 
 
+def deploy_from_script(env: Env, ray_address: str, arguments: str) -> str:
+    """Calls `map_topic` in a process that then exits, and returns that process's output."""
+    code = (
+        f"import ray, rayqueue; ray.init({ray_address!r}); "
+        f"rayqueue.map_topic({arguments}, num_cpus=0, bootstrap_servers={env.servers!r})"
+    )
+    script = subprocess.run([sys.executable, "-c", code], timeout=TIMEOUT, capture_output=True, text=True, check=False)
+    assert script.returncode == 0, script.stderr
+    return script.stdout + script.stderr
+
+
 def test_invalid_arguments_are_rejected_before_any_actor_starts(env: Env) -> None:
     source, target = env.topic(), env.topic()
     invalid: list[dict[str, Any]] = [
@@ -122,12 +133,9 @@ def test_stage_scales_with_its_lag_and_keeps_the_order(env: Env, tmp_path: Path)
 
 def test_detached_stage_outlives_its_driver(env: Env, ray_address: str) -> None:
     source, target, name = numbers_topic(env, 1, 10), env.topic(schema=NUMBERS), unique_name("stage")
-    code = (
-        f"import ray, rayqueue; ray.init({ray_address!r}); "
-        f"rayqueue.map_topic(lambda batch: {{'n': batch['n'].repeat(2)}}, {source!r}, {target!r}, group_id={name!r}, "
-        f"name={name!r}, batch_format='numpy', num_cpus=0, bootstrap_servers={env.servers!r})"
-    )
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=TIMEOUT)
+    function = "lambda batch: {'n': batch['n'].repeat(2)}"
+    arguments = f"{function}, {source!r}, {target!r}, group_id={name!r}, name={name!r}, batch_format='numpy'"
+    deploy_from_script(env, ray_address, arguments)
     with rayqueue.get_stage(name) as stage:
         with pytest.raises(errors.ConfigError):
             start(env, len, source, target, name=name)
@@ -256,13 +264,8 @@ def test_faulty_function_in_two_workers_writes_no_more_letters_than_the_limit(en
 @pytest.mark.soak
 def test_supervisor_with_a_large_argument_is_restarted_after_its_driver_has_exited(env: Env, ray_address: str) -> None:
     source, target, name = numbers_topic(env, 1, 10), env.topic(schema=NUMBERS), unique_name("stage")
-    code = (
-        f"import ray, rayqueue; ray.init({ray_address!r}); "
-        f"rayqueue.map_topic(lambda batch, _: batch, {source!r}, {target!r}, name={name!r}, fn_args=[bytes(10**6)], "
-        f"num_cpus=0, bootstrap_servers={env.servers!r})"
-    )
-    script = subprocess.run([sys.executable, "-c", code], check=True, timeout=TIMEOUT, capture_output=True, text=True)
-    assert "max_restarts" not in script.stdout + script.stderr
+    arguments = f"lambda batch, _: batch, {source!r}, {target!r}, name={name!r}, fn_args=[bytes(10**6)]"
+    assert "max_restarts" not in deploy_from_script(env, ray_address, arguments)
     with rayqueue.get_stage(name) as stage:
         stage.wait(TIMEOUT, until_caught_up=True)
         supervisor = ray.get_actor(name, "rayqueue-stages")
