@@ -13,7 +13,7 @@ import logging
 import math
 import time
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -266,6 +266,7 @@ class StageSupervisor:
         self._changed = asyncio.Event()
         self._supervising = asyncio.get_running_loop().create_task(self._supervise())
         self._scaling = asyncio.get_running_loop().create_task(self._scale())
+        self._scaling.add_done_callback(partial(_report_exception, "The supervisor cannot continue", self._fail))
 
     # Calls of the user and of the workers
 
@@ -366,8 +367,7 @@ class StageSupervisor:
 
     def _slot_ended(self, slot: int, task: asyncio.Task[None]) -> None:
         del self._slots[slot]
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._fail(f"Failed to start a worker: {last_line(error)}\n{with_traceback(error)}")
+        _report_exception("Failed to start a worker", self._fail, task)
         self._changed.set()
 
     async def _fill_slot(self, slot: int) -> None:
@@ -468,6 +468,11 @@ class StageSupervisor:
         self._status = replace(
             status_from(stage), name=own.name, target=own.target, restarts=own.restarts, error=own.error
         )
+
+
+def _report_exception(subject: str, fail: Callable[[str], None], task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        fail(f"{subject}: {last_line(error)}\n{with_traceback(error)}")
 
 
 def _judge_workers(

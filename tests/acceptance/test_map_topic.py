@@ -268,9 +268,14 @@ def test_supervisor_with_a_large_argument_is_restarted_after_its_driver_has_exit
     assert "max_restarts" not in deploy_from_script(env, ray_address, arguments)
     with rayqueue.get_stage(name) as stage:
         stage.wait(TIMEOUT, until_caught_up=True)
+        (worker,) = env.admin.describe_group(name).members
         supervisor = ray.get_actor(name, "rayqueue-stages")
         os.kill(ray.get(supervisor.__ray_call__.remote(lambda _: os.getpid())), signal.SIGKILL)
-        wait_until(lambda: not env.admin.describe_stage(name).workers, TIMEOUT, "the end of the worker")
+
+        def has_left() -> bool:  # Its successor can join first, so the group may never be empty.
+            return worker.member_id not in [member.member_id for member in env.admin.describe_group(name).members]
+
+        wait_until(has_left, TIMEOUT, "the end of the worker")
         env.write_table(source, pa.table({"n": [10]}), partition=0)
         assert stage.wait(TIMEOUT, until_caught_up=True).records_out == 11
 

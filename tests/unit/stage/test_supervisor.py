@@ -78,3 +78,18 @@ def test_restarted_supervisor_of_release_0_2_does_not_take_its_stage_back(
     expected, context.was_current_actor_reconstructed = stored.get("entry"), True
     assert asyncio.run(start())
     assert stored["entry"] == expected
+
+
+def test_unexpected_error_while_reporting_fails_the_stage(monkeypatch: pytest.MonkeyPatch) -> None:
+    broken = mock.Mock(update=mock.Mock(side_effect=KeyError), find=mock.Mock(return_value=None))
+    monkeypatch.setattr(ray, "get_runtime_context", mock.Mock())
+    monkeypatch.setattr("rayqueue.ray_api.private.has_value", lambda _: False)
+    monkeypatch.setattr("rayqueue.stage.supervisor.StageClient", lambda _: broken)
+
+    async def main() -> StageStatus:
+        supervisor = StageSupervisor(StageSpec(len, "source", "target", "group"))
+        while (status := await supervisor.status()).state != "failed":
+            await asyncio.sleep(0.01)
+        return status
+
+    assert "KeyError" in asyncio.run(asyncio.wait_for(main(), TIMEOUT)).error
