@@ -66,9 +66,12 @@ class ConsoleConnection(asyncio.BufferedProtocol):
         self._arriving_bytes = 0
         self._unauthenticated_bytes = 0
         self._unauthenticated_requests = 0
+        self._task: asyncio.Task[object] | None = None  # Handles the current request.
 
     async def handle(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Runs the handler of a request in the turns of this connection."""
+        self._task = asyncio.current_task()
+        await request.app[AUTHENTICATOR].limit_bearer_guesses(request)
         if request.app[AUTHENTICATOR].is_authenticated(request):
             self.share.principal = Principal.CLIENT
             self._connections.unauthenticated.remove(self.evict)
@@ -140,6 +143,8 @@ class ConsoleConnection(asyncio.BufferedProtocol):
         self._connections.unauthenticated.remove(self.evict)
         self._charges.close()
         self._http.connection_lost(exc)
+        if self._task is not None and self.share.principal is Principal.NONE:
+            self._task.cancel()  # A login that waits for its turn would keep its request in memory.
 
 
 @web.middleware

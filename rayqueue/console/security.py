@@ -21,6 +21,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import TypeVar
 from urllib.parse import urlsplit
@@ -39,7 +40,9 @@ from rayqueue.errors import AuthenticationError, AuthorizationError
 from rayqueue.metadata.records import Record
 from rayqueue.metadata.state import ClusterState
 from rayqueue.security.acls import MAX_USER_CHARACTERS, ResourceType, canonical_host
+from rayqueue.security.sasl import wrong_credentials
 from rayqueue.server.network.audit import AuditEvent
+from rayqueue.server.network.guesses import Guess
 from rayqueue.server.options import BrokerOptions
 
 H = TypeVar("H", bound=Handler)
@@ -103,10 +106,24 @@ class Authenticator:
         """Returns whether the cluster has a token, and it is `text`."""
         return self._token is not None and _equal(text.strip(), self._token)
 
+    def token_guess(self, text: str) -> Guess[LoginSession | None]:
+        """Returns the guess that `text` is the token. The superuser has no session, so its result is None."""
+
+        async def verify() -> None:
+            if not self.is_token(text):
+                raise wrong_credentials()
+
+        return Guess(None, verify)
+
+    async def limit_bearer_guesses(self, request: web.Request) -> None:
+        """Waits for the turn of a request's Bearer token. Before that, nothing may depend on `has_bearer_token`."""
+        if self._token is not None and (token := _bearer_token(request)):
+            with suppress(AuthenticationError):  # The request may have a cookie. Otherwise, `_protect` rejects it.
+                await _verify(request, [self.token_guess(token)])
+
     def has_bearer_token(self, request: web.Request) -> bool:
         """Returns whether a request has the token in its `Authorization` header."""
-        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
-        return scheme.lower() == "bearer" and self.is_token(token)
+        return self.is_token(_bearer_token(request))
 
     def is_authenticated(self, request: web.Request) -> bool:
         """Returns whether a request may access the cluster."""
@@ -161,6 +178,11 @@ class Authenticator:
 
 
 AUTHENTICATOR = web.AppKey("authenticator", Authenticator)
+
+
+def _bearer_token(request: web.Request) -> str:
+    scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+    return token if scheme.lower() == "bearer" else ""
 
 
 def _equal(given: str, secret: str) -> bool:
@@ -281,6 +303,11 @@ def _browser_host(request: web.Request) -> str:
     return host
 
 
+async def _verify(request: web.Request, guesses: Sequence[Guess[LoginSession | None]]) -> LoginSession | None:
+    limiter = request.app[CONTEXT].access.guesses
+    return await limiter.verify(_browser_host(request), guesses, lambda: request.transport is None)
+
+
 def _record_failed_login(request: web.Request, user: str | None, reason: str) -> None:
     request.app[CONTEXT].access.audit.record(AuditEvent.FAILED_LOGIN, user, _browser_host(request), reason)
 
@@ -380,11 +407,18 @@ async def describe_session(request: web.Request) -> web.Response:
 async def log_in(request: web.Request) -> web.Response:
     """Exchanges the token or a password for a session cookie. As with SASL, the token is also a valid password."""
     authenticator, login = request.app[AUTHENTICATOR], await read_body(request, _Login)
-    name, session = login.user[: MAX_USER_CHARACTERS + 1], None
+    name = login.user[: MAX_USER_CHARACTERS + 1]
+
+    async def verify_as_password() -> LoginSession | None:
+        if authenticator.is_token(login.password):  # A broker would accept it, but it must not become a user's session.
+            raise wrong_credentials()
+        return await authenticator.sessions.start(name, login.password, SESSION_LIFETIME_S)
+
+    guesses: list[Guess[LoginSession | None]] = [authenticator.token_guess(login.token or login.password)]
+    if name and not login.token:
+        guesses.append(Guess(name, verify_as_password))
     try:
-        async with request.app[CONTEXT].access.login_turn(_browser_host(request), name):
-            if not authenticator.is_token(login.token or login.password):
-                session = await authenticator.sessions.start(name, login.password, SESSION_LIFETIME_S)
+        session = await _verify(request, guesses)
     except AuthenticationError:
         _record_failed_login(request, name or None, "The login to the console has failed.")
         raise _unauthorized("The user name or the password is wrong." if name else "The token is wrong.") from None

@@ -85,7 +85,8 @@ class UserSessions:
             raise wrong_credentials() from None
         async with admin:
             await admin.list_topics()  # This needs no permission.
-        if user not in context.state.users:  # Without a token, a broker accepts an unknown name as the superuser.
+        # In a cluster without a token, a broker of release 0.2 accepts an unknown name as the superuser.
+        if user not in context.state.users:
             raise wrong_credentials()
 
     def end(self, session: LoginSession) -> None:

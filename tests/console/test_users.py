@@ -20,7 +20,7 @@ from rayqueue import Acl
 from rayqueue.console import query, sessions
 from rayqueue.console.reader_threads import MAX_READERS_PER_USER
 from rayqueue.errors import AuthenticationError, TopicAuthorizationFailed
-from rayqueue.server.network import access
+from rayqueue.server.network import guesses
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import take, unique_name
 from tests.acceptance.transaction_support import commit_stage_progress
@@ -38,7 +38,7 @@ def api(secure: SecureEnv) -> Api:
 
 @pytest.fixture(autouse=True)
 def no_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(access, "FAILED_LOGIN_DELAY_S", 0)
+    monkeypatch.setattr(guesses, "FAILED_LOGIN_DELAY_S", 0)
 
 
 def member_token(env: SecureEnv) -> str:
@@ -90,14 +90,28 @@ def test_unknown_user_cannot_log_in_to_a_cluster_without_a_token(tmp_path: Path)
 
 @needs_second_address
 def test_wrong_password_delays_only_that_address(secure: SecureEnv, api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    user = secure.user()
-    monkeypatch.setattr(access, "FAILED_LOGIN_DELAY_S", 3600)
+    user, guesser = secure.user(), "127.0.0.11"
+    monkeypatch.setattr(guesses, "FAILED_LOGIN_DELAY_S", 3600)
     # The console rejects an empty password itself, so no broker delays the user.
-    assert replace(api, source=BROWSER).post("/api/session", {"user": user}).status == 401
-    with closing(http.client.HTTPConnection(api.url.removeprefix("http://"), source_address=(BROWSER, 0))) as delayed:
+    assert replace(api, source=guesser).post("/api/session", {"user": user}).status == 401
+    monkeypatch.setattr(guesses, "FAILED_LOGIN_DELAY_S", 0)
+    with closing(http.client.HTTPConnection(api.url.removeprefix("http://"), source_address=(guesser, 0))) as delayed:
         body = json.dumps({"user": user, "password": PASSWORD})
         delayed.request("POST", "/api/session", body, {"Content-Type": "application/json"})
         api.log_in(user, PASSWORD)
+        delayed.sock.settimeout(0.2)
+        with pytest.raises(TimeoutError):
+            delayed.getresponse()
+
+
+@needs_second_address
+def test_wrong_bearer_token_delays_the_next_guess_of_the_token(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    guesser = "127.0.0.10"
+    monkeypatch.setattr(guesses, "FAILED_LOGIN_DELAY_S", 3600)
+    assert replace(Api(api.url, "wrong"), source=guesser).get("/api/topics").status == 401
+    with closing(http.client.HTTPConnection(api.url.removeprefix("http://"), source_address=(guesser, 0))) as delayed:
+        delayed.request("GET", "/api/topics", headers={"Authorization": f"Bearer {TOKEN}"})
+        assert Api(api.url, TOKEN).get("/api/topics").status == 200
         delayed.sock.settimeout(0.2)
         with pytest.raises(TimeoutError):
             delayed.getresponse()

@@ -106,5 +106,7 @@ def test_kafka_connection_cannot_send_native_requests(connection):
         connection.read_frame()
 
 
-def test_cluster_without_a_token_accepts_any_password(env):
-    assert authenticate(env.connect(), "anything")["error_code"] == 0
+def test_cluster_without_a_token_rejects_an_unknown_user(env):
+    connection = env.connect()
+    assert authenticate(connection, "anything")["error_code"] == errors.AuthenticationError.code
+    assert_closed(connection)

@@ -18,6 +18,7 @@ from rayqueue import errors
 from rayqueue.testing import InProcessCluster
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, take, unique_name
+from tests.registry.support import Rest, basic
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
 
 MECHANISMS = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"]
@@ -253,3 +254,13 @@ def test_user_is_restricted_on_a_cluster_without_a_token(tmp_path: Path):
         assert env.open(rayqueue.AdminClient(**env.login(user))).list_topics() == []
         assert kafka_admin.AdminClient(env.kafka_login(user)).list_topics(timeout=TIMEOUT).topics == {}
         assert topic in kafka_admin.AdminClient({"bootstrap.servers": cluster.bootstrap_servers}).list_topics().topics
+
+        registry = cluster.schema_registry_url
+        env.admin.delete_user(user)
+        for name in (user, "unknown"):
+            assert not any(can_log_in(env.login(name, sasl_mechanism=mechanism)) for mechanism in MECHANISMS)
+            assert Rest(registry, basic(name, PASSWORD)).call("GET", "/subjects").status == 401
+        # A client without a name is the superuser, even if it has kept the token of another cluster.
+        assert topic in env.open(rayqueue.AdminClient(**env.connection, token="stale")).list_topics()
+        for headers in ({}, basic("", ""), {"Authorization": "Bearer stale"}):
+            assert Rest(registry, headers).call("GET", "/config").status == 200

@@ -1,8 +1,8 @@
 """`AccessControl`, which finds out who the peer of a connection is, and `Permission`, which declares what an API needs.
 
 A peer presents a token, a user's password through SASL, or a certificate with a user's name. The client token makes it
-the superuser, and so does the lack of any credential if the cluster has no token. Only a user has a `Caller`, and only
-the requests of a `Caller` are checked against the ACLs.
+the superuser. In a cluster without a token, so does every login without a user's name. Only a user has a `Caller`, and
+only the requests of a `Caller` are checked against the ACLs.
 """
 
 from __future__ import annotations
@@ -11,13 +11,11 @@ import asyncio
 import hmac
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, Protocol
-from weakref import WeakValueDictionary
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from rayqueue.errors import AuthenticationError, AuthorizationError, BrokerNotAvailable
 from rayqueue.security.acls import canonical_host
@@ -27,11 +25,12 @@ from rayqueue.security.delegation import find_delegation
 from rayqueue.security.sasl import MECHANISMS, Claim, SaslServer, wrong_credentials
 from rayqueue.security.scram import ScramCredential
 from rayqueue.server.network.audit import AuditEvent, AuditLog
+from rayqueue.server.network.guesses import Guess, GuessLimiter
 from rayqueue.server.network.listener import Listener
-from rayqueue.server.network.scheduler import Principal
+from rayqueue.server.network.scheduler import CpuShare, Principal
 
-# After a wrong password, the next login with that user name from that host waits for this long.
-FAILED_LOGIN_DELAY_S = 0.25
+T = TypeVar("T")
+
 MAX_SASL_BYTES = 4096
 
 
@@ -59,6 +58,7 @@ class LoginConnection(Protocol):
 
     host: str
     listener: Listener
+    share: CpuShare
 
     @property
     def address(self) -> str: ...
@@ -104,6 +104,7 @@ class AccessControl:
 
     Attributes:
         audit: The audit log of the process.
+        guesses: Limits the guesses of passwords and of the client token.
     """
 
     def __init__(
@@ -111,30 +112,44 @@ class AccessControl:
     ) -> None:
         self.metadata = metadata or _NoUsers
         self.audit = AuditLog()
+        self.guesses = GuessLimiter()
         self._client_token = client_token
         self._member_token = member_token
-        self._attempts: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
         self._hashing = ThreadPoolExecutor(1, "passwords")
 
     def close(self) -> None:
         """Ends the thread that hashes passwords."""
         self._hashing.shutdown(wait=False, cancel_futures=True)
 
-    def log_in_with_token(self, peer: LoginConnection, token: str) -> Login:
-        """Returns the identity that a token proves.
+    def find_immediate_login(self, peer: LoginConnection, token: str) -> Login | None:
+        """Returns the identity for a native handshake that need not wait for `log_in_with_token`, or None.
 
-        Raises:
-            AuthenticationError: The token is missing or wrong.
+        The member token is always random, so its guesses need no limit.
         """
         if peer.listener.is_internal and _is_same(token, self._member_token):
             return Login(Principal.MEMBER)
-        if not self._client_token or _is_same(token, self._client_token):
+        return None if self._client_token else Login(Principal.CLIENT)
+
+    async def log_in_with_token(self, peer: LoginConnection, token: str) -> Login:
+        """Returns the superuser's identity. A cluster without a token ignores one, which may be another cluster's.
+
+        Raises:
+            AuthenticationError: The token is missing or wrong.
+            BrokerNotAvailable: The peer has disconnected.
+        """
+        if not self._client_token:
             return Login(Principal.CLIENT)
-        self.record_failed_login(peer, None, "The token is missing or wrong.")
-        raise AuthenticationError(
-            "The cluster's token is missing or wrong. Pass token=..., or set RAYQUEUE_TOKEN to the value that "
-            "`rayqueue start` printed. To log in as a user, pass sasl.username and sasl.password."
-        )
+        try:
+            if not token:  # This is no guess, so it must not delay the clients that have the token.
+                raise wrong_credentials()
+            _, login = await self._verify(peer, [Guess(None, partial(self._verify_as_token, token))])
+        except AuthenticationError:
+            self.record_failed_login(peer, None, "The token is missing or wrong.")
+            raise AuthenticationError(
+                "The cluster's token is missing or wrong. Pass token=..., or set RAYQUEUE_TOKEN to the value that "
+                "`rayqueue start` printed. To log in as a user, pass sasl.username and sasl.password."
+            ) from None
+        return login
 
     def log_in_with_certificate(self, certificate: Mapping[str, Any] | None) -> Login | None:
         """Returns the user whose name is the common name of a verified certificate, or None if there is none."""
@@ -168,47 +183,38 @@ class AccessControl:
             if not isinstance(claim, Claim):
                 return claim, None
             user = claim.user
-            if claim.password is not None and (login := self._find_token_login(peer, user, claim.password)):
-                return b"", login
-            attempt = asyncio.get_running_loop().create_task(self._verify(peer.host, claim))
-            peer.on_close(partial(_cancel, attempt))
-            await asyncio.wait([attempt])
-            if attempt.cancelled():
-                raise BrokerNotAvailable("The client has disconnected.")
-            return attempt.result(), Login(Principal.CLIENT, user)
+            if claim.password is not None and peer.listener.is_internal:
+                delegation = find_delegation(user, claim.password, self._member_token, time.time())
+                if delegation is not None:
+                    return b"", Login(Principal.CLIENT, delegation.user, delegation.host)
+            guesses = [Guess(user, partial(self._verify_as_password, claim))]
+            if claim.password is not None and self._client_token:
+                guesses.insert(0, Guess(None, partial(self._verify_as_token, claim.password)))
+            return await self._verify(peer, guesses)
         except AuthenticationError:
             self.record_failed_login(peer, user, "The SASL exchange has failed.")
             raise
 
-    def _find_token_login(self, peer: LoginConnection, user: str, password: str) -> Login | None:
-        """Returns the identity of a PLAIN login that does not depend on a user's password, or None."""
-        delegation = find_delegation(user, password, self._member_token, time.time())
-        if delegation is not None and peer.listener.is_internal:
-            return Login(Principal.CLIENT, delegation.user, delegation.host)
-        if _is_same(password, self._client_token) if self._client_token else user not in self.metadata().users:
-            return Login(Principal.CLIENT)
-        return None
+    async def _verify_as_token(self, password: str) -> tuple[bytes, Login]:
+        if not self._client_token or not _is_same(password, self._client_token):
+            raise wrong_credentials()
+        return b"", Login(Principal.CLIENT)
 
-    async def _verify(self, host: str, claim: Claim) -> bytes:
-        async with self.login_turn(host, claim.user):
-            if claim.password is None:
-                return claim.verify()
-            return await asyncio.get_running_loop().run_in_executor(self._hashing, claim.verify)
+    async def _verify_as_password(self, claim: Claim) -> tuple[bytes, Login]:
+        if claim.password is None:
+            response = claim.verify()
+        else:
+            response = await asyncio.get_running_loop().run_in_executor(self._hashing, claim.verify)
+        return response, Login(Principal.CLIENT, claim.user)
 
-    @asynccontextmanager
-    async def login_turn(self, host: str, user: str) -> AsyncIterator[None]:
-        """Runs the logins with one name from one host in turn, so that more connections do not guess faster.
-
-        An exception in the block delays the next turn.
-        """
-        turn = self._attempts.setdefault((host, user), asyncio.Lock())
-        await turn.acquire()
-        try:
-            yield
-        except BaseException:  # A peer must not get its next turn earlier by disconnecting.
-            asyncio.get_running_loop().call_later(FAILED_LOGIN_DELAY_S, turn.release)
-            raise
-        turn.release()
+    async def _verify(self, peer: LoginConnection, guesses: Sequence[Guess[T]]) -> T:
+        """Runs `GuessLimiter.verify` until the connection closes."""
+        attempt = asyncio.create_task(self.guesses.verify(peer.host, guesses, peer.share.has_disconnected))
+        peer.on_close(partial(_cancel, attempt))
+        await asyncio.wait([attempt])
+        if attempt.cancelled():
+            raise BrokerNotAvailable("The client has disconnected.")
+        return attempt.result()
 
     def record_failed_login(self, peer: LoginConnection, user: str | None, reason: str) -> None:
         """Adds an entry to the audit log. `user` is the name that the peer gave, or None if it gave a token."""

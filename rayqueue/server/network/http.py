@@ -257,7 +257,7 @@ class HttpConnection(ServerConnection):
 
     async def _log_in(self, credentials: bytes) -> Login:
         if not credentials:
-            return self.certificate_login() or self._access.log_in_with_token(self, "")
+            return self.certificate_login() or await self._access.log_in_with_token(self, "")
         scheme, _, value = credentials.partition(b" ")
         if scheme.lower() == b"bearer":
             user, password = b"", value
@@ -266,6 +266,8 @@ class HttpConnection(ServerConnection):
                 user, _, password = base64.b64decode(value if scheme.lower() == b"basic" else b"").partition(b":")
             except binascii.Error as error:
                 raise AuthenticationError("The Authorization header is malformed.") from error
+        if not user:  # Some clients that have no login send an empty name and an empty password.
+            return await self._access.log_in_with_token(self, password.decode(errors="replace"))
         exchange = self._access.start_sasl(PLAIN)
         _, login = await self._access.continue_sasl(self, exchange, b"\0%b\0%b" % (user, password))
         assert login is not None, "PLAIN has one step."

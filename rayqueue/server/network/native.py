@@ -179,7 +179,27 @@ class NativeSession:
         if self._sasl is not None and self._login is None:
             raise AuthenticationError("The SASL exchange is not complete.")
         login = self._login or (None if request.token else connection.certificate_login())
-        login = login or server.access.log_in_with_token(connection, request.token)
+        login = login or server.access.find_immediate_login(connection, request.token)
+        if login is not None:
+            self._complete_handshake(correlation_id, request, login)
+            return
+
+        async def verify_token() -> None:
+            try:
+                login = await server.access.log_in_with_token(connection, request.token)
+                if not connection.closed:
+                    self._complete_handshake(correlation_id, request, login)
+            except RayQueueError as error:
+                self._correlation_id = correlation_id
+                connection.frame_rejected(error)
+                return
+            connection.resume_reading()
+
+        connection.pause_reading()
+        connection.turns.start_handler(verify_token(), len(request.token))
+
+    def _complete_handshake(self, correlation_id: int, request: HandshakeRequest, login: Login) -> None:
+        connection, server = self.connection, self._server
         _check_identity(server.identity, request)
         if login.user is not None:
             self._checked = server.permissions

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import gc
 import logging
 import threading
+from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
+from functools import cache
 
 import pytest
 from hypothesis import given
@@ -18,9 +22,10 @@ from rayqueue.metadata.state import ClusterState
 from rayqueue.security.delegation import Delegation, find_delegation
 from rayqueue.security.sasl import MECHANISMS, Claim, SaslClient, SaslCredentials, SaslServer
 from rayqueue.security.scram import ScramCredential, ScramMechanism
-from rayqueue.server.network import access, audit
-from rayqueue.server.network.access import AccessControl
+from rayqueue.server.network import audit
+from rayqueue.server.network.access import AccessControl, Login
 from rayqueue.server.network.listener import Listener, ListenerName
+from rayqueue.server.network.scheduler import CpuShare, Principal
 
 # The example of RFC 7677.
 SALT = base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")
@@ -71,43 +76,175 @@ def test_malformed_message_is_an_authentication_error(mechanism: str, is_second:
 
 @dataclass
 class FakePeer:
-    host: str
+    host: str = "a"
     address: str = "address"
     listener: Listener = field(default_factory=lambda: Listener(ListenerName.INTERNAL))
+    share: CpuShare = field(default_factory=CpuShare)
     callbacks: list = field(default_factory=list)
 
     def on_close(self, callback) -> None:
         self.callbacks.append(callback)
 
+    def close(self) -> None:
+        for callback in self.callbacks:
+            callback()
 
-def test_wrong_password_delays_only_that_user_on_that_host(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(access, "FAILED_LOGIN_DELAY_S", 3600)
-    threads, matches = set(), ScramCredential.matches_password
-    monkeypatch.setattr(
-        ScramCredential, "matches_password", lambda *given: threads.add(threading.get_ident()) or matches(*given)
-    )
-    state = ClusterState()
-    state.replay(UserRecord("user", tuple(CREDENTIALS["user"])))
 
-    async def main() -> None:
-        control = AccessControl("token", "member", lambda: state)
+class LoopWithManualClock(asyncio.SelectorEventLoop):
+    """Its executors take one iteration and no time."""
 
-        def log_in(peer: FakePeer, password: str) -> asyncio.Task:
-            message = f"\0user\0{password}".encode()
-            return asyncio.create_task(control.continue_sasl(peer, control.start_sasl("PLAIN"), message))
+    now_s = 0.0
 
-        with pytest.raises(AuthenticationError):
-            await log_in(FakePeer("a"), "wrong")
-        delayed = log_in(peer := FakePeer("a"), "pencil")
-        assert (await log_in(FakePeer("b"), "pencil"))[1].user == "user"
-        assert not delayed.done()
-        peer.callbacks[0]()
-        with pytest.raises(BrokerNotAvailable):
-            await delayed
-        control.close()
+    def time(self) -> float:
+        return self.now_s
 
-    asyncio.run(main())
-    assert threading.get_ident() not in threads
+    def run_in_executor(self, executor, func, *args):
+        async def run():
+            return func(*args)
+
+        return self.create_task(run())
+
+
+class Logins:
+    """The logins of a process that has the users `shop` and `other`, whose password is "right"."""
+
+    def __init__(self, loop: LoopWithManualClock) -> None:
+        state = ClusterState()
+        for user in ("shop", "other"):
+            credentials = [ScramCredential.from_password(mechanism, "right", SALT) for mechanism in ScramMechanism]
+            state.replay(UserRecord(user, tuple(credentials)))
+        self.control = AccessControl("token", "member", lambda: state)
+        self.loop = loop
+
+    def start(self, user: str | None, password: str, mechanism: str = "PLAIN", peer: FakePeer | None = None):
+        """Returns the task of a login. Without a user, it is the native handshake with a token."""
+        peer = peer or FakePeer()
+
+        async def exchange_messages() -> Login:
+            client = SaslClient(SaslCredentials(mechanism, user, password), CLIENT_NONCE)
+            exchange, message = self.control.start_sasl(mechanism), client.start()
+            while True:
+                response, login = await self.control.continue_sasl(peer, exchange, message)
+                if login is not None:
+                    return login
+                message = client.step(response)
+
+        task = self.loop.create_task(exchange_messages() if user else self.control.log_in_with_token(peer, password))
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        return task
+
+    def run(self, milliseconds: int = 0, iterations: int = 20) -> None:
+        for step in range(milliseconds // 5 + 1):
+            self.loop.now_s += 0.005 if step else 0
+            for _ in range(iterations):
+                self.loop.call_soon(self.loop.stop)
+                self.loop.run_forever()
+
+
+@pytest.fixture
+def logins(monkeypatch: pytest.MonkeyPatch) -> Iterator[Logins]:
+    monkeypatch.setattr(ScramMechanism, "salt_password", cache(ScramMechanism.salt_password))
+    with asyncio.Runner(loop_factory=LoopWithManualClock) as runner:
+        logins = Logins(runner.get_loop())
+        yield logins
+        logins.control.close()
+
+
+@pytest.mark.parametrize("mechanism", MECHANISMS)
+def test_sixty_old_passwords_delay_the_right_one_briefly_and_other_logins_not_at_all(logins: Logins, mechanism: str):
+    for _ in range(60):
+        logins.start("shop", "old", mechanism)
+    right = logins.start("shop", "right", mechanism)
+    others = [logins.start("other", "right", mechanism), logins.start("shop", "right", mechanism, FakePeer("b"))]
+    logins.run()
+    assert [login.result().user for login in others] == ["other", "shop"]
+    assert not right.done()
+    logins.run(2000)
+    assert right.result().user == "shop"
+
+
+def test_flood_of_waiting_guesses_does_not_lock_out_a_new_login(logins: Logins):
+    for _ in range(500):
+        logins.start("shop", "wrong", "SCRAM-SHA-256")
+    logins.run()
+    right = logins.start("shop", "right", "SCRAM-SHA-256")
+    logins.run()
+    assert not right.done()
+    logins.run(50)
+    assert right.result().user == "shop"
+
+
+@pytest.mark.parametrize("iterations", range(5))
+def test_peer_that_disconnects_as_its_turn_starts_passes_the_turn_on(logins: Logins, iterations: int):
+    logins.start("shop", "wrong", "SCRAM-SHA-256")
+    logins.start("shop", "right", "SCRAM-SHA-256", peer := FakePeer())
+    right = logins.start("shop", "right", "SCRAM-SHA-256")
+    logins.run()
+    peer.close()
+    logins.run(iterations=iterations)
+    logins.loop.now_s += 1
+    logins.run()
+    assert right.result().user == "shop"
+
+
+def test_connections_and_mechanisms_share_the_guesses_of_a_user(logins: Logins):
+    attempts = [logins.start("shop", "wrong", mechanism) for mechanism in MECHANISMS * 30]
+    right = logins.start("shop", "right", "SCRAM-SHA-256")
+    logins.run(1000)
+    assert 30 <= sum(attempt.done() for attempt in attempts) <= 50
+    assert not right.done()
+
+
+def test_names_share_the_guesses_of_the_token_but_do_not_delay_a_user(logins: Logins):
+    attempts = [logins.start(f"name {number}" if number % 2 else None, "wrong") for number in range(60)]
+    superusers, user = [logins.start("new name", "token"), logins.start(None, "token")], logins.start("shop", "right")
+    logins.run()
+    assert user.result().user == "shop"
+    logins.run(1000)
+    assert 30 <= sum(attempt.done() for attempt in attempts) <= 50
+    assert not any(login.done() for login in superusers)
+    logins.run(1000)
+    assert [login.result() for login in superusers] == [Login(Principal.CLIENT)] * 2
+
+
+def test_right_logins_do_not_delay_each_other(logins: Logins):
+    attempts = [logins.start(*login) for login in [("shop", "right"), ("other", "right")] * 5]
+    attempts += [logins.start(*login, peer=FakePeer("b")) for login in [("shop", "token"), (None, "token")] * 5]
+    logins.run(iterations=200)
+    assert all(attempt.result() for attempt in attempts)
+
+
+@pytest.mark.parametrize("iterations", range(1, 8))
+def test_peer_that_disconnects_after_the_hashing_has_started_has_used_its_turn(logins, monkeypatch, iterations: int):
+    hashed, matches = [], ScramCredential.matches_password
+    monkeypatch.setattr(ScramCredential, "matches_password", lambda *given: hashed.append(given) or matches(*given))
+    for _ in range(5):
+        attempt = logins.start("shop", "wrong", peer=(peer := FakePeer()))
+        logins.run(iterations=iterations)
+        peer.close()
+        logins.run()
+        assert isinstance(attempt.exception(), BrokerNotAvailable | AuthenticationError)
+    assert len(hashed) <= 1
+
+
+def test_peers_that_have_given_up_take_no_turn_and_no_memory(logins: Logins):
+    logins.start("shop", "wrong")
+    for _ in range(100):
+        logins.start("shop", "wrong", peer=FakePeer(share=CpuShare(has_disconnected=lambda: True)))
+    right = logins.start("shop", "right")
+    logins.run(100, iterations=100)
+    assert right.result().user == "shop"
+    gc.collect()
+    assert not logins.control.guesses._queues
+
+
+def test_password_is_not_hashed_on_the_event_loop(monkeypatch: pytest.MonkeyPatch):
+    threads = set()
+    monkeypatch.setattr(ScramCredential, "matches_password", lambda *_: threads.add(threading.get_ident()))
+    control = AccessControl("token", "member", None)
+    with closing(control), pytest.raises(AuthenticationError):
+        asyncio.run(control.continue_sasl(FakePeer(), control.start_sasl("PLAIN"), b"\0user\0wrong"))
+    assert threads and threading.get_ident() not in threads
 
 
 def test_delegation_is_valid_only_as_it_was_signed():
