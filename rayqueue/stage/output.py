@@ -53,11 +53,25 @@ class OutputProducer(InternalProducer):
     def __init__(self, spec: StageSpec, config: Mapping[str, Any]) -> None:
         super().__init__(config)
         self._spec = spec
+        self._known_names: set[Any] = set()  # The columns of the results that have been converted.
 
     def find_target(self) -> ProducerTopic:
         """Returns the target, after looking it up if necessary."""
         target: ProducerTopic = self.call_core(self.core.find_topic, self._spec.target)[0]
         return target
+
+    def convert(self, target: ProducerTopic, part: Any, inherited: pa.Table | None) -> pa.RecordBatch:
+        """Converts a result to the columns of the target.
+
+        A name that is new to the worker makes it fetch the target's schema first. The target may have gained a column
+        such as `key` or `offset`, whose values the cached schema would take for metadata without an error.
+        """
+        names = _column_names(part) - self._known_names
+        if target.typed and not names <= target.schema.declared.keys():
+            self._driver.run(self.core.refresh_topic(target.name))
+        result: pa.RecordBatch = self.call_core(self.core.convert_table, target, part, None, inherited)
+        self._known_names |= names
+        return result
 
     def write(self, output: PendingOutput, offsets: list[TopicPartition], group: ConsumerGroupMetadata) -> None:
         """Begins a transaction, and adds the output and the offsets. The call can be repeated after an abort.
@@ -108,9 +122,8 @@ class ResultBuilder:
         inherited = self._batch.keys_and_headers
         if inherited is not None:
             inherited = inherited.slice(self._rows)
-        producer = self._producer
         try:
-            result = producer.call_core(producer.core.convert_table, self._target, part, None, inherited)
+            result = self._producer.convert(self._target, part, inherited)
         except SchemaMismatch as error:
             if error.has_wrong_columns:
                 raise InvalidResult(str(error)) from error
@@ -135,6 +148,17 @@ def _is_empty(part: Any) -> bool:
     if isinstance(part, np.ndarray | str | bytes):
         return False
     return part is None or (isinstance(part, Sized) and len(part) == 0)
+
+
+def _column_names(part: Any) -> set[Any]:
+    """Returns the names in a table, a DataFrame, a dict of columns or a list of dicts. Any other value has none."""
+    if isinstance(part, Mapping):
+        return set(part)
+    if isinstance(part, list | tuple):
+        return {name for row in part if isinstance(row, Mapping) for name in row}
+    if isinstance(part, pa.Table | pa.RecordBatch):
+        return set(part.column_names)
+    return {name for name in getattr(part, "columns", ()) if isinstance(name, str)}
 
 
 def _as_array(column: Any) -> Any:

@@ -390,6 +390,10 @@ class ProducerCore:
             raise WouldBlock(partial(self._wait_for_metadata, name, partition or 0))
         return topic, partition
 
+    async def refresh_topic(self, name: str) -> None:
+        """Fetches the metadata of a known topic. Unlike a lookup that is running, it reflects every earlier change."""
+        await self._metadata.with_default_timeout(self.sender.refresh_topic(name))
+
     def _look_up(self, name: str) -> ScheduledTask[None]:
         """Returns the running request for the metadata of a topic, and starts it if there is none."""
         lookup = self._topic_lookups.get(name)

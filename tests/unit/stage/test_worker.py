@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
@@ -410,6 +411,24 @@ def test_new_json_field_reaches_the_function_only_if_the_target_has_it(env: Env)
     assert [(result.key, result.value, result.headers or None) for result in env.read(target)] == [
         (None, {"n": 0, "rare": None}, [("trace", b"a")]),
         (b"k", {"n": 1, "rare": "x"}, None),
+    ]
+
+
+@pytest.mark.parametrize("as_result", [pa.table, dict, pd.DataFrame, lambda columns: pa.table(columns).to_pylist()])
+def test_new_column_of_the_target_is_not_taken_for_metadata(env: Env, as_result: Callable[..., Any]) -> None:
+    target = env.topic(schema=NUMBERS)
+
+    def function(batch: pa.Table) -> Iterator[Any]:
+        yield {"n": [0]}
+        env.admin.alter_topic_schema(target, add={"key": pa.string(), "offset": pa.int64()})
+        yield as_result({"n": [1], "key": ["k"], "offset": [7]})
+
+    spec = new_spec(env, function, count=1, target=target)
+    with running(spec) as run:
+        wait_for_progress(env, spec, run, 1)
+    assert [(result.key, result.value) for result in env.read(target)] == [
+        (None, {"n": 0, "key": None, "offset": None}),
+        (None, {"n": 1, "key": "k", "offset": 7}),
     ]
 
 
