@@ -78,6 +78,7 @@ nav:
       - guides/kafka-clients.md
       - guides/schema-registry.md
       - guides/decoding.md
+      - guides/debezium.md
       - guides/external-access.md
       - guides/ml-data.md
       - guides/ray-data.md

@@ -111,8 +111,9 @@ def test_demo_checks_detect_anomalies(rows: list[int], expected: list[bool]) -> 
     [
         "worker_pool.py --sizes 1 3 1 --rate 500",
         "ingest.py --flights 40000 --seconds 3",
+        pytest.param("debezium_to_iceberg.py", marks=pytest.mark.soak),  # `tests/decoding` runs its recipe.
     ],
-    ids=["worker_pool", "ingest"],
+    ids=["worker_pool", "ingest", "debezium_to_iceberg"],
 )
 def test_example_succeeds(command: str, ray_address: str) -> None:
     result = subprocess.run(
