@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from decimal import Decimal
 from itertools import groupby
 from pathlib import Path
@@ -71,7 +71,7 @@ class FlattenChanges:
     def __init__(self, target: str, connection: dict[str, Any]) -> None:
         self.target = target
         self.admin = rayqueue.AdminClient(**connection)
-        self.casts: dict[int, dict[str, list[pa.DataType]]] = {}  # By schema id.
+        self.types: dict[int, dict[str, str]] = {}  # By schema id.
 
     def __call__(self, batch: pa.Table) -> Iterator[pa.Table]:
         events = batch.filter(pc.is_valid(batch["op"]))  # The tombstone after a delete adds nothing.
@@ -82,43 +82,47 @@ class FlattenChanges:
             start += count
 
     def flatten(self, events: pa.Table, schema_id: int) -> pa.Table:
-        casts = self.casts.get(schema_id) or find_casts(self.admin.get_schema(schema_id).text)
+        types = self.types.get(schema_id) or column_types(self.admin.get_schema(schema_id).text)
         source = events["source"]
         changes = [events["op"], pc.struct_field(source, "ts_ms"), pc.struct_field(source, "lsn"), events["offset"]]
         result = pa.table(changes, CHANGE_COLUMNS.names).cast(CHANGE_COLUMNS)
         rows = pc.coalesce(events["after"], events["before"])  # A delete has only `before`.
-        for name, types in casts.items():
+        for name, kind in types.items():
             column = pc.struct_field(rows, [name])
-            for kind in types:
-                column = column.cast(kind)
-            result = result.append_column(name, column)
-        if schema_id not in self.casts:
+            result = result.append_column(name, CONVERSIONS[kind](column) if kind in CONVERSIONS else column)
+        if schema_id not in self.types:
             schemas = [self.admin.describe_topic(self.target).schema, result.schema]
             self.admin.alter_topic_schema(self.target, schema=pa.unify_schemas(schemas, promote_options="permissive"))
-            self.casts[schema_id] = casts
+            self.types[schema_id] = types
         return result
 
 
-# Debezium sends these types as plain numbers and strings. Each list contains the casts that restore one of them.
-CASTS = {
-    "int16": [pa.int16()],
-    "io.debezium.time.Date": [pa.date32()],
-    "io.debezium.time.Time": [pa.int32(), pa.time32("ms"), pa.time64("us")],
-    "io.debezium.time.MicroTime": [pa.time64("us")],
-    "io.debezium.time.Timestamp": [pa.timestamp("ms"), pa.timestamp("us")],
-    "io.debezium.time.MicroTimestamp": [pa.timestamp("us")],
-    "io.debezium.time.ZonedTimestamp": [pa.timestamp("us", "UTC")],
+def parse_zoned(texts: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Parses `timestamptz`. Iceberg has no infinite times, so they become the limits of the years 1 to 9999."""
+    texts = pc.replace_substring(texts, "-infinity", "0001-01-01T00:00:00Z")
+    return pc.replace_substring(texts, "infinity", "9999-12-31T23:59:59Z").cast(pa.timestamp("us", "UTC"))
+
+
+# A column is decoded as `int64` if any version of the schema has a `long` in it.
+CONVERSIONS: dict[str, Callable[[pa.ChunkedArray], pa.ChunkedArray]] = {
+    "int16": lambda numbers: numbers.cast(pa.int16()),
+    "io.debezium.time.Date": lambda days: days.cast(pa.int32()).cast(pa.date32()),
+    "io.debezium.time.Time": lambda millis: millis.cast(pa.int32()).cast(pa.time32("ms")).cast(pa.time64("us")),
+    "io.debezium.time.MicroTime": lambda micros: micros.cast(pa.time64("us")),
+    "io.debezium.time.Timestamp": lambda millis: millis.cast(pa.timestamp("ms")).cast(pa.timestamp("us")),
+    "io.debezium.time.MicroTimestamp": lambda micros: micros.cast(pa.timestamp("us")),
+    "io.debezium.time.ZonedTimestamp": parse_zoned,
 }
 
 
-def find_casts(envelope: str) -> dict[str, list[pa.DataType]]:
-    """Returns the casts for each column of the table that an Avro schema describes."""
+def column_types(envelope: str) -> dict[str, str]:
+    """Returns the columns in the Avro schema of an event. Each has the name of its type in Kafka Connect, or ""."""
     before = next(field for field in json.loads(envelope)["fields"] if field["name"] == "before")
-    casts = {}
+    types = {}
     for field in without_null(before["type"])["fields"]:
         kind = without_null(field["type"])
-        casts[field["name"]] = CASTS.get(kind.get("connect.name") or kind.get("connect.type", ""), [])
-    return casts
+        types[field["name"]] = kind.get("connect.name") or kind.get("connect.type", "")
+    return types
 
 
 def without_null(kind: Any) -> dict[str, Any]:

@@ -72,9 +72,14 @@ def test_table_has_each_change_once_through_schema_changes_and_deployments(env: 
     connector.columns.append(recipe.optional("opens", recipe.debezium_type("int", "time.Time")))
     connector.send("u", None, {"id": 6, "item": "pot", "quantity": 2**40, "opens": 1500})
     stage = recipe.deploy(source, target, bootstrap_servers=env.servers)
-    assert stage.wait(TIMEOUT_S, until_caught_up=True).records_in == 11  # This includes one tombstone.
+    stage.wait(TIMEOUT_S, until_caught_up=True)
 
-    wait_until(lambda: recipe.load_table(env.admin, target).scan().count() >= 10, TIMEOUT_S)
+    # This deployment has fixed its input, and must still receive a further column.
+    connector.columns.append(recipe.optional("until", recipe.debezium_type("string", "time.ZonedTimestamp")))
+    connector.send("c", None, {"id": 7, "item": "cup", "until": "infinity"})
+    assert stage.wait(TIMEOUT_S, until_caught_up=True).records_in == 12  # This includes one tombstone.
+
+    wait_until(lambda: recipe.load_table(env.admin, target).scan().count() >= 11, TIMEOUT_S)
     table = recipe.load_table(env.admin, target)
     assert {field.name: str(field.field_type) for field in table.schema().fields if field.name[:2] != "__"} == {
         "_op": "string",
@@ -91,6 +96,7 @@ def test_table_has_each_change_once_through_schema_changes_and_deployments(env: 
         "coupon": "string",
         "timestamp": "timestamp",
         "opens": "time",
+        "until": "timestamptz",
     }
     changes = table.scan().to_arrow().sort_by("_lsn").to_pylist()
     assert [change["_lsn"] for change in changes] == list(range(24_000_100, connector.lsn + 1, 100))
@@ -107,9 +113,10 @@ def test_table_has_each_change_once_through_schema_changes_and_deployments(env: 
         ("c", {"id": 6, "item": "pot", "timestamp": NOON}),
         ("u", {"id": 5, "item": "pan", "quantity": 3, "coupon": "OLD"}),
         ("u", {"id": 6, "item": "pot", "quantity": 2**40, "opens": time(0, 0, 1, 500_000)}),
+        ("c", {"id": 7, "item": "cup", "until": datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)}),
     ]
     current = recipe.current_rows(table).select("id, _op").fetchall()
-    assert current == [(1, "u"), (3, "c"), (4, "r"), (5, "u"), (6, "u")]
+    assert current == [(1, "u"), (3, "c"), (4, "r"), (5, "u"), (6, "u"), (7, "c")]
 
 
 def row_of(change: dict) -> dict:
