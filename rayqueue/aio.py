@@ -1252,9 +1252,12 @@ class ShareConsumer:
         """Locks and returns records of one topic. See `rayqueue.ShareConsumer.consume`."""
         return await self._read(self._core.demand(num_messages, "num_messages"), timeout, self._core.messages)
 
-    async def consume_arrow(self, max_records: int | None = None, timeout: float | None = 1.0) -> pa.Table:
+    async def consume_arrow(
+        self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
+    ) -> pa.Table:
         """Locks and returns records as one table. See `rayqueue.ShareConsumer.consume_arrow`."""
-        return await self._read(self._core.demand(max_records, "max_records"), timeout, self._core.table)
+        to_table = partial(self._core.table, column_names(columns))
+        return await self._read(self._core.demand(max_records, "max_records"), timeout, to_table)
 
     async def __aiter__(self) -> AsyncIterator[Message]:
         """Yields one locked record at a time, until the consumer is closed."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Literal, NoReturn, TypeVar
 
 import pyarrow as pa
 
-from rayqueue.client.arguments import split_arguments, timeout_seconds
+from rayqueue.client.arguments import column_names, split_arguments, timeout_seconds
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.share.core import ShareConsumerCore, subscribed_names
@@ -93,14 +94,23 @@ class ShareConsumer:
         """
         return self._read(self._core.demand(num_messages, "num_messages"), timeout, self._core.messages)
 
-    def consume_arrow(self, max_records: int | None = None, timeout: float | None = 1.0) -> pa.Table:
+    def consume_arrow(
+        self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
+    ) -> pa.Table:
         """Works like `consume`, but returns the records as one Arrow table, for processing them as a batch.
+
+        Args:
+            max_records: The maximum number of rows.
+            timeout: The longest wait for a record in seconds, or None for no limit.
+            columns: The columns that follow `delivery_count`, as in `Consumer.consume_arrow`. The first five columns
+                are always present, because `acknowledge` needs them.
 
         Returns:
             A table that is empty if the timeout expired. It has the columns of `Consumer.consume_arrow`, and
                 `delivery_count` (int32) after `timestamp`. Pass it, or some of its rows, to `acknowledge`.
         """
-        return self._read(self._core.demand(max_records, "max_records"), timeout, self._core.table)
+        to_table = partial(self._core.table, column_names(columns))
+        return self._read(self._core.demand(max_records, "max_records"), timeout, to_table)
 
     def __iter__(self) -> Iterator[Message]:
         """Yields one locked record at a time, until the consumer is closed."""

@@ -93,16 +93,21 @@ def parse_format(template: str) -> Formatter:
     "serializers of a schema registry, or json for plain JSON. Default: the values remain bytes.",
 )
 @click.option(
+    "--key-format",
+    type=click.Choice(["registry", "json"]),
+    help="Decode the keys of an untyped topic, in the same formats as --value-format. Default: the keys remain bytes.",
+)
+@click.option(
     "--on-bad-value",
     type=click.Choice(["error", "rescue"]),
     default="error",
     show_default=True,
-    help="What to do with a value that --value-format cannot decode. With rescue, the record keeps its bytes.",
+    help="What to do with an undecodable key or value. With rescue, the record keeps the bytes of its value.",
 )
 @click.option(
     "--schema-registry-url",
     metavar="URL",
-    help="URL of an external schema registry for --value-format registry. Default: the cluster's own registry.",
+    help="URL of an external schema registry for the format registry. Default: the cluster's own registry.",
 )
 @click.option(
     "--schema-registry-user-info",
@@ -157,6 +162,7 @@ def consume(
     group: str | None,
     isolation_level: str,
     value_format: str | None,
+    key_format: str | None,
     on_bad_value: str,
     schema_registry_url: str | None,
     schema_registry_user_info: str | None,
@@ -175,7 +181,7 @@ def consume(
     The command reads from the start of each topic and then waits for new records until you press Ctrl-C. It prints the
     value of each record on its own line. The value of a typed topic, and a value that --value-format decodes, is a JSON
     object of its columns, or the original bytes of a rescued record. --json and Parquet also keep keys, headers and
-    tombstones.
+    tombstones. With --value-format registry, --json also prints the type of each value and the id of its schema.
 
     A Parquet file has one schema. If the topic's schema changes, the export continues in a further file, such as
     flights.2.parquet.
@@ -203,6 +209,7 @@ def consume(
     settings = connection.settings()
 
     from rayqueue.cli.formatting import compile_format
+    from rayqueue.client.conversion.record_layout import RecordLayout, RecordLayoutWithTypes
     from rayqueue.config.clients import AdminConfig
     from rayqueue.data.connection import MetadataClient
     from rayqueue.data.record_consumer import RecordConsumer
@@ -213,6 +220,7 @@ def consume(
         "client.id": "rayqueue-cli",
         "isolation.level": isolation_level,
         "value.format": value_format,
+        "key.format": key_format,
         "on.bad.value": on_bad_value,
         "schema.registry.url": schema_registry_url,
         # The variable can be set for other commands.
@@ -227,7 +235,7 @@ def consume(
         consumer_settings |= {"group.id": group, "enable.auto.commit": not commit_on_close}
 
     with ExitStack() as stack:
-        consumer = RecordConsumer(consumer_settings)
+        consumer = RecordConsumer(consumer_settings, RecordLayoutWithTypes if output_format == "json" else RecordLayout)
         stack.enter_context(consumer)
         consumer.subscribe(list(dict.fromkeys(topics)))
         available = None if group is not None else _seek(consumer, partitions, position)

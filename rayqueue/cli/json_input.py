@@ -19,7 +19,7 @@ MAX_SAMPLE_BYTES = 32 << 20
 
 
 class _PrintedRecord(msgspec.Struct, forbid_unknown_fields=True):
-    """A line of JSON input. The last three fields are ignored. An empty `Raw` means that the field is absent."""
+    """A line of JSON input. The last five fields are ignored. An empty `Raw` means that the field is absent."""
 
     value: msgspec.Raw = msgspec.Raw()
     key: msgspec.Raw = msgspec.Raw()
@@ -30,6 +30,8 @@ class _PrintedRecord(msgspec.Struct, forbid_unknown_fields=True):
     rescued_error: str | None = None
     topic: Any = None
     offset: Any = None
+    value_type: Any = None
+    schema_id: Any = None
     schema_version: Any = None
 
 

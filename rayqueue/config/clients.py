@@ -60,15 +60,16 @@ _GROUP_ONLY = (
     "max_poll_interval_action",
     "partition_assignment",
 )
-# For each setting of the decoding, the setting without which it has no effect.
+# For each setting of the decoding, the settings of which it needs one to have an effect.
+_FORMATS = ("value_format", "key_format")
 _DECODING_REQUIREMENTS = {
-    "value_schema": "value_format",
-    "on_bad_value": "value_format",
-    "schema_registry_url": "value_format",
-    "basic_auth_user_info": "schema_registry_url",
-    "schema_registry_ssl_ca_location": "schema_registry_url",
-    "schema_registry_ssl_certificate_location": "schema_registry_url",
-    "schema_registry_ssl_key_location": "schema_registry_ssl_certificate_location",
+    "value_schema": _FORMATS,  # The readers of a range also pass the type of the keys in it.
+    "on_bad_value": _FORMATS,
+    "schema_registry_url": _FORMATS,
+    "basic_auth_user_info": ("schema_registry_url",),
+    "schema_registry_ssl_ca_location": ("schema_registry_url",),
+    "schema_registry_ssl_certificate_location": ("schema_registry_url",),
+    "schema_registry_ssl_key_location": ("schema_registry_ssl_certificate_location",),
 }
 _REGISTRY_URL = re.compile(r"https?://([^/\s]*@)?([\w.-]+|\[[\da-fA-F:.]+\])(:\d{1,5})?(/[!-~]*)?", re.ASCII)
 
@@ -481,6 +482,12 @@ class DeserializingConfig(CommonConfig, kind="client"):
         "Decodes the values of an untyped topic into columns. It is `registry` for Avro, Protobuf and JSON from the "
         "serializers of a schema registry, or `json` for plain JSON objects. If it is not set, values remain bytes.",
     )
+    key_format: str | None = setting(
+        None,
+        optional(one_of("registry", "json")),
+        "Decodes the keys of an untyped topic into the column `key`. It is `registry` for Avro, Protobuf and JSON from "
+        "the serializers of a schema registry, or `json` for plain JSON. If it is not set, keys remain bytes.",
+    )
     value_schema: Any = setting(
         None,
         unchecked,
@@ -490,13 +497,14 @@ class DeserializingConfig(CommonConfig, kind="client"):
     on_bad_value: str = setting(
         "error",
         one_of("error", "rescue"),
-        "What happens to a value that `value.format` cannot decode. `error` raises `UndecodableValue`. `rescue` "
-        "returns the record with its bytes in `rescued_value` and the reason in `rescued_error`.",
+        "What happens to a record that `value.format` or `key.format` cannot decode. `error` raises "
+        "`UndecodableValue`. `rescue` returns the record with the bytes of its value in `rescued_value` and the reason "
+        "in `rescued_error`.",
     )
     schema_registry_url: str | None = setting(
         None,
         optional(_registry_urls),
-        "URL of an external schema registry for `value.format=registry`, or several URLs separated by commas. If it is "
+        "URL of an external schema registry for the format `registry`, or several URLs separated by commas. If it is "
         "not set, the client uses the cluster's own registry.",
         secret=True,
     )
@@ -529,13 +537,20 @@ class DeserializingConfig(CommonConfig, kind="client"):
         super().__post_init__()
         for attribute, required in _DECODING_REQUIREMENTS.items():
             is_default = getattr(self, attribute) in (None, "error")  # "error" is the default of `on.bad.value`.
-            if not is_default and getattr(self, required) is None:
-                name, other = attribute.replace("_", "."), required.replace("_", ".")
+            if not is_default and all(getattr(self, other) is None for other in required):
+                name, other = attribute.replace("_", "."), required[0].replace("_", ".")
                 raise ConfigError(f"{name} has no effect without {other}. Set {other}, or omit {name}.")
         if self.value_format is not None and self.value_deserializer is not None:
             raise ConfigError("value.format and value.deserializer both convert the values. Omit one of them.")
-        if self.value_format == "json" and self.schema_registry_url is not None:
+        if self.key_format is not None and self.key_deserializer is not None:
+            raise ConfigError("key.format and key.deserializer both convert the keys. Omit one of them.")
+        if self.schema_registry_url is not None and "registry" not in (self.value_format, self.key_format):
             raise ConfigError("Plain JSON needs no schema.registry.url. Omit it, or set value.format=registry.")
+
+    @property
+    def decodes(self) -> bool:
+        """Whether the keys or the values of an untyped topic become columns."""
+        return self.value_format is not None or self.key_format is not None
 
 
 @dataclass(frozen=True)

@@ -128,7 +128,7 @@ def read_topic(
             `ray.data.read_kafka`.
         value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
             JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
-            `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
+            `key_format`, `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
         group_id: The consumer group that the position `"committed"` refers to.
         on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
             `"earliest"` skips the deleted records and logs a warning.
@@ -164,7 +164,7 @@ def read_topic(
         info, offsets = resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)
         layout, connection = resolve_layout(connection, info, offsets, on_missing)
         _check_checkpoint_column(layout.metadata_columns, offsets)
-        is_decoded = layout.typed and not info.typed
+        is_decoded = layout.decoding is not None
         selection = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names)
         schema = selection.schema
         warn_about_pickles(info.name, schema)
@@ -330,7 +330,7 @@ def measure_range(
 def _decoded_widths(layout: TopicLayout, stored: Mapping[str, float]) -> dict[str, float]:
     """Estimates the widths of decoded columns from those of the untyped topic. The columns share the value's bytes."""
     share = stored["value"] / len(layout.value_columns)
-    widths = {field.name: null_size(field.type) for field in layout.schema.stored(OPTIONAL_COLUMNS)}
+    widths = {field.name: null_size(field.type) for field in layout.stored_schema}
     widths |= {name: max(share, widths[name]) for name in layout.value_columns}
     metadata_names = layout.metadata_columns._asdict()
     return widths | {name: stored[plain] for plain, name in metadata_names.items() if plain in stored}

@@ -45,7 +45,7 @@ from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTA
 from rayqueue.types import TopicPartition, Watermarks
 
 if TYPE_CHECKING:
-    from rayqueue.client.decoding.decoder import TopicDecoder, ValueDecoders
+    from rayqueue.client.decoding.decoder import TopicDecoder, TopicDecoders
 
 log = logging.getLogger("rayqueue.data")
 
@@ -160,15 +160,15 @@ class RangeReader(InternalConsumer):
     # Decoding values
 
     def find_columns(self, info: TopicInfo, offsets: TopicRange) -> TopicDecoder:
-        """Fixes the columns into which this reader decodes an untyped topic. It must have a `value.format`.
+        """Fixes the columns into which this reader decodes an untyped topic. It must decode keys or values.
 
-        Pass the result's `row` to other readers as their `value.schema`, unless the user has given one.
+        Pass the result's `current_columns` to other readers as their `value.schema`.
         """
-        config = self._decoders.config
-        if config.value_schema is None:
+        config, fixed = self._decoders.config, self._decoders.fixed_columns
+        if (config.value_format and fixed.values is None) or (config.key_format and fixed.keys is None):
             # A bad value in the sample is reported later, by the reader that reaches it.
             self._decoders.configure(replace(config, on_bad_value="rescue"))
-            sampled = self.sample_columns(info, offsets).row
+            sampled = self.sample_columns(info, offsets).current_columns()
             self._decoders.configure(replace(config, value_schema=sampled))
         return self._decoders.of_untyped(info.name, info.topic_id)
 
@@ -190,7 +190,7 @@ class RangeReader(InternalConsumer):
         return iter([rows]) if decoder is None else rows.decode_in_steps(partial(self._with_schemas, decoder.decode))
 
     @property
-    def _decoders(self) -> ValueDecoders:
+    def _decoders(self) -> TopicDecoders:
         assert self.core.fetcher.decoders is not None
         return self.core.fetcher.decoders
 
@@ -317,7 +317,7 @@ class RangeReader(InternalConsumer):
 
 def check_selection(info: TopicInfo, columns: Sequence[str] | None, settings: Mapping[str, Any]) -> None:
     """Raises `SchemaMismatch` if a topic lacks a column. The columns of decoded values are not known in advance."""
-    if info.typed or settings.get("value_format") is None:
+    if info.typed or not (settings.get("value_format") or settings.get("key_format")):
         TopicLayout(info).project(columns)
 
 
@@ -326,12 +326,11 @@ def resolve_layout(
 ) -> tuple[TopicLayout, dict[str, Any]]:
     """Returns the columns of a range, and the settings with which a `RangeReader` in any process returns them."""
     config = ConsumerConfig.parse(connection)
-    if config.value_format is None or info.typed:
+    if not config.decodes or info.typed:
         return TopicLayout(info, config.allow_pickle, offsets.schema_version), dict(connection)
     with closing(RangeReader(connection, on_missing)) as reader:
         decoder = reader.find_columns(info, offsets)
-    value_schema = decoder.row if config.value_schema is None else config.value_schema
-    return decoder.layout, {**connection, "value_schema": value_schema}
+    return decoder.layout, {**connection, "value_schema": decoder.current_columns()}
 
 
 def _sample(offsets: TopicRange) -> Iterator[Slice]:

@@ -15,8 +15,8 @@ from rayqueue.types import TopicPartition
 class RecordConsumer(InternalConsumer):
     """A consumer whose tables contain whole records, as `record_layout` describes them."""
 
-    def __init__(self, settings: Mapping[str, Any]) -> None:
-        super().__init__(ConsumerOptions(create_layout=RecordLayout), settings)
+    def __init__(self, settings: Mapping[str, Any], layout: type[RecordLayout] = RecordLayout) -> None:
+        super().__init__(ConsumerOptions(create_layout=layout), settings)
 
     def count_records(self, partition: TopicPartition, start: int, end: int) -> int:
         """Returns the length of a readable range of offsets, without the markers and the records that it would skip."""

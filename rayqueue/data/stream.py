@@ -137,7 +137,7 @@ def stream_topic(
         columns: The columns to return, as in `read_topic`.
         value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
             JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
-            `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
+            `key_format`, `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
         max_records: The maximum number of records in a dataset. A larger backlog is split into several datasets, with
             no wait between them.
         auto_offset_reset: Where to start in partitions without a committed offset.

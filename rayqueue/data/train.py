@@ -110,7 +110,7 @@ def train_iterator(
         columns: The columns to return, in this order. Other columns are not decoded.
         value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
             JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
-            `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
+            `key_format`, `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
         format: `"arrow"` for a `pyarrow.Table`, `"pandas"` for a DataFrame, or `"numpy"` or `"torch"` for a dict from
             column name to array. A scalar column has shape `(batch_size,)`, a fixed-size list of length `n` has shape
             `(batch_size, n)`, and a fixed-shape tensor has shape `(batch_size, *shape)`. Ragged tensors become a NumPy

@@ -11,7 +11,14 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from rayqueue.client.conversion.decoding import column_to_storage
-from rayqueue.client.conversion.record_layout import KEY, USER_COLUMNS, key_column_of
+from rayqueue.client.conversion.record_layout import (
+    HEADERS,
+    KEY,
+    USER_COLUMNS,
+    has_raw_values,
+    key_column_of,
+    split_types,
+)
 from rayqueue.format.json.json_columns import JsonRows, bytes_to_json, encode_json
 from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.schemas import declared_type
@@ -22,8 +29,10 @@ class Record(NamedTuple):
     """A record to print.
 
     Attributes:
-        key: Bytes, `None`, or the value of the key column. The key of a rescued record is never that of the column.
+        key: Bytes, `None`, a decoded key, or the value of the key column. A rescued record never has the latter.
         value: Bytes, `None` for a tombstone, or a dict of the columns of a typed topic.
+        value_type: The type of a value that a registry's schema has decoded.
+        schema_id: The id of that schema.
         schema_version: The version with which the record is stored, or 0 if it is not to be printed.
     """
 
@@ -36,6 +45,8 @@ class Record(NamedTuple):
     headers: list[tuple[str, bytes | None]] | None
     rescued_value: bytes | None = None
     rescued_error: str | None = None
+    value_type: str | None = None
+    schema_id: int | None = None
     schema_version: int = 0
 
     @property
@@ -62,6 +73,8 @@ def json_fields(record: Record) -> dict[str, Any]:
     }
     if record.rescued_error is not None:
         fields |= {"rescued_value": _json_value(record.rescued_value), "rescued_error": record.rescued_error}
+    if record.schema_id is not None:
+        fields |= {"value_type": record.value_type, "schema_id": record.schema_id}
     if record.schema_version:
         fields["schema_version"] = record.schema_version
     return fields
@@ -74,6 +87,7 @@ def table_records(table: pa.Table, declared: Mapping[str, ColumnType] | None = N
         table: The records.
         declared: The declared types of the user's columns, if the table has only their storage types.
     """
+    table, types = split_types(table)
     positions = [table.column(index).to_pylist() for index in range(3)]
     positions.append(table.column(3).cast(pa.int64()).to_pylist())
     key_column = key_column_of(table.schema)
@@ -82,17 +96,31 @@ def table_records(table: pa.Table, declared: Mapping[str, ColumnType] | None = N
 
     kinds = declared or {field.name: declared_type(field) for field in list(table.schema)[USER_COLUMNS]}
     stored = {name: column_to_storage(table[name], kind) for name, kind in kinds.items()}
-    json_rows = JsonRows(list(kinds.values()))
-    rows = [row for batch in pa.table(stored).to_batches() for row in json_rows.write(batch.columns)]
-    keys, headers, tombstones, rescued_values, rescued_errors = (
-        [None] * len(column) if column.null_count == len(column) else column.to_pylist()
-        for column in table.columns[KEY:]
-    )
+    if has_raw_values(table.schema):
+        rows = table["value"].to_pylist()
+    else:
+        json_rows = JsonRows(list(kinds.values()))
+        rows = [row for batch in pa.table(stored).to_batches() for row in json_rows.write(batch.columns)]
+    keys = _keys(table.field(table.num_columns + KEY), table.columns[KEY])
+    headers, tombstones, rescued_values, rescued_errors = map(_to_list, table.columns[HEADERS:])
     if key_column:
         own = key_column_values(stored[key_column], kinds[key_column])
         keys = [value if error is None else key for value, key, error in zip(own, keys, rescued_errors, strict=True)]
     values = [None if is_tombstone else row for row, is_tombstone in zip(rows, tombstones, strict=True)]
-    return map(Record, *positions, keys, values, headers, rescued_values, rescued_errors)
+    return map(Record, *positions, keys, values, headers, rescued_values, rescued_errors, *map(_to_list, types))
+
+
+def _keys(field: pa.Field, column: pa.ChunkedArray) -> list[Any]:
+    """Returns the bytes of the keys, or the JSON form of decoded keys."""
+    if field.type == pa.binary():
+        return _to_list(column)
+    kind = declared_type(field)
+    json_rows = JsonRows([kind])
+    return [row[field.name] for chunk in column_to_storage(column, kind).chunks for row in json_rows.write([chunk])]
+
+
+def _to_list(column: pa.ChunkedArray) -> list[Any]:
+    return [None] * len(column) if column.null_count == len(column) else column.to_pylist()
 
 
 def _json_value(value: Any) -> Any:

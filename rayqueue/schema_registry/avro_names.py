@@ -26,7 +26,7 @@ def _normalize(node: Any, namespace: str, defined: set[str]) -> Any:
         return [_normalize(branch, namespace, defined) for branch in node]
     if isinstance(node, str):
         # A short name can also refer to a type without a namespace.
-        full_name = _qualify(node, namespace)
+        full_name = qualify(node, namespace)
         return full_name if node not in PRIMITIVES and full_name in defined else node
     if node.keys() == {"type"}:
         return node["type"]
@@ -70,7 +70,7 @@ class _Inliner:
     def _inline_name(self, name: str, namespace: str) -> Any:
         if name in PRIMITIVES:
             return name
-        for candidate in (_qualify(name, namespace), name):
+        for candidate in (qualify(name, namespace), name):
             if candidate in self._defined:
                 return name
             if candidate in self._available:
@@ -105,8 +105,9 @@ def _definitions(node: Any, namespace: str) -> Iterator[tuple[str, dict[str, Any
 
 def _full_name(definition: dict[str, Any], namespace: str) -> str:
     own_namespace = definition.get("namespace")
-    return _qualify(definition["name"], namespace if own_namespace is None else own_namespace)
+    return qualify(definition["name"], namespace if own_namespace is None else own_namespace)
 
 
-def _qualify(name: str, namespace: str) -> str:
+def qualify(name: str, namespace: str) -> str:
+    """Returns the full name for a name that is used inside a namespace."""
     return name if "." in name or not namespace else f"{namespace}.{name}"

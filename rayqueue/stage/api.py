@@ -132,8 +132,8 @@ def map_topic(
             returns such columns. The function must then return one row for each record, in the same order.
         value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
             JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
-            `value_schema`, `on_bad_value` and `schema_registry_url` go with it. A value that cannot be decoded
-            counts as a failed record.
+            `key_format`, `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
+            A key or a value that cannot be decoded counts as a failed record.
         on_missing: What to do if retention deletes records that the stage has not read. With `"error"`, the stage
             fails. With `"earliest"`, it logs a warning and continues with the oldest record.
         commit_interval: The time for which a worker collects results for one transaction.

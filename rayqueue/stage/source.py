@@ -15,7 +15,8 @@ import pyarrow as pa
 
 from rayqueue.client.admin.queues import DeadLetter
 from rayqueue.client.conversion.record_layout import KEY, key_column_of
-from rayqueue.client.conversion.tables import LEADING_COLUMNS, TopicLayout, select_fields
+from rayqueue.client.conversion.tables import LEADING_COLUMNS, Decoding, TopicLayout, select_fields
+from rayqueue.client.decoding.event_types import keep_alternatives
 from rayqueue.config.clients import ConsumerConfig, DeserializingConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient
 from rayqueue.data.reader import RangeReader
@@ -23,7 +24,6 @@ from rayqueue.data.record_consumer import RecordConsumer
 from rayqueue.data.topic_range import resolve_range
 from rayqueue.errors import OffsetOutOfRange, RequestTimeout
 from rayqueue.format.json.json_columns import encode_json
-from rayqueue.format.schema.log_schema import MetadataColumns
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.record_text.printed_records import table_records
@@ -34,8 +34,8 @@ from rayqueue.types import TopicPartition
 log = logging.getLogger("rayqueue.stage")
 
 READ_RECORD_TIMEOUT_S = 30.0
-# The number of a typed topic's metadata columns that a table has only on request.
-_EXTRA_COLUMNS = len(MetadataColumns._fields) - LEADING_COLUMNS
+# The first column of a decoded table has the number of the default columns under this metadata key.
+_DEFAULT_COLUMNS_KEY = b"rayqueue:default_columns"
 
 
 def decoding_settings(spec: StageSpec) -> dict[str, Any]:
@@ -58,14 +58,16 @@ def find_decoded_schema(spec: StageSpec, client: MetadataClient, connection: Con
 
 
 class _DecodedLayout(TopicLayout):
-    """Contains all metadata columns, whose names depend on the decoded ones. The key and the headers are last."""
+    """Contains all metadata columns, whose names depend on the decoded ones. The raw key and the headers are last."""
 
     @cached_property
     def table_schema(self) -> pa.Schema:
         names, default = self.metadata_columns, super().table_schema
         extra = [field for field in self.extra_fields() if field.name not in default.names]
-        extra.sort(key=lambda field: (field.name == names.headers, field.name == names.key))
-        return pa.schema([*default, *extra])
+        raw_key = names.key if self.decoded_key is None else self.decoded_columns.raw_key
+        extra.sort(key=lambda field: (field.name == names.headers, field.name == raw_key))
+        first, *others = default
+        return pa.schema([first.with_metadata({_DEFAULT_COLUMNS_KEY: str(len(default))}), *others, *extra])
 
 
 class StageInput:
@@ -89,7 +91,8 @@ class StageInput:
         # A stage of release 0.2 has no version, and one of a deleted topic does not apply to its successor.
         is_known = spec.schema_version is not None and spec.source_id == source.topic_id
         self._version = spec.schema_version if is_known else source.schema.version
-        self._is_decoded = config.value_format is not None and not source.typed
+        self._is_decoded = config.decodes and not source.typed
+        self._leading_count = LEADING_COLUMNS + (config.key_format is not None)
         self._rescued_count = 2 if config.on_bad_value == "rescue" else 0
         self._decoded = None if spec.decoded_schema is None else pa.ipc.read_schema(pa.py_buffer(spec.decoded_schema))
         self._target_columns = set(target_columns)
@@ -103,12 +106,12 @@ class StageInput:
             positions = [names.topic, names.partition, names.offset]
             self.columns = tuple(dict.fromkeys([*positions, *self._visible, *self._inherited]))
 
-    def create_layout(self, topic: TopicInfo, shows_rescued: bool = False, **_: Any) -> TopicLayout:
+    def create_layout(self, topic: TopicInfo, decoding: Decoding | None = None, **_: Any) -> TopicLayout:
         """Implements `ConsumerOptions.create_layout`."""
-        if self._is_decoded and topic.typed:  # The decoder describes its columns as a typed topic.
-            return _DecodedLayout(topic, shows_rescued=shows_rescued)
+        if decoding is not None:
+            return _DecodedLayout(topic, decoding=decoding)
         version = self._version if topic.typed and topic.topic_id == self._source_id else None
-        return TopicLayout(topic, self._allow_pickle, version, shows_rescued)
+        return TopicLayout(topic, self._allow_pickle, version)
 
     def batches(self, table: pa.Table) -> Iterator[Batch]:
         """Divides a table into its runs of one partition."""
@@ -130,12 +133,16 @@ class StageInput:
 
     def _select_decoded(self, table: pa.Table) -> pa.Table:
         """Selects the columns of the deployment. A field that this worker has not seen in any record is null."""
-        names = table.column_names[: table.num_columns - _EXTRA_COLUMNS + self._rescued_count]
+        first = table.field(0)
+        names = table.column_names[: int(first.metadata[_DEFAULT_COLUMNS_KEY])]
+        table = table.set_column(0, first.remove_metadata(), table.column(0))
         if self._decoded is not None:
             names = self._fixed_names(names, self._decoded.names)
             for field in self._decoded:
                 if field.name not in table.column_names:
                     table = table.append_column(field, pa.nulls(table.num_rows, field.type))
+                elif (kept := keep_alternatives(table[field.name], field.type)).type != table.field(field.name).type:
+                    table = table.set_column(table.column_names.index(field.name), field.name, kept)
         if self._spec.columns is not None:
             names = list(self._spec.columns)
             select_fields(list(table.schema), names, f"The decoded topic {self._spec.source!r}")
@@ -143,14 +150,14 @@ class StageInput:
 
     def _fixed_names(self, current: list[str], deployed: list[str]) -> list[str]:
         end = len(current) - self._rescued_count
-        added = [name for name in current[LEADING_COLUMNS:end] if name not in deployed]
+        added = [name for name in current[self._leading_count : end] if name not in deployed]
         omitted = set(added) - self._target_columns - self._omitted
         if omitted and self._spec.columns is None:
             self._omitted |= omitted
             message = "The stage %r omits the fields %s, which its source did not have when it was deployed."
             log.warning(message, self._spec.label, ", ".join(sorted(omitted)))
         passed = [name for name in added if name in self._target_columns]
-        return [*current[:LEADING_COLUMNS], *deployed, *passed, *current[end:]]
+        return [*current[: self._leading_count], *deployed, *passed, *current[end:]]
 
 
 class RecordReader:

@@ -12,8 +12,7 @@ import pyarrow as pa
 from google.protobuf import message_factory
 
 from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, TopicLayout
-from rayqueue.client.decoding.columns import Column
-from rayqueue.client.decoding.decoder import TopicDecoder
+from rayqueue.client.decoding.decoder import TopicDecoder, find_fixed_columns
 from rayqueue.client.decoding.registries import compile_schema
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.format.schema.schema_changes import UNTYPED
@@ -60,28 +59,34 @@ def encode_avro(schema: Any, value: Any) -> bytes:
 
 
 class _Catalog:
-    """Has the schemas as the versions of one subject. The id of each is its position."""
+    """Has the schemas as the versions of the topic's subject, or in other subjects. The ids are their positions."""
 
-    def __init__(self, schemas: Sequence[ResolvedSchema]) -> None:
-        self.subjects = {"t-value": list(range(len(schemas)))}
+    def __init__(self, schemas: Sequence[ResolvedSchema], other_subjects: bool) -> None:
+        self.subjects = {"t-value": [] if other_subjects else list(range(len(schemas)))}
         self._schemas = dict(enumerate(map(compile_schema, schemas)))
 
     def get(self, schema_id: int) -> Any:
         return self._schemas.get(schema_id, "The id is unknown")
 
 
-def decode_steps(schemas: Sequence[ResolvedSchema], values: Sequence[bytes | None], **settings: Any) -> list[pa.Table]:
-    """Returns one table for each step, without the columns from `topic` to `timestamp`."""
+def decode_steps(
+    schemas: Sequence[ResolvedSchema],
+    values: Sequence[bytes | None],
+    other_subjects: bool = False,
+    columns: tuple[str, ...] | None = None,
+    **settings: Any,
+) -> list[pa.Table]:
+    """Returns one table for each step. The default columns are those after `timestamp`."""
     config = ConsumerConfig.parse({"value_format": "registry" if schemas else "json", **settings})
-    fixed = config.value_schema and Column.from_type(pa.struct(config.value_schema))
-    decoder = TopicDecoder(_Catalog(schemas), config, fixed, TopicLayout, "t", b"id")  # type: ignore[arg-type]
+    catalog: Any = _Catalog(schemas, other_subjects)
+    decoder = TopicDecoder(catalog, config, find_fixed_columns(config), TopicLayout, "t", b"id")
     stored = pa.RecordBatch.from_pylist([{"value": value, "timestamp": 0} for value in values], DEFAULT_SCHEMA)
     rows = PartitionRows(TopicLayout(TopicInfo("t", b"id", UNTYPED, {}, [])), 3, 0, [stored], range(len(values)))
     tables = []
     while len(rows.offsets):
-        table = TableBuilder().build([decoder.decode(rows)], None)
+        table = TableBuilder().build([decoder.decode(rows)], columns)
         table.validate(full=True)
-        tables.append(table.select(range(4, table.num_columns)))
+        tables.append(table if columns else table.select(range(4, table.num_columns)))
         rows = rows.after(table.num_rows)
     return tables
 

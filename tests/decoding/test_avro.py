@@ -251,11 +251,13 @@ def test_many_bad_records_are_divided_into_steps() -> None:
     ("old", "new", "kept", "changed"),
     [
         ("int", "boolean", 1, 77),
+        ("long", "double", 2**53, 2**53 + 1),
+        ("string", "long", "7", "007"),
         ({"type": "long", "logicalType": "timestamp-millis"}, {"type": "int", "logicalType": "date"}, 86_400_000, 5),
     ],
 )
-def test_value_that_its_newer_type_would_change_is_undecodable(old: Any, new: Any, kept: int, changed: int) -> None:
-    values = [frame(0, encode_avro("long", number)) for number in (kept, changed)]
+def test_value_that_its_newer_type_would_change_is_undecodable(old: Any, new: Any, kept: Any, changed: Any) -> None:
+    values = [frame(0, encode_avro("string" if old == "string" else "long", value)) for value in (kept, changed)]
     assert bad_rows([avro(record(a=old)), avro(record(a=new))], values) == [1]
 
 
@@ -273,7 +275,7 @@ def test_default_that_does_not_fit_the_common_type_is_null() -> None:
 
 
 def test_items_without_bytes_count_towards_the_memory_of_a_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayqueue.client.decoding.decoder.MAX_DECODED_BYTES", limit := 1 << 20)
+    monkeypatch.setattr("rayqueue.client.decoding.payloads.MAX_DECODED_BYTES", limit := 1 << 20)
     wide = ["null", {"type": "fixed", "name": "F", "size": 500}]
     versions = [avro(record(a={"type": "array", "items": items})) for items in ("null", wide)]
     tables = decode_steps(versions, [frame(0, encode_avro("long", 1000) + b"\0")] * 10)
@@ -307,7 +309,7 @@ def test_fields_without_bytes_are_limited_in_a_value_and_in_a_step() -> None:
 
 
 def test_records_of_many_versions_are_divided_into_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayqueue.client.decoding.decoder.MAX_STEP_FIELDS", 4)
+    monkeypatch.setattr("rayqueue.client.decoding.payloads.MAX_STEP_FIELDS", 4)
     versions = [avro(record(**{f"f{version}": "int"})) for version in range(6)]
     used = [0, 1, 0, 2, 3, 1, 5]
     tables = decode_steps(versions, [frame(version, b"\2") for version in used])
@@ -315,3 +317,42 @@ def test_records_of_many_versions_are_divided_into_steps(monkeypatch: pytest.Mon
     assert tables[0].column_names == ["f0", "f1", "f4", "f5"]
     rows = [row for table in tables for row in table.to_pylist()]
     assert [[name for name, value in row.items() if value] for row in rows] == [[f"f{one}"] for one in used]
+
+
+def _renamed(alias: str, **more: Any) -> tuple[str, dict[str, Any]]:
+    return "int", {"aliases": [alias], **more}
+
+
+@pytest.mark.parametrize(
+    ("versions", "expected"),
+    [
+        ([record(a="int"), record(b=_renamed("a")), record(c=_renamed("b"))], {"c": [1, 1, 1]}),
+        ([record(a=_renamed("b")), record(b="int")], {"a": [1, None], "b": [None, 1]}),
+        ([record(a=_renamed("x")), record(b=_renamed("x"))], {"a": [1, None], "b": [None, 1]}),
+        ([record(a="int", b="int"), record(b=_renamed("a"), a=_renamed("b"))], {"b": [1, 1], "a": [2, 2]}),
+        (
+            [record(a="int"), record(b=_renamed("a"), a=("int", {"default": 9})), record(a="long")],
+            {"b": [1, 1, None], "a": [None, 2, 1]},
+        ),
+        ([record("a.Old", a="int"), record("a.New", b=_renamed("a")) | {"aliases": ["Old"]}], {"b": [1, 1]}),
+        ([record("a.Old", a="int"), record("b.New", b=_renamed("a")) | {"aliases": ["a.Old"]}], {"b": [1, 1]}),
+        ([record("a.Row", a="int"), record("b.Row", b=_renamed("a"))], {"b": [1, 1]}),
+        (
+            [record("a.Old", a="int"), record("b.New", b=_renamed("a")) | {"aliases": ["Old"]}],
+            {"a": [1, None], "b": [None, 1]},
+        ),
+    ],
+    ids=["chain", "writer", "shared", "swap", "reused", "relative", "qualified", "namespace", "other namespace"],
+)
+def test_only_the_aliases_of_a_newer_version_apply(versions: list[Any], expected: dict[str, list[int | None]]) -> None:
+    """The fields of each record have the values 1, 2 and so on."""
+    values = [frame(number, b"\2\4"[: len(version["fields"])]) for number, version in enumerate(versions)]
+    assert decode(list(map(avro, versions)), values).to_pydict() == expected
+
+
+def test_branch_of_a_union_is_renamed_by_the_alias_of_its_type() -> None:
+    renamed = record("New", n="int", city=("string", {"default": "Oslo"})) | {"aliases": ["Old"]}
+    versions = [record(u=["string", record("Old", n="int")]), record(u=["string", renamed])]
+    assert decode(list(map(avro, versions)), [frame(0, b"\2\2")]).to_pylist() == [
+        {"u": {"string": None, "New": {"n": 1, "city": "Oslo"}}}
+    ]

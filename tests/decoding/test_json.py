@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.client.decoding import json_values
-from rayqueue.client.decoding.columns import Column, merge
+from rayqueue.client.decoding.columns import Column
 from tests.decoding.support import bad_rows, decode, decode_steps, frame, json_schema
 
 
@@ -89,13 +89,67 @@ def test_value_cannot_add_fields_next_to_its_one_column() -> None:
 
 def test_work_for_many_alternatives_is_not_quadratic(monkeypatch: pytest.MonkeyPatch) -> None:
     merged_fields = []
+    either = json_values._either
 
-    def counting_merge(older: Column, newer: Column) -> Column:
-        merged_fields.append(len(older.children) + len(newer.children))
-        return merge(older, newer)
+    def counting_either(first: Column, second: Column) -> Column:
+        merged_fields.append(len(first.children) + len(second.children))
+        return either(first, second)
 
-    monkeypatch.setattr(json_values, "merge", counting_merge)
+    monkeypatch.setattr(json_values, "_either", counting_either)
     alternatives = [{"properties": {f"p{number}": {"type": "integer"}}} for number in range(128)]
     table = decode([json_schema({"anyOf": alternatives})], [frame(0, b"{}")])
     assert table.column_names == [f"p{number}" for number in range(128)]
-    assert sum(merged_fields) < 128 * 32
+    assert 0 < sum(merged_fields) < 128 * 32
+
+
+def _objects(*values: object, schema_id: int = 0) -> list[bytes]:
+    return [frame(schema_id, json.dumps({"n": value}).encode()) for value in values]
+
+
+@pytest.mark.parametrize(
+    ("keywords", "expected"),
+    [
+        ({"minimum": 0}, pa.int64()),
+        ({"minimum": 0, "maximum": 2**64 - 1}, pa.uint64()),
+        ({"exclusiveMinimum": -1, "exclusiveMaximum": 2**64}, pa.uint64()),
+        ({"minimum": 0.0, "format": "uint64"}, pa.uint64()),
+        ({"minimum": 0, "maximum": 1.8446744073709552e19}, pa.uint64()),
+        ({"minimum": -9223372036854776000, "maximum": 9223372036854776000}, pa.int64()),
+        ({"minimum": -1, "maximum": 2**63}, pa.decimal128(38, 0)),
+        ({"minimum": -1e300, "maximum": 1e300}, pa.int64()),
+    ],
+)
+def test_integer_column_holds_the_declared_range(keywords: dict, expected: pa.DataType) -> None:
+    schema = json_schema({"properties": {"n": {"type": "integer", **keywords}}})
+    assert decode([schema], _objects(1)).schema.types == [expected]
+
+
+@pytest.mark.parametrize("has_schema", [True, False])
+def test_integer_column_widens_for_its_values(has_schema: bool) -> None:
+    numbers = [1] * 8192 + [2**64 - 1] + [2] * 8191 + [-1, 2**64]
+    schemas = [json_schema({"properties": {"n": {"type": ["integer", "null"]}}})] if has_schema else []
+    tables = decode_steps(schemas, [value if has_schema else value[5:] for value in _objects(*numbers)])
+    assert [table["n"].type for table in tables] == [pa.int64(), pa.uint64(), pa.decimal128(38, 0)]
+    assert [number for table in tables for number in table["n"].to_pylist()] == numbers
+
+
+def test_nested_integers_widen_and_stay_wide_in_a_new_version() -> None:
+    integers = {"type": "object", "additionalProperties": {"type": "array", "items": {"type": "integer"}}}
+    versions = [json_schema({"properties": {"n": integers, **more}}) for more in ({}, {"m": {"type": "string"}})]
+    values = _objects({"a": [2**63]}, *[None] * 8191) + _objects({"a": [2**63 + 1]}, schema_id=1)
+    tables = decode_steps(versions, values)
+    assert [table["n"][0].as_py() for table in tables] == [[("a", [2**63])], [("a", [2**63 + 1])]]
+
+
+@pytest.mark.parametrize(("number", "text"), [(7, "007"), (7, "7"), (0.5, "NaN")])
+def test_string_is_a_number_only_in_columns_that_the_user_has_chosen(number: float, text: str) -> None:
+    values = [value[5:] for value in _objects(*[[number]] * 8192, [text])]
+    assert bad_rows([], values) == [8192]
+    columns = pa.schema({"n": pa.list_(pa.scalar(number).type)})
+    assert decode([], values, value_schema=columns).num_rows == 8193
+
+
+def test_alternatives_with_one_conflicting_field_keep_their_other_columns() -> None:
+    branches = [{"properties": {"id": {"type": kind}, "n": {"type": "integer"}}} for kind in ("string", "integer")]
+    values = [frame(0, b'{"id": "007", "n": 1}'), frame(0, b'{"id": 7, "n": 2}')]
+    assert decode([json_schema({"oneOf": branches})], values).to_pydict() == {"id": ['"007"', "7"], "n": [1, 2]}

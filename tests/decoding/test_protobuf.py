@@ -210,11 +210,16 @@ def test_empty_items_of_a_wide_message_cannot_exhaust_the_memory() -> None:
     assert bad_rows([schema], [large, frame(0, b"\0" + b"\x0a\0" * 100_000)]) == [1]
 
 
-@pytest.mark.parametrize(("other_type", "kept", "changed"), [("double", 2**53, 2**53 + 1), ("bool", 1, 77)])
-def test_field_of_another_message_does_not_change_a_value(other_type: str, kept: int, changed: int) -> None:
-    schema = proto_source(f"message M {{ int64 id = 1; }} message Other {{ {other_type} id = 1; }}")
-    values = [framed(0, message_class(schema)(id=number)) for number in (kept, changed)]
-    assert bad_rows([schema], [*values, frame(0, b"\2\2")]) == [1]
+@pytest.mark.parametrize(
+    ("other_type", "other"), [("double", "as_float"), ("bool", "as_bool"), ("uint64", "as_uint64")]
+)
+def test_field_of_another_message_does_not_change_a_value(other_type: str, other: str) -> None:
+    schema = proto_source(f"package p; message M {{ int64 id = 1; }} message Other {{ {other_type} id = 1; }}")
+    values = [framed(0, message_class(schema, "p.M")(id=-(2**53) - 1)), frame(0, b"\2\2")]
+    assert decode([schema], values, columns=("value_type", "id")).to_pylist() == [
+        {"value_type": "p.M", "id": {"as_int": -(2**53) - 1, other: None}},
+        {"value_type": "p.Other", "id": {"as_int": None, other: 0}},
+    ]
 
 
 def test_imitation_of_a_well_known_type_is_an_ordinary_message() -> None:
@@ -224,7 +229,7 @@ def test_imitation_of_a_well_known_type_is_an_ordinary_message() -> None:
 
 @pytest.mark.parametrize("many", [b"\x0a\xd0\x0f" + bytes(2000), b"\x08\0" * 2000], ids=["packed", "unpacked"])
 def test_long_enum_names_cannot_exhaust_the_memory(monkeypatch: pytest.MonkeyPatch, many: bytes) -> None:
-    monkeypatch.setattr("rayqueue.client.decoding.decoder.MAX_DECODED_BYTES", 1 << 20)
+    monkeypatch.setattr("rayqueue.client.decoding.payloads.MAX_DECODED_BYTES", 1 << 20)
     schema = proto_source(f"enum E {{ {'A' * 1000} = 0; }} message M {{ repeated E items = 1; }}")
     assert bad_rows([schema], [frame(0, b"\0\x08\0"), frame(0, b"\0" + many)]) == [1]
 

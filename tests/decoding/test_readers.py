@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import pickle
 import ssl
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -52,6 +54,28 @@ class Orders:
         return frame(self._ids[str(schema)], encode_avro(schema, row))
 
 
+class Ledger:
+    """A topic with Avro keys and two event types, each of which has another subject. Its last record is a tombstone."""
+
+    def __init__(self, env: Env, registry: ExternalRegistry) -> None:
+        self.topic = env.topic()
+        self.settings = {"value_format": "registry", "key_format": "registry", "schema_registry_url": registry.url}
+        key = record("Key", account="int", uuid={"type": "fixed", "name": "Id", "size": 16, "logicalType": "uuid"})
+        key_id = registry.register(f"{self.topic}-key", key)
+        self.keys = [{"account": number, "uuid": UUID(int=number)} for number in range(3)]
+        self.raw_keys = [frame(key_id, encode_avro(key, row | {"uuid": row["uuid"].bytes})) for row in self.keys]
+        self.schema_ids, self.raw_values = [], []
+        for name, kind, value in [("bank.Deposit", "string", "007"), ("bank.Withdrawal", "long", 7)]:
+            self.schema_ids.append(registry.register(name, schema := record(name, id=kind)))
+            self.raw_values.append(frame(self.schema_ids[-1], encode_avro(schema, {"id": value})))
+        env.write_table(self.topic, pa.table({"key": self.raw_keys, "value": [*self.raw_values, None]}))
+
+
+@pytest.fixture
+def ledger(env: Env, external: ExternalRegistry) -> Ledger:
+    return Ledger(env, external)
+
+
 @pytest.fixture
 def orders(env: Env, external: ExternalRegistry) -> Orders:
     return Orders(env, external)
@@ -86,6 +110,105 @@ def test_topics_with_different_columns_come_in_separate_tables(env: Env) -> None
         ["offset", "timestamp", "a"],
         ["offset", "timestamp", "c"],
     ]
+
+
+def test_messages_have_their_own_types_and_decoded_keys(env: Env, ledger: Ledger) -> None:
+    messages = env.read(ledger.topic, **ledger.settings)
+    expected = [
+        (ledger.keys[0], "bank.Deposit", ledger.schema_ids[0], {"id": "007"}),
+        (ledger.keys[1], "bank.Withdrawal", ledger.schema_ids[1], {"id": 7}),
+        (ledger.keys[2], None, None, None),
+    ]
+    for copies in (messages, pickle.loads(pickle.dumps(messages))):
+        assert [(message.key, message.value_type, message.schema_id, message.value) for message in copies] == expected
+    assert {(message.value_type, message.schema_id) for message in env.read(ledger.topic)} == {(None, None)}
+
+
+def test_share_consumer_decodes_keys_and_types(env: Env, ledger: Ledger) -> None:
+    env.admin.alter_group_config(group := unique_name("g"), {"share.auto.offset.reset": "earliest"})
+    settings = {"group_id": group, "bootstrap_servers": env.servers, **ledger.settings}
+    with rayqueue.ShareConsumer(ledger.topic, **settings) as consumer:
+        table = consumer.consume_arrow(timeout=TIMEOUT, columns=["key", "offset", "value_type"])
+        consumer.acknowledge(table)
+        assert consumer.consume_arrow(timeout=0, columns=["key", "value_type"]).schema == table.schema
+    assert table.slice(0, 2).select([5, 6]).to_pydict() == {
+        "key": ledger.keys[:2],
+        "value_type": ["bank.Deposit", "bank.Withdrawal"],
+    }
+
+
+def test_share_consumer_selects_columns_that_its_batches_lack(env: Env) -> None:
+    topic = env.topic(schema=pa.schema({"a": pa.int8(), "b": pa.int8()}))
+    env.default_producer.produce(topic, {"a": 1, "b": 2}).result(TIMEOUT)
+    env.admin.alter_group_config(group := unique_name("g"), {"share.auto.offset.reset": "earliest"})
+    with rayqueue.ShareConsumer(topic, group_id=group, bootstrap_servers=env.servers) as consumer:
+        table = consumer.consume_arrow(timeout=TIMEOUT, columns=["key", "b"])
+    assert table.select([4, 5, 6]).to_pylist() == [{"delivery_count": 1, "key": None, "b": 2}]
+
+
+@pytest.mark.parametrize("has_value_schema", [False, True])
+def test_range_has_one_type_for_its_keys_and_alternatives(env: Env, ledger: Ledger, has_value_schema: bool) -> None:
+    columns = pa.schema({"id": pa.struct({"as_int": pa.int64(), "as_string": pa.string()})})
+    settings = {"bootstrap_servers": env.servers, "value_schema": columns if has_value_schema else None}
+    batches = list(rayqueue.train_iterator(ledger.topic, 1, **settings, **ledger.settings))
+    assert pa.concat_tables(batches).select([4, 5]).to_pydict() == {
+        "key": ledger.keys,
+        "id": [{"as_int": None, "as_string": "007"}, {"as_int": 7, "as_string": None}, None],
+    }
+
+
+def test_keys_are_decoded_while_values_remain_bytes(env: Env, ledger: Ledger) -> None:
+    settings = ledger.settings | {"value_format": None}
+    table = env.consumer(ledger.topic, **settings).consume_arrow(timeout=TIMEOUT, columns=["key", "value", "raw_key"])
+    assert table.to_pydict() == {"key": ledger.keys, "value": [*ledger.raw_values, None], "raw_key": ledger.raw_keys}
+    assert [message.value for message in env.read(ledger.topic, value_deserializer=len, **settings)] == [9, 6, None]
+
+
+def test_key_that_is_not_a_record_is_not_a_struct(env: Env, external: ExternalRegistry) -> None:
+    framed, plain = env.topic(), env.topic()
+    key = frame(external.register(f"{framed}-key", "string"), b"\2a")
+    env.write_table(framed, pa.table({"key": [key, None], "value": [b"", b""]}))
+    env.write_table(plain, pa.table({"key": [b"7", None], "value": [b"", b""]}))
+    messages = env.read(framed, key_format="registry", schema_registry_url=external.url)
+    assert [message.key for message in (*messages, *env.read(plain, key_format="json"))] == ["a", None, 7, None]
+
+
+def test_bad_key_makes_its_record_undecodable(env: Env, ledger: Ledger) -> None:
+    env.default_producer.produce(ledger.topic, ledger.raw_values[0], key=BAD).result(TIMEOUT)
+    consumer = env.consumer(ledger.topic, **ledger.settings)
+    assert len(take(consumer, 3)) == 3
+    with pytest.raises(errors.UndecodableValue) as raised:
+        consumer.poll(TIMEOUT)
+    assert raised.value.offset == 3
+    *good, bad = env.read(ledger.topic, on_bad_value="rescue", **ledger.settings)
+    assert [(message.key, message.rescued_error) for message in good] == [(key, None) for key in ledger.keys]
+    assert (bad.key, bad.value, bad.rescued_value) == (BAD, {"id": "007"}, ledger.raw_values[0])
+    assert bad.rescued_error is not None
+
+
+def test_command_line_prints_keys_and_types(
+    env: Env, external: ExternalRegistry, ledger: Ledger, tmp_path: Path
+) -> None:
+    cli = Cli(env.servers)
+    command = [
+        "topic",
+        "consume",
+        ledger.topic,
+        "-e",
+        "--key-format",
+        "registry",
+        "--schema-registry-url",
+        external.url,
+    ]
+    keys = [key | {"uuid": str(key["uuid"])} for key in ledger.keys]
+    assert list(map(json.loads, cli.lines(*command, "-f", r"%k\n"))) == keys
+    assert json.loads(cli.lines(*command, "--json")[0])["value"] == ledger.raw_values[0].decode()
+    command += ["--value-format", "registry"]
+    first = json.loads(cli.lines(*command, "--json")[0])
+    assert (first["key"], first["value_type"], first["schema_id"]) == (keys[0], "bank.Deposit", ledger.schema_ids[0])
+    cli(*command, "--output-file", tmp_path / "ledger.parquet")
+    files = sorted(tmp_path.glob("ledger*.parquet"), reverse=True)
+    assert [key for file in files for key in pq.read_table(file)["key"].to_pylist()] == ledger.keys
 
 
 def test_bad_record_stops_its_partition_after_the_earlier_records(env: Env, orders: Orders) -> None:
@@ -180,6 +303,8 @@ def test_registry_with_tls_credentials_and_several_urls(env: Env, tmp_path: Path
         {"value_format": "avro"},
         {"on_bad_value": "rescue"},
         {"value_format": "json", "value_deserializer": "json"},
+        {"key_format": "json", "key_deserializer": "json"},
+        {"key_format": "json", "value_schema": pa.schema({"a": pa.int8()})},
         {"value_format": "json", "value_schema": {"a": "int"}},
         {"value_format": "registry", "schema_registry_url": "file:///etc/passwd"},
         {"value_format": "registry", "basic_auth_user_info": "a:b"},
@@ -283,6 +408,16 @@ class TestOnRay:
         )
         rows = [row for dataset in stream for row in dataset.take_all()]
         assert len(rows) == 1003 and {"city": None, "rescued_value": BAD} in rows
+
+    def test_dataset_selects_keys_and_types(self, env: Env, ledger: Ledger) -> None:
+        columns = ["key", "value_type", "schema_id"]
+        dataset = rayqueue.read_topic(ledger.topic, columns=columns, bootstrap_servers=env.servers, **ledger.settings)
+        (block,) = dataset.iter_batches(batch_format="pyarrow")
+        assert block.to_pydict() == {
+            "key": ledger.keys,
+            "value_type": ["bank.Deposit", "bank.Withdrawal", None],
+            "schema_id": [*ledger.schema_ids, None],
+        }
 
     def test_stage_sends_a_bad_record_to_its_dead_letters_or_stops(self, env: Env, orders: Orders) -> None:
         target, dead_letters = env.topic(schema=pa.schema({"n": pa.int64()})), env.topic()

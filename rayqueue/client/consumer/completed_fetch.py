@@ -46,7 +46,7 @@ from rayqueue.format.log.batches import (
 )
 from rayqueue.format.log.projection import read_batches
 from rayqueue.format.log.transactions import AbortedTransactions
-from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.column_types import ColumnType, validity
 from rayqueue.format.schema.log_schema import key_bytes
 from rayqueue.net.framing import Buffer
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
@@ -343,7 +343,10 @@ class DecodedBatches:
 
     @cached_property
     def raw_keys(self) -> list[Any]:
-        return self._column(self.layout.metadata_columns.key)
+        layout = self.layout
+        return self._column(
+            layout.metadata_columns.key if layout.decoded_key is None else layout.decoded_columns.raw_key
+        )
 
     @cached_property
     def raw_values(self) -> list[Any]:
@@ -362,14 +365,24 @@ class DecodedBatches:
         return self._column(self.layout.metadata_columns.rescued_error)
 
     @cached_property
+    def value_types(self) -> list[str | None]:
+        return self._column(self.layout.decoded_columns.value_type)
+
+    @cached_property
+    def schema_ids(self) -> list[int | None]:
+        return self._column(self.layout.decoded_columns.schema_id)
+
+    @cached_property
     def timestamps(self) -> Sequence[int]:
         name = self.layout.metadata_columns.timestamp
         return [time for batch in self.batches for time in batch.column(name).view(pa.int64()).to_pylist()]
 
     @cached_property
     def keys(self) -> Any:
-        """The deserialized keys, or the values of the key column."""
+        """The deserialized or decoded keys, or the values of the key column."""
         layout = self.layout
+        if layout.decoding is not None and layout.decoding.key is not None:
+            return self._decoded_keys(layout.decoding.key, layout.decoding.simplify_key)
         if not layout.key_column:
             return self._deserialized(self.raw_keys, "key")
         kind = layout.types[layout.key_column]
@@ -383,19 +396,29 @@ class DecodedBatches:
             ]
         return keys
 
+    def _decoded_keys(self, kind: ColumnType, simplify: Callable[[Any], Any] | None) -> Any:
+        name = self.layout.metadata_columns.key
+        keys = self._rows({name: kind}, lambda row: row[name] if simplify is None else simplify(row[name]))
+        if any(self.rescued_errors):
+            for row, is_null in enumerate(chain.from_iterable(~validity(batch.column(name)) for batch in self.batches)):
+                if is_null and self.rescued_errors[row] is not None:
+                    keys[row] = self.raw_keys[row]
+        return keys
+
     @cached_property
     def values(self) -> Any:
         """The deserialized values. For a typed topic, they are dicts, and None for tombstones."""
-        if not self.layout.typed:
+        decoding = self.layout.decoding
+        if not self.layout.typed or (decoding is not None and decoding.keeps_values):
             return self._deserialized(self.raw_values, "value")
-        rows = self._rows()
+        rows = self._rows(self.layout.types, decoding and decoding.simplify_value)
         for row in compress(count(), self._column(self.layout.metadata_columns.tombstone)):
             rows[row] = None
         return rows
 
-    def _rows(self) -> Any:
-        table = pa.Table.from_batches(self.batches).select(self.layout.value_columns)
-        types = self.layout.types
+    def _rows(self, types: dict[str, ColumnType], finish: Callable[[dict[str, Any]], Any] | None) -> Any:
+        """Returns some columns as one dict for each row, or as the result of `finish` for that dict."""
+        table = pa.Table.from_batches(self.batches).select(list(types))
         # Python objects are unpickled only when their message is accessed.
         if not any(kind.has_pickles for kind in types.values()):
             with suppress(*CONVERSION_ERRORS):  # The error is raised for the affected rows only.
@@ -403,8 +426,9 @@ class DecodedBatches:
                     list(chain.from_iterable(to_python(chunk, kind) for chunk in table.column(name).chunks))
                     for name, kind in types.items()
                 ]
-                return list(map(dict, map(zip, repeat(list(types)), zip(*columns, strict=True))))
-        return _LazyColumn(partial(_convert_row, table, types), self._name, self.offsets)
+                rows = map(dict, map(zip, repeat(list(types)), zip(*columns, strict=True)))
+                return list(rows if finish is None else map(finish, rows))
+        return _LazyColumn(partial(_convert_row, table, types, finish), self._name, self.offsets)
 
     @property
     def _name(self) -> str:
@@ -452,7 +476,9 @@ def _deserialize(deserializer: Deserializer, name: str, raw: list[bytes | None],
         raise SerializationError(f"The {name} deserializer failed on {len(data or b'')} bytes: {error}") from error
 
 
-def _convert_row(table: pa.Table, types: dict[str, ColumnType], row: int) -> dict[str, Any]:
+def _convert_row(
+    table: pa.Table, types: dict[str, ColumnType], finish: Callable[[dict[str, Any]], Any] | None, row: int
+) -> Any:
     values = {}
     for name, column in zip(table.column_names, table.columns, strict=True):
         try:
@@ -461,4 +487,4 @@ def _convert_row(table: pa.Table, types: dict[str, ColumnType], row: int) -> dic
             raise SerializationError(
                 f"Column {name!r} ({types[name]}) has no Python value ({error}). Use consume_arrow() to read it."
             ) from error
-    return values
+    return values if finish is None else finish(values)

@@ -31,7 +31,7 @@ from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatc
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
 from rayqueue.client.consumer.subscription_state import COMMITTED, SubscriptionState, TopicPartitionState
-from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, TopicLayout
+from rayqueue.client.conversion.tables import Decoding, PartitionRows, TableBuilder, TopicLayout
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
@@ -79,7 +79,7 @@ from rayqueue.protocol.replica import (
 )
 
 if TYPE_CHECKING:
-    from rayqueue.client.decoding.decoder import TopicDecoder, ValueDecoders
+    from rayqueue.client.decoding.decoder import TopicDecoder, TopicDecoders
 
 log = logging.getLogger("rayqueue.consumer")
 
@@ -147,7 +147,7 @@ class Fetcher:
         taken_records: The number of records that have been returned, plus `prepared_count`.
         has_lost_results: Whether a partition was removed while its `has_new_results` was set.
         taken_bytes: The stored size of the batches from which records have been taken.
-        decoders: The decoders for `value.format`, or None if values remain bytes.
+        decoders: The decoders for `value.format` and `key.format`, or None if both remain bytes.
     """
 
     def __init__(
@@ -174,9 +174,9 @@ class Fetcher:
             resolve_deserializer(config.key_deserializer, "key.deserializer"),
             resolve_deserializer(config.value_deserializer, "value.deserializer"),
         )
-        self.decoders: ValueDecoders | None = None
+        self.decoders: TopicDecoders | None = None
         self._schema_lookup: ScheduledTask[None] | None = None
-        if config.value_format is not None:
+        if config.decodes:
             self.decode_values(config)
 
         self.ready: OrderedDict[TopicPartitionState, None] = OrderedDict()
@@ -209,12 +209,12 @@ class Fetcher:
 
     def decode_values(self, config: ConsumerConfig) -> None:
         """Starts decoding the values of untyped topics as `config` describes."""
-        from rayqueue.client.decoding.decoder import ValueDecoders
+        from rayqueue.client.decoding.decoder import TopicDecoders
 
-        def create_layout(topic: TopicInfo, shows_rescued: bool) -> TopicLayout:
-            return self._subscriptions.create_layout(topic, shows_rescued=shows_rescued)
+        def create_layout(topic: TopicInfo, decoding: Decoding) -> TopicLayout:
+            return self._subscriptions.create_layout(topic, decoding=decoding)
 
-        self.decoders = ValueDecoders(self._metadata, config, create_layout)
+        self.decoders = TopicDecoders(self._metadata, config, create_layout)
 
     def seek(self, state: TopicPartitionState, start: int | str) -> None:
         """Moves a partition to an offset or to the result of a reset strategy, and clears its error."""

@@ -24,8 +24,8 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
     A message keeps its whole batch in memory. A pickled message contains only its own record.
 
     Attributes:
-        key: The key as `bytes` or `None`, or the result of `key.deserializer`. For a topic with a key column, the value
-            of that column. A rescued record whose key differs from that column has the key's bytes.
+        key: The key as `bytes` or `None`, or the result of `key.deserializer` or `key.format`. For a topic with a key
+            column, the value of that column. A rescued record whose key does not fit has the key's bytes.
         value: The value as `bytes` or `None`, or the result of `value.deserializer`. For a typed topic, a dict from
             column name to value, in which a tensor is a NumPy array. The value of a tombstone is `None`.
     """
@@ -79,6 +79,20 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
     def rescued_error(self) -> str | None:
         """The reason why the record does not fit the schema of a lenient topic, or `None` if it does."""
         return self._batches.rescued_errors[self._row]  # type: ignore[no-any-return]
+
+    @property
+    def value_type(self) -> str | None:
+        """The type of a value that `value.format=registry` has decoded, which tells the event types of a topic apart.
+
+        It is the full name of the Avro record or the Protobuf message, or the title of the JSON Schema. It is `None` if
+        the schema has no name, and for a tombstone.
+        """
+        return self._batches.value_types[self._row]  # type: ignore[no-any-return]
+
+    @property
+    def schema_id(self) -> int | None:
+        """The registry's id for the schema of a value that `value.format=registry` has decoded, or `None`."""
+        return self._batches.schema_ids[self._row]  # type: ignore[no-any-return]
 
     @property
     def leader_epoch(self) -> int:
@@ -154,6 +168,8 @@ def _content(message: Message) -> tuple[Any, ...]:
         message.leader_epoch,
         message.rescued_value,
         message.rescued_error,
+        message.value_type,
+        message.schema_id,
     )
 
 
@@ -189,7 +205,9 @@ def offsets_by_batch(messages: Iterable[Message]) -> Iterator[tuple[Message, lis
 
 
 def _restore(topic_id: bytes, delivery_count: int | None, *content: Any) -> Message:
-    topic, partition, offset, timestamp, timestamp_type, key, value, headers, leader_epoch, *rescued = content
+    topic, partition, offset, timestamp, timestamp_type, key, value, headers, leader_epoch, *optional = content
+    # A message of release 0.2 has neither a type nor a schema id.
+    rescued_value, rescued_error, value_type, schema_id, *_ = *optional, None, None
     single_record = SimpleNamespace(
         layout=SimpleNamespace(topic=topic, topic_id=topic_id),
         partition=partition,
@@ -199,7 +217,9 @@ def _restore(topic_id: bytes, delivery_count: int | None, *content: Any) -> Mess
         raw_headers=[headers],
         leader_epoch=leader_epoch,
         delivery_count=delivery_count,
-        rescued_values=rescued[:1],
-        rescued_errors=rescued[1:],
+        rescued_values=[rescued_value],
+        rescued_errors=[rescued_error],
+        value_types=[value_type],
+        schema_ids=[schema_id],
     )
     return Message(single_record, 0, key, value)

@@ -14,7 +14,7 @@ class ConsumerOptions:
 
     Attributes:
         create_layout: Returns the columns of a topic. It receives the `TopicInfo`, and `schema_version` or
-            `shows_rescued` as a keyword argument. The default is a `TopicLayout` that follows `allow.pickle`.
+            `decoding` as a keyword argument. The default is a `TopicLayout` that follows `allow.pickle`.
         out_of_range_reset: Replaces `auto.offset.reset` for a position that is outside its log.
         watermarks_only: Whether to follow the high watermarks without fetching records.
         is_supervised: Whether another process renews the member's session while a call holds the GIL. The member then

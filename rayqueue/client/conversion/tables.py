@@ -19,6 +19,7 @@ from rayqueue.format.schema.column_types import CATEGORIES_KEY, ColumnType, cate
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, SchemaHistory
 from rayqueue.format.schema.schemas import (
     DEFAULT_SCHEMA,
+    metadata_column,
     serialize_schema,
 )
 from rayqueue.protocol.controller import TopicInfo
@@ -51,6 +52,32 @@ class ColumnSelection(NamedTuple):
     stored: tuple[str, ...]
 
 
+class Decoding(NamedTuple):
+    """How the layout of an untyped topic with `value.format` or `key.format` differs from that of a typed topic.
+
+    Attributes:
+        shows_rescued: Whether the default columns end with `rescued_value` and `rescued_error`.
+        keeps_values: Whether the values remain bytes, in the only column `value`.
+        key: The declared type of the decoded keys, or None if they remain bytes.
+        simplify_value: Converts the dict of a row to the value of its message, or is None if they are the same.
+        simplify_key: Does that for the key.
+    """
+
+    shows_rescued: bool
+    keeps_values: bool
+    key: ColumnType | None = None
+    simplify_value: Callable[[Any], Any] | None = None
+    simplify_key: Callable[[Any], Any] | None = None
+
+
+class DecodedColumns(NamedTuple):
+    """The names of the metadata columns that only a decoded topic has. Underscores avoid the names of its fields."""
+
+    value_type: str
+    schema_id: str
+    raw_key: str
+
+
 class TopicLayout:
     """The columns of a topic, as a reader gets them.
 
@@ -58,7 +85,7 @@ class TopicLayout:
         info: The topic's metadata.
         allow_pickle: Whether to unpickle Python objects. Otherwise they are returned as bytes.
         schema_version: The version in which the reader gets all records, or None for the current one.
-        shows_rescued: Whether the default columns end with `rescued_value` and `rescued_error`.
+        decoding: What a decoder adds if `info` describes its result, and otherwise None.
 
     Attributes:
         typed: Whether the topic has a user-defined schema.
@@ -67,7 +94,9 @@ class TopicLayout:
         key_column: The key column of a typed topic, or "".
         value_columns: The columns that follow `topic`, `partition`, `offset` and `timestamp`.
         metadata_columns: The names of the metadata columns, which differ from the columns of a typed topic.
-        stored_columns: All columns that the log can store for the topic.
+        decoded_columns: The names of the further metadata columns that exist only with `decoding`.
+        stored_schema: All columns that the log can store for the topic, or that its decoder returns.
+        stored_columns: Their names.
 
     Raises:
         UnknownSchemaVersion: The metadata does not have `schema_version`.
@@ -78,7 +107,7 @@ class TopicLayout:
         info: TopicInfo,
         allow_pickle: bool = False,
         schema_version: int | None = None,
-        shows_rescued: bool = False,
+        decoding: Decoding | None = None,
     ) -> None:
         self.topic = info.name
         self.topic_id = info.topic_id
@@ -88,12 +117,47 @@ class TopicLayout:
         self.key_column = self.schema.key_column
         self.value_columns = list(self.schema.declared if self.typed else _UNTYPED_COLUMNS)
         self.metadata_columns = self.schema.names
-        self.stored_columns = tuple(self.schema.stored(OPTIONAL_COLUMNS).names)
+        self.decoding = decoding
+        self.decoded_columns = DecodedColumns(
+            *(metadata_column(name, self.schema.declared) for name in DecodedColumns._fields)
+        )
+        self.stored_schema = self._build_stored_schema()
+        self.stored_columns = tuple(self.stored_schema.names)
         self._selections: dict[tuple[str, ...] | None, ColumnSelection] = {}
         self._allow_pickle = allow_pickle
-        self._shows_rescued = shows_rescued
         self._is_lenient = info.configs.get("schema.validation") == "lenient"
         self._is_compacted = "compact" in info.configs.get("cleanup.policy", "")
+
+    @property
+    def decoded_key(self) -> ColumnType | None:
+        """The declared type of the key, or None if it is bytes."""
+        return None if self.decoding is None else self.decoding.key
+
+    def _build_stored_schema(self) -> pa.Schema:
+        schema = self.schema.stored(OPTIONAL_COLUMNS)
+        if self.decoded_key is not None:
+            key = self.metadata_columns.key
+            schema = schema.set(schema.get_field_index(key), pa.field(key, self.decoded_key.storage))
+        for field in self.decoded_fields():
+            schema = schema.append(field)
+        return schema
+
+    def decoded_fields(self) -> list[pa.Field]:
+        """Returns those of `decoded_columns` that the topic has."""
+        if self.decoding is None:
+            return []
+        names = self.decoded_columns
+        fields = [pa.field(names.value_type, pa.string()), pa.field(names.schema_id, pa.int64())]
+        return fields if self.decoded_key is None else [*fields, pa.field(names.raw_key, pa.binary())]
+
+    def optional_fields(self) -> list[pa.Field]:
+        """Returns the fields from `key` to `rescued_error` of a typed topic, with their declared types."""
+        key, *others = (field for _, field in self.metadata_columns.optional_fields())
+        return [key if self.decoded_key is None else key.with_type(self.decoded_key.field.type), *others]
+
+    def declared_type(self, name: str) -> ColumnType | None:
+        """Returns the declared type of a stored column, or None if it is a metadata column with its storage type."""
+        return self.types.get(name) or (self.decoded_key if name == self.metadata_columns.key else None)
 
     @functools.cached_property
     def types(self) -> dict[str, ColumnType]:
@@ -115,7 +179,9 @@ class TopicLayout:
         if self._is_lenient or self._is_compacted:
             keeps_key = not self._is_lenient
             fields = [one if keeps_key and one.name == self.key_column else one.with_nullable(True) for one in fields]
-        if self._shows_rescued:
+        if self.decoded_key is not None:
+            fields.insert(0, self.optional_fields()[0])
+        if self.decoding is not None and self.decoding.shows_rescued:
             fields += [field for bit, field in self.metadata_columns.optional_fields() if bit == HAS_RESCUED]
         return pa.schema([*self.metadata_columns.position_fields()[:LEADING_COLUMNS], *fields])
 
@@ -125,7 +191,8 @@ class TopicLayout:
         if not self.typed:
             return b""
         columns = pa.schema([column.to_field() for column in self.schema.declared.values()])
-        return serialize_schema(columns) + repr(self.metadata_columns).encode()
+        key = b"" if self.decoded_key is None else serialize_schema(pa.schema([self.decoded_key.field]))
+        return serialize_schema(columns) + repr(self.metadata_columns).encode() + key
 
     def project(self, columns: Sequence[str] | None) -> ColumnSelection:
         """Selects columns in the given order. None selects the default columns.
@@ -142,8 +209,8 @@ class TopicLayout:
 
     def extra_fields(self) -> list[pa.Field]:
         """Returns the metadata columns that a reader can select in addition to the first four."""
-        optional = self.metadata_columns.optional_fields() if self.typed else []
-        return [*self.metadata_columns.position_fields()[LEADING_COLUMNS:], *(field for _, field in optional)]
+        optional = self.optional_fields() if self.typed else []
+        return [*self.metadata_columns.position_fields()[LEADING_COLUMNS:], *optional, *self.decoded_fields()]
 
     def _select(self, columns: Sequence[str]) -> ColumnSelection:
         available = [*self.table_schema, *self.extra_fields()]
@@ -265,7 +332,7 @@ class TableBuilder:
                 arrays.append(self._constant(field, constants[name], len(rows.offsets)))
             else:
                 column = stored.column(name)  # type: ignore[union-attr]
-                kind = rows.layout.types.get(name)
+                kind = rows.layout.declared_type(name)
                 arrays.append(column if kind is None else to_declared(column, kind))
         return arrays
 

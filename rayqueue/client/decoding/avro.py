@@ -13,6 +13,7 @@ Source: the Apache Avro specification, version 1.12.
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import json
 import struct
@@ -28,7 +29,7 @@ import pyarrow as pa
 import pyruhvro
 
 from rayqueue.client.decoding.columns import JSON_COLUMN, MAX_FIELDS, VALUE, Column, Kind
-from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, is_panic
+from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, Writer, is_panic
 from rayqueue.format.schema.column_types import (
     MAX_DEPTH,
     boolean_array,
@@ -311,11 +312,12 @@ class _Map(_Type):
 
 
 class _Record(_Type):
-    def __init__(self, fields: list[tuple[dict[str, Any], _Type]], name: str) -> None:
+    def __init__(self, fields: list[tuple[dict[str, Any], _Type]], name: str, fingerprint: str) -> None:
         self._fields = {field["name"]: kind for field, kind in fields}
         self._defaults = {field["name"]: field.get("default") for field, _ in fields}
         self.read_type = pa.struct([(name, kind.read_type) for name, kind in self._fields.items()])
-        self.column = Column(Kind.STRUCT, children=tuple(itertools.starmap(_field_column, fields)), type_name=name)
+        children = [_field_column(field, kind, (fingerprint, index)) for index, (field, kind) in enumerate(fields)]
+        self.column = Column(Kind.STRUCT, children=tuple(children), type_name=name)
 
     def wire_schema(self, names: Names) -> Any:
         if not self._fields:
@@ -338,16 +340,21 @@ def _wire_record(fields: list[Any], names: Names) -> Any:
     return {"type": "record", "name": next(names), "fields": [{"name": next(names), "type": one} for one in fields]}
 
 
-def _field_column(field: dict[str, Any], kind: _Type) -> Column:
-    default, aliases = None, field.get("aliases")
+def _aliases(definition: dict[str, Any]) -> list[str]:
+    aliases = definition.get("aliases")
+    return list(map(str, aliases)) if isinstance(aliases, list) else []
+
+
+def _field_column(field: dict[str, Any], kind: _Type, identity: tuple[str, int]) -> Column:
+    default = None
     size = kind.column.width + kind.column.item_width * len(str(field.get("default")))
     if field.get("default") is not None and size <= _MAX_DEFAULT_BYTES:
         try:
             default = kind.convert(pa.array([kind.from_default(field["default"])], kind.read_type))
         except (ArithmeticError, AttributeError, TypeError, ValueError, pa.ArrowException):
             default = None  # Registries accept invalid defaults, which do not keep the records from being read.
-    aliases = frozenset(map(str, aliases)) if isinstance(aliases, list) else frozenset()
-    return replace(kind.column.named(field["name"]), aliases=aliases, default=default)
+    column = kind.column.named(field["name"])
+    return replace(column, numbers=frozenset([identity]), aliases=frozenset(_aliases(field)), default=default)
 
 
 class _Optional(_Type):
@@ -380,7 +387,8 @@ class _Union(_Type):
         self._branches = list(zip(names, branches, strict=True))
         self._values = {name: branch for name, branch in self._branches if not _is_null(branch)}
         self.read_type = pa.struct([(name, branch.read_type) for name, branch in self._values.items()])
-        self.column = Column(Kind.UNION, children=tuple(one.column.named(name) for name, one in self._values.items()))
+        children = tuple(branch.column.named(name).as_branch(name) for name, branch in self._values.items())
+        self.column = Column(Kind.UNION, children=children)
 
     def wire_schema(self, names: Names) -> Any:
         # Two branches can have the same wire type, which is allowed only inside different records.
@@ -453,12 +461,16 @@ class _Recursion(_Type):
 class _Compiler:
     """Turns the result of `avro_names.normalize` into a tree with one `_Type` for each use of a type.
 
+    Args:
+        fingerprint: Distinguishes the schema's fields from those of other versions that have the same names.
+
     Attributes:
         has_empty_items: Whether the items of an array take no bytes.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, fingerprint: str) -> None:
         self.has_empty_items = False
+        self._fingerprint = fingerprint
         self._counter = FieldCounter()
         self._definitions: dict[str, dict[str, Any]] = {}
         # Each record that is being compiled has a list, which receives the result.
@@ -472,7 +484,7 @@ class _Compiler:
             schema = self._definitions[schema]
         elif isinstance(schema, str):
             schema = {"type": schema}
-        self._counter.add_texts(schema.get(key, "") for key in ("name", "logicalType", "symbols"))
+        self._counter.add_texts(schema.get(key, "") for key in ("name", "aliases", "logicalType", "symbols"))
         match schema["type"]:
             case "array":
                 item = self.compile(schema["items"], depth + 1)
@@ -481,7 +493,10 @@ class _Compiler:
             case "map":
                 return _Map(self.compile(schema["values"], depth + 1))
             case "record" | "error" | "enum" | "fixed":
-                return self._named(schema, depth)
+                named = self._named(schema, depth)
+                short_names = frozenset(map(_short_name, _aliases(schema)))
+                named.column = replace(named.column, type_aliases=short_names)
+                return named
             case _:
                 return _Primitive(schema)
 
@@ -496,7 +511,7 @@ class _Compiler:
 
     def _named(self, schema: dict[str, Any], depth: int) -> _Type:
         full_name = schema["name"]
-        name = full_name.rpartition(".")[2]
+        name = _short_name(full_name)
         self._definitions[full_name] = schema
         if schema["type"] == "enum":
             return _Enum(schema["symbols"], name)
@@ -506,9 +521,21 @@ class _Compiler:
             return _Recursion(partial(self._open_records[full_name].__getitem__, 0), name)
         self._counter.add_texts(one.get(key) for one in schema["fields"] for key in ("name", "aliases", "default"))
         self._open_records[full_name] = []
-        record = _Record([(one, self.compile(one["type"], depth + 1)) for one in schema["fields"]], name)
+        fields = [(field, self.compile(field["type"], depth + 1)) for field in schema["fields"]]
+        record = _Record(fields, name, self._fingerprint)
         self._open_records.pop(full_name).append(record)
         return record
+
+
+def _short_name(full_name: str) -> str:
+    return full_name.rpartition(".")[2]
+
+
+def _type_name(schema: Any) -> str:
+    """Returns the full name of a named type, and the kind of any other type that is not a union."""
+    if isinstance(schema, str):
+        return schema
+    return str(schema["name"] if schema["type"] in ("record", "error", "enum", "fixed") else schema["type"])
 
 
 class AvroWriter(BinaryWriter):
@@ -522,11 +549,21 @@ class AvroWriter(BinaryWriter):
     """
 
     def __init__(self, schema: Any) -> None:
-        compiler = _Compiler()
-        root = compiler.compile(avro_names.normalize(schema), -1)
-        # A record is encoded like the sequence of its fields.
-        self._root = root if isinstance(root, _Record) else _Record([({"name": VALUE}, root)], "")
-        super().__init__(self._root.column)
+        schema = avro_names.normalize(schema)
+        fingerprint = hashlib.blake2b(json.dumps(schema).encode(), digest_size=16).hexdigest()
+        compiler = _Compiler(fingerprint)
+        root = compiler.compile(schema, -1)
+        if isinstance(root, _Record):
+            self._root = root
+            super().__init__(root.column, schema["name"])
+            namespace = self.name.rpartition(".")[0]
+            self.former_names = [avro_names.qualify(alias, namespace) for alias in _aliases(schema)]
+        else:
+            self._root = _Record([({"name": VALUE}, root)], "", fingerprint)  # A record is encoded like its fields.
+            super().__init__(replace(self._root.column, is_wrapper=True))
+        # A union of records is how one schema describes a topic with several event types.
+        self._branch_names = list(map(_type_name, schema)) if isinstance(schema, list) else []
+        self.name_bytes = max([self.name_bytes, *(len(name.encode()) for name in self._branch_names)])
         self.extra_items = _MAX_EMPTY_ITEMS if compiler.has_empty_items else 0
         self._max_empty_fields = self.row.field_count + _MAX_EMPTY_ITEMS
         try:
@@ -534,6 +571,24 @@ class AvroWriter(BinaryWriter):
         except _NoWireSchema:
             self._wire_schema = ""
             self.max_step_rows = _MAX_STEP_EMPTY_FIELDS // self._max_empty_fields
+
+    def type_names(self, payloads: list[bytes]) -> list[str] | None:
+        if not self._branch_names:
+            return None
+        # The index of the branch takes at most three bytes, because a schema's fields are limited.
+        starts = [payload[:1] if payload[:1] < b"\x80" else payload[:3] for payload in payloads]
+        names = {start: self._branch_name(start) for start in set(starts)}
+        return [names[start] for start in starts]
+
+    def _branch_name(self, start: bytes) -> str:
+        try:
+            return str(_Input(start, 0, 0).choose(self._branch_names))
+        except ValueError:
+            return ""  # `read` rejects the value.
+
+    def succeeds(self, previous: Writer) -> bool:
+        # Schema resolution compares the names of records without their namespaces.
+        return isinstance(previous, AvroWriter) and _short_name(previous.name) == _short_name(self.name)
 
     def read(self, payloads: list[bytes], max_items: int) -> pa.Array:
         # With a wire schema, each item takes at least one byte.

@@ -1,7 +1,8 @@
-"""The columns of a writer's schema, and the resolution of several such schemas to the columns of one reader.
+"""The columns of a writer's schema, and the resolution of several versions of a schema to one set of columns.
 
-`merge` returns columns that have the fields of two schemas, and `conform` converts decoded values to them. Both find
-the counterpart of a field with `_match`. Every column and every nested field is nullable.
+`merge` returns columns that have the fields of two versions, and `conform` converts decoded values to them. Both find
+the counterpart of a field with `_match`. Every column and every nested field is nullable. `event_types` combines
+schemas that are not versions of each other.
 """
 
 from __future__ import annotations
@@ -10,12 +11,12 @@ import enum
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue.format.schema.column_types import ColumnType, children_of, flatten, with_children
+from rayqueue.format.schema.column_types import ColumnType, children_of, flatten, is_text_or_bytes, with_children
 from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.format.schema.schemas import metadata_column, nulls
 
@@ -28,13 +29,20 @@ _MIN_FIELD_BYTES = 8
 # Avro promotes the integers of these types to the nearest float.
 _AVRO_INTEGERS = ("int", "long")
 
+_Keys = Callable[["Column"], Iterable[object]]
+
 
 class Kind(enum.Enum):
-    """The shape of a column. A union is a struct with one field for each branch, of which at most one is not null."""
+    """The shape of a column.
+
+    A union is a struct with one field for each branch, of which at most one is not null. Alternatives have the same
+    form, but no schema declares them. They hold the fields of different event types that share only their name.
+    """
 
     LEAF = enum.auto()
     STRUCT = enum.auto()
     UNION = enum.auto()
+    ALTERNATIVES = enum.auto()
     LIST = enum.auto()
     MAP = enum.auto()
 
@@ -47,10 +55,13 @@ class Column:
         leaf_type: The declared type of a leaf.
         children: The fields of a struct, the branches of a union, the item of a list, or the key and value of a map.
         type_name: The name of the type in its schema. It names the branch if the field later becomes a union.
-        numbers: The Protobuf field numbers, each with the name of its message.
-        aliases: The other names of the field.
+        type_aliases: The former names of that type.
+        numbers: The identities of the field. Each is a Protobuf field number with the name of its message, or the
+            position of an Avro field with the fingerprint of its schema.
+        aliases: The former names of the field.
         default: One value with the storage type, for the records of schemas that lack the field. None means null.
         symbol_bytes: The length of an enum's longest symbol, which one byte of a value can select.
+        is_wrapper: Whether this is the row for values that are not records, which has only the column `VALUE`.
     """
 
     kind: Kind
@@ -58,10 +69,12 @@ class Column:
     children: tuple[Column, ...] = ()
     name: str = ""
     type_name: str = ""
+    type_aliases: frozenset[str] = frozenset()
     numbers: frozenset[tuple[str, int]] = frozenset()
     aliases: frozenset[str] = frozenset()
     default: pa.Array | None = None
     symbol_bytes: int = 0
+    is_wrapper: bool = False
 
     @classmethod
     def leaf(cls, kind: pa.DataType, type_name: str = "") -> Column:
@@ -86,6 +99,15 @@ class Column:
         """Returns the column with another name. Raises `ValueError` if that is not valid Unicode."""
         name.encode()
         return replace(self, name=name)
+
+    def as_branch(self, name: str) -> Column:
+        """Returns the column as the branch of a union. A branch is found by the names of its type."""
+        return replace(self, name=name, aliases=self.type_aliases, numbers=frozenset(), default=None)
+
+    @property
+    def has_fields(self) -> bool:
+        """Whether the Arrow type is a struct."""
+        return self.kind in (Kind.STRUCT, Kind.UNION, Kind.ALTERNATIVES)
 
     @cached_property
     def type(self) -> pa.DataType:
@@ -113,7 +135,7 @@ class Column:
     def width(self) -> float:
         """About how many bytes a value can take, apart from its own strings and items. A null can take as many."""
         size = self.symbol_bytes + (0 if self.default is None else self.default.nbytes)
-        if self.kind in (Kind.STRUCT, Kind.UNION):
+        if self.has_fields:
             return size + _MIN_FIELD_BYTES + sum(child.width for child in self.children)
         return size + max(_MIN_FIELD_BYTES, null_size(self.storage))
 
@@ -137,11 +159,16 @@ class Column:
 
 NO_COLUMNS = Column(Kind.STRUCT)
 JSON_COLUMN = Column.leaf(pa.json_())
+# The column for JSON integers of which one exceeds an int64. It replaces an int64 column, which need not have had a
+# negative value. `json_values` widens it again if such a value appears.
+UNSIGNED_JSON_COLUMN = Column.leaf(pa.uint64(), "unsigned JSON integer")
 
 
 def as_row(column: Column) -> Column:
     """Returns the columns for the type of a whole value. A value that is not a record has one column."""
-    return column if column.kind is Kind.STRUCT else Column(Kind.STRUCT, children=(column.named(VALUE),))
+    if column.kind is Kind.STRUCT:
+        return column
+    return Column(Kind.STRUCT, children=(column.named(VALUE),), is_wrapper=True)
 
 
 def struct_array(column: Column, length: int, children: Sequence[pa.Array]) -> pa.Array:
@@ -150,7 +177,7 @@ def struct_array(column: Column, length: int, children: Sequence[pa.Array]) -> p
 
 
 def merge(older: Column, newer: Column) -> Column:
-    """Returns a column for the values of both. New fields follow the existing ones.
+    """Returns a column for the values of two versions. New fields follow the existing ones.
 
     The result has the name of `newer`. It also has the type of `newer` if no type holds the values of both.
     """
@@ -163,11 +190,12 @@ def merge(older: Column, newer: Column) -> Column:
     elif first.kind is not second.kind:
         shape = newer
     elif first.kind is Kind.LEAF:
-        shape = replace(newer, leaf_type=_promote(older.type, newer.type))
+        shape = _promote(older, newer)
     elif first.kind in (Kind.LIST, Kind.MAP):
         shape = replace(newer, children=tuple(map(merge, older.children, newer.children)))
     else:
-        shape = replace(second, children=_merge_fields(first.children, second.children))
+        is_wrapper = (first.is_wrapper or not first.children) and (second.is_wrapper or not second.children)
+        shape = replace(second, children=_merge_fields(first.children, second.children), is_wrapper=is_wrapper)
     default = None
     with suppress(ValueError):  # A default that does not fit must not keep all records from being read.
         default = None if newer.default is None else conform(newer.default, newer, shape)
@@ -187,24 +215,58 @@ def _merge_fields(older: Sequence[Column], newer: Sequence[Column]) -> tuple[Col
     return (*fields, *(field for index, field in enumerate(newer) if index not in matched))
 
 
-# What makes two fields counterparts, in descending priority. A column keeps its former numbers, which a later version
-# can give to another field, so a number alone counts less than a number with the name.
-_MATCHING_KEYS: tuple[Callable[[Column], Iterable[object]], ...] = (
-    lambda field: [(number, field.name) for number in field.numbers],
-    lambda field: field.numbers,
-    lambda field: [field.name],
-    lambda field: [field.name, *field.aliases],
-)
+def _numbers_with_name(field: Column) -> Iterable[object]:
+    return [(number, field.name) for number in field.numbers]
 
 
-def _match(left: Sequence[Column], right: Sequence[Column]) -> dict[int, int]:
-    """Maps the positions of fields to those of their counterparts."""
+def _numbers(field: Column) -> Iterable[object]:
+    return field.numbers
+
+
+def _aliases_with_name(field: Column) -> Iterable[object]:
+    return [(alias, field.name) for alias in field.aliases]
+
+
+def _aliases(field: Column) -> Iterable[object]:
+    return field.aliases
+
+
+def _name(field: Column) -> Iterable[object]:
+    return [field.name]
+
+
+def _match(writer: Sequence[Column], reader: Sequence[Column], reads_newer: bool = False) -> dict[int, int]:
+    """Maps the positions of a writer's fields to those of their counterparts. The newer of two versions is the reader.
+
+    Only the reader's aliases apply, and they rename a field before names are compared (the Avro specification,
+    "Aliases"). With `reads_newer`, the writer can be the newer version, so its aliases apply to the remaining fields.
+    """
+    # A field is not renamed to a name that the writer still uses for another field.
+    kept_names = {field.name for field in writer}.difference(*(field.aliases for field in reader))
+
+    def free_aliases(field: Column) -> Iterable[object]:
+        return () if field.name in kept_names else field.aliases
+
+    # The keys of the writer's and of the reader's fields, in descending priority. A column keeps its former numbers,
+    # which a later version can give to another field, so a number alone counts less than a number with the name.
+    rules: list[tuple[_Keys, _Keys]] = [
+        (_numbers_with_name, _numbers_with_name),
+        (_numbers, _numbers),
+        (_aliases_with_name, _aliases_with_name),  # The writer already has the rename.
+        (_name, free_aliases),
+        (_name, _name),
+    ]
+    if reads_newer:
+        rules.append((_aliases, _name))
+
     matches: dict[int, int] = {}
-    unmatched = dict(enumerate(right))
-    for keys_of in _MATCHING_KEYS:
-        positions = {key: position for position, field in unmatched.items() for key in keys_of(field)}
-        for index, field in enumerate(left):
-            found = {positions[key] for key in keys_of(field) if positions.get(key) in unmatched}
+    unmatched = dict(enumerate(reader))
+    for writer_keys, reader_keys in rules:
+        if not unmatched:
+            break
+        positions = {key: position for position, field in unmatched.items() for key in reader_keys(field)}
+        for index, field in enumerate(writer):
+            found = {positions[key] for key in writer_keys(field) if positions.get(key) in unmatched}
             if found and index not in matches:
                 matches[index] = min(found)
                 del unmatched[matches[index]]
@@ -215,23 +277,38 @@ def _as_union(column: Column, other: Column) -> Column:
     """Returns a column as a union with one branch if only the other column is a union."""
     if other.kind is not Kind.UNION or column.kind is Kind.UNION or not column.type_name:
         return column
-    branch = Column(column.kind, column.leaf_type, column.children, column.type_name, column.type_name)
-    return Column(Kind.UNION, children=() if pa.types.is_null(column.type) else (branch,))
+    return Column(Kind.UNION, children=() if pa.types.is_null(column.type) else (column.as_branch(column.type_name),))
 
 
-def _promote(older: pa.DataType, newer: pa.DataType) -> pa.DataType:
+def _promote(older: Column, newer: Column) -> Column:
+    """Returns a leaf whose type holds the values of both, or else the newer one."""
+    for column, other in ((older, newer), (newer, older)):
+        if column.type_name == UNSIGNED_JSON_COLUMN.type_name and other.type in (pa.int64(), pa.uint64()):
+            return column
     try:
-        schemas = [pa.schema([("", older)]), pa.schema([("", newer)])]
-        return pa.unify_schemas(schemas, promote_options="permissive").field(0).type
+        return replace(newer, leaf_type=common_type(older.type, newer.type))
     except (pa.ArrowTypeError, pa.ArrowInvalid):
         return newer
 
 
-def conform(array: pa.Array, writer: Column, reader: Column, ignores_unknown: bool = False) -> pa.Array:
+def common_type(first: pa.DataType, second: pa.DataType) -> pa.DataType:
+    """Returns the type to which Arrow promotes two types, or raises Arrow's error if there is none."""
+    schemas = [pa.schema([("", first)]), pa.schema([("", second)])]
+    return pa.unify_schemas(schemas, promote_options="permissive").field(0).type
+
+
+def conform(array: pa.Array, writer: Column, reader: Column, is_chosen: bool = False) -> pa.Array:
     """Converts values from the storage type of `writer` to that of `reader`.
 
+    Args:
+        array: The values.
+        writer: Their column.
+        reader: The column of the result.
+        is_chosen: Whether the user has chosen `reader`. The function then drops the fields that `reader` lacks, parses
+            text, and rounds Avro's integers to floats.
+
     Raises:
-        ValueError: A value does not fit. Unless `ignores_unknown` is set, that includes a field that `reader` lacks.
+        ValueError: A value does not fit.
     """
     if writer is reader:
         return array
@@ -240,29 +317,48 @@ def conform(array: pa.Array, writer: Column, reader: Column, ignores_unknown: bo
     if (union := _as_union(writer, reader)) is not writer:
         array, writer = with_children(array, union.storage, [array]), union
 
-    if reader.kind in (Kind.STRUCT, Kind.UNION) and writer.kind in (Kind.STRUCT, Kind.UNION):
-        return _conform_fields(array, writer, reader, ignores_unknown)
+    if reader.has_fields and writer.has_fields:
+        return _conform_fields(array, writer, reader, is_chosen)
     if reader.kind is Kind.LEAF and (writer.is_json or not reader.is_json):
         try:
-            return _cast(array, reader.storage, rounds_integers=writer.type_name in _AVRO_INTEGERS)
+            return _cast(array, writer, reader.storage, is_chosen)
         except (pa.ArrowException, ValueError) as error:
             raise ValueError(f"Field {writer.name!r} cannot be converted to {reader.type}: {error}") from error
     if reader.kind is not writer.kind or reader.kind is Kind.LEAF:
-        raise ValueError(f"Field {writer.name!r} has the type {writer.type}, but its column has {reader.type}")
+        raise type_conflict(writer, reader)
+    return convert_items(array, writer, reader, partial(conform, is_chosen=is_chosen))
 
+
+def type_conflict(writer: Column, reader: Column) -> ValueError:
+    """Returns the error for a field whose column cannot hold it."""
+    return ValueError(f"Field {writer.name!r} has the type {writer.type}, but its column has {reader.type}")
+
+
+def unknown_field(field: Column) -> ValueError:
+    """Returns the error for a field that has no column."""
+    return ValueError(f"Field {field.name!r} is not among the reader's columns")
+
+
+def convert_items(
+    array: pa.Array, writer: Column, reader: Column, convert: Callable[[pa.Array, Column, Column], pa.Array]
+) -> pa.Array:
+    """Converts the items of a list, or the keys and the values of a map."""
     (items,) = children_of(array)
     if reader.kind is Kind.LIST:
-        items = conform(items, writer.children[0], reader.children[0], ignores_unknown)
+        items = convert(items, writer.children[0], reader.children[0])
     else:
-        sides = zip(children_of(items), writer.children, reader.children, strict=True)
-        items = with_children(items, reader.storage.field(0).type, [conform(*side, ignores_unknown) for side in sides])
+        sides = list(map(convert, children_of(items), writer.children, reader.children))
+        items = with_children(items, reader.storage.field(0).type, sides)
     return with_children(array, reader.storage, [items])
 
 
-def _cast(array: pa.Array, target: pa.DataType, rounds_integers: bool) -> pa.Array:
-    """Casts values, and raises an error if one changes by more than the rounding of a float."""
+def _cast(array: pa.Array, writer: Column, target: pa.DataType, is_chosen: bool) -> pa.Array:
+    """Casts values, and raises an error if one changes by more than `conform` allows."""
     source, types = array.type, pa.types
-    result = array.cast(target, safe=not (rounds_integers and types.is_floating(target)))
+    if source == target:
+        return array
+    rounds = is_chosen and writer.type_name in _AVRO_INTEGERS and types.is_floating(target)
+    result = array.cast(target, safe=not rounds)
     # Arrow regards these casts as safe, although they can lose most of a value.
     if types.is_floating(source) and types.is_floating(target):
         is_changed = pc.not_equal(pc.is_inf(result), pc.is_inf(array))
@@ -270,6 +366,8 @@ def _cast(array: pa.Array, target: pa.DataType, rounds_integers: bool) -> pa.Arr
         is_changed = pc.not_equal(result.cast(source), array)
     elif types.is_timestamp(source) and types.is_date(target):
         is_changed = pc.not_equal(result.cast(pa.timestamp(source.unit)), array.view(pa.timestamp(source.unit)))
+    elif is_text_or_bytes(source) and not is_text_or_bytes(target) and not is_chosen:
+        is_changed = pc.not_equal(result.cast(pa.string()).cast(source), array)  # For example, "007" is not 7.
     else:
         return result
     if pc.any(is_changed).as_py():
@@ -277,17 +375,19 @@ def _cast(array: pa.Array, target: pa.DataType, rounds_integers: bool) -> pa.Arr
     return result
 
 
-def _conform_fields(array: pa.Array, writer: Column, reader: Column, ignores_unknown: bool) -> pa.Array:
-    values, matches = flatten(array), _match(reader.children, writer.children)
-    for index in () if ignores_unknown else sorted(set(range(len(values))) - set(matches.values())):
-        if values[index].null_count < len(array):
-            raise ValueError(f"Field {writer.children[index].name!r} is not among the reader's columns")
-    children = []
-    for index, field in enumerate(reader.children):
+def _conform_fields(array: pa.Array, writer: Column, reader: Column, is_chosen: bool) -> pa.Array:
+    values, matches = flatten(array), _match(writer.children, reader.children, reads_newer=True)
+    children: dict[int, pa.Array] = {}
+    for index, field in enumerate(writer.children):
         if index in matches:
-            children.append(conform(values[matches[index]], writer.children[matches[index]], field, ignores_unknown))
-        elif field.default is not None and writer.type_name == reader.type_name:
-            children.append(field.default.take(pa.repeat(0, len(array))))
+            children[matches[index]] = conform(values[index], field, reader.children[matches[index]], is_chosen)
+        elif not is_chosen and values[index].null_count < len(array):
+            raise unknown_field(field)
+    for position, field in enumerate(reader.children):
+        if position in children:
+            continue
+        if field.default is None:
+            children[position] = nulls(len(array), field.storage)
         else:
-            children.append(nulls(len(array), field.storage))
-    return with_children(array, reader.storage, children)
+            children[position] = field.default.take(pa.repeat(0, len(array)))
+    return with_children(array, reader.storage, [children[position] for position in sorted(children)])

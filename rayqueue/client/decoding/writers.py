@@ -24,7 +24,9 @@ class Writer:
 
     Attributes:
         row: Its columns.
-        name: The name of its Protobuf message, or "" for the other formats.
+        name: The full name of its Avro record or Protobuf message, the title of its JSON Schema, or "".
+        former_names: The full names that it declares as its aliases.
+        name_bytes: The size of the longest result of `type_names`.
         item_width: The most bytes that one item of a list or a map, or one recursive field, takes in memory.
         extra_items: The most items that a value can have in addition to one for each of its bytes.
         max_step_rows: The most values that are decoded together.
@@ -33,11 +35,21 @@ class Writer:
     def __init__(self, row: Column, name: str = "") -> None:
         self.row = row
         self.name = name
+        self.former_names: Collection[str] = ()
+        self.name_bytes = len(name.encode())
         self.item_width = row.item_width
         self.extra_items = 0
         self.max_step_rows = MAX_STEP_ROWS
         if any(column.is_json for column in row.walk()):  # The JSON of a recursive field repeats the names.
             self.item_width += row.width + sum(len(column.name) for column in row.walk())
+
+    def type_names(self, payloads: list[bytes]) -> list[str] | None:
+        """Returns the name of each value's type if the schema is a choice between types, and otherwise None."""
+        return None
+
+    def succeeds(self, previous: Writer) -> bool:
+        """Returns whether this is a new version of the previous writer in its subject, although its name differs."""
+        return False
 
 
 class BinaryWriter(Writer, ABC):

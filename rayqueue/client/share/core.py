@@ -46,6 +46,7 @@ from rayqueue.errors import (
     UnknownMember,
     Wakeup,
 )
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, MetadataColumns
 from rayqueue.format.schema.schemas import metadata_column
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
 from rayqueue.protocol.dead_letters import error_report, error_text
@@ -58,7 +59,7 @@ from rayqueue.protocol.share import (
 )
 
 if TYPE_CHECKING:
-    from rayqueue.client.decoding.decoder import TopicDecoder, ValueDecoders
+    from rayqueue.client.decoding.decoder import TopicDecoder, TopicDecoders
 
 log = logging.getLogger("rayqueue.consumer")
 
@@ -96,12 +97,12 @@ class ShareConsumerCore:
             resolve_deserializer(config.key_deserializer, "key.deserializer"),
             resolve_deserializer(config.value_deserializer, "value.deserializer"),
         )
-        self._decoders: ValueDecoders | None = None
-        if config.value_format is not None:
+        self._decoders: TopicDecoders | None = None
+        if config.decodes:
             from rayqueue.client.decoding import decoder
 
             create_layout = partial(TopicLayout, allow_pickle=config.allow_pickle)
-            self._decoders = decoder.ValueDecoders(metadata, config, create_layout)
+            self._decoders = decoder.TopicDecoders(metadata, config, create_layout)
         self._ray_process = current_ray_process()
         self._layouts: dict[bytes, TopicLayout] = {}  # By topic id. The scheduler replaces the whole dict.
         self._subscribing: ScheduledTask[None] | None = None
@@ -224,7 +225,7 @@ class ShareConsumerCore:
             if self._decoders is None or await self._decode_values(self._decoders, demand):
                 return
 
-    async def _decode_values(self, decoders: ValueDecoders, demand: Demand) -> bool:
+    async def _decode_values(self, decoders: TopicDecoders, demand: Demand) -> bool:
         """Fills `demand.values`. Returns False if it has given the records back, and has looked up schemas instead.
 
         Raises:
@@ -294,29 +295,37 @@ class ShareConsumerCore:
             messages += decoded.messages(0, len(decoded.offsets))
         return messages
 
-    def table(self, demand: Demand) -> pa.Table:
+    def table(self, selected: tuple[str, ...] | None, demand: Demand) -> pa.Table:
         """Decodes the acquired records as one table, which has no rows if there are none."""
         pieces, counts = [], []
-        for decoded in self._decode(demand, None):
+        for decoded in self._decode(demand, None, selected):
             pieces.append(decoded.rows(0, len(decoded.offsets)))
             counts += [decoded.delivery_count] * len(decoded.offsets)
         if pieces:
-            table = TableBuilder().build(pieces, None)
+            table = TableBuilder().build(pieces, _with_positions(pieces[0].layout.metadata_columns, selected))
         else:
-            layouts = [layout for layout in self._layouts.values() if layout.topic in self.topics]
-            if layouts and self._decoders is not None and (decoder := self._decoders.of(layouts[-1])) is not None:
-                layouts = [decoder.layout]
-            table = pa.Table.from_batches([], layouts[-1].table_schema if layouts else untyped_table_schema(None))
+            table = pa.Table.from_batches([], self._empty_schema(selected))
         field = pa.field(metadata_column(DELIVERY_COUNT, table.column_names), pa.int32(), nullable=False)
         return table.add_column(LEADING_COLUMNS, field, pa.array(counts, pa.int32()))
 
-    def _decode(self, demand: Demand, deserializers: Deserializers | None) -> Iterator[DecodedBatches]:
+    def _empty_schema(self, selected: tuple[str, ...] | None) -> pa.Schema:
+        layouts = [layout for layout in self._layouts.values() if layout.topic in self.topics]
+        if not layouts:
+            return untyped_table_schema(_with_positions(UNTYPED_SCHEMA.names, selected))
+        layout = layouts[-1]
+        if self._decoders is not None and (decoder := self._decoders.of(layout)) is not None:
+            return decoder.provisional_schema(_with_positions(decoder.layout.metadata_columns, selected))
+        return layout.project(_with_positions(layout.metadata_columns, selected)).schema
+
+    def _decode(
+        self, demand: Demand, deserializers: Deserializers | None, selected: tuple[str, ...] | None = None
+    ) -> Iterator[DecodedBatches]:
         if demand.values is not None:
             yield from demand.values
             return
         layouts = self._layouts
-        for one in demand.acquired:
-            yield from decode_acquired(one, layouts[one.partition.topic_id], deserializers)
+        for acquired in demand.acquired:
+            yield from decode_acquired(acquired, layouts[acquired.partition.topic_id], deserializers, selected)
 
     # Acknowledging
 
@@ -400,11 +409,16 @@ def subscribed_names(topics: Any) -> list[str]:
 
 
 def decode_acquired(
-    acquired: AcquiredBatches, layout: TopicLayout, deserializers: Deserializers | None
+    acquired: AcquiredBatches,
+    layout: TopicLayout,
+    deserializers: Deserializers | None,
+    selected: tuple[str, ...] | None = None,
 ) -> Iterator[DecodedBatches]:
     """Decodes all acquired records, for messages if there are deserializers, and otherwise for a table."""
     batches, offset = acquired.batches, acquired.offsets.start
-    columns = layout.project(None).stored if deserializers is None else None
+    columns = None
+    if deserializers is None:
+        columns = layout.project(_with_positions(layout.metadata_columns, selected)).stored
     while offset < batches.next_offset:
         decoded = batches.decode(
             offset, layout, acquired.partition.partition, batches.stored_size, columns, deserializers
@@ -415,6 +429,14 @@ def decode_acquired(
 
 def _not_acquired_error() -> ConfigError:
     return ConfigError("Expected a message, a list of messages or a table that a ShareConsumer has returned.")
+
+
+def _with_positions(names: MetadataColumns, selected: tuple[str, ...] | None) -> tuple[str, ...] | None:
+    """Returns the selected columns after those that every table has, because an acknowledgement needs them."""
+    if selected is None:
+        return None
+    others = (name for name in selected if name != DELIVERY_COUNT)
+    return tuple(dict.fromkeys([*names[:LEADING_COLUMNS], *others]))
 
 
 def _metadata_values(table: pa.Table | pa.RecordBatch, name: str) -> list[Any]:

@@ -140,10 +140,11 @@ class JsonRows:
 
     Args:
         columns: The declared types of the columns.
+        parses_text: Whether a numeric column also accepts a string. A reader that has inferred the column does not.
     """
 
-    def __init__(self, columns: Sequence[ColumnType]) -> None:
-        self._row = _Struct(ColumnType(pa.field("", pa.struct([]))), columns)
+    def __init__(self, columns: Sequence[ColumnType], parses_text: bool = True) -> None:
+        self._row = _Struct(ColumnType(pa.field("", pa.struct([]))), columns, parses_text)
         # Floats are faster to parse, but only float columns accept them, because they may have lost digits.
         has_json = any(node.is_json for column in columns for node in column.walk())
         self._parsers = [_parse_with_decimals] if has_json else [_parse_with_floats, _parse_with_decimals]
@@ -548,7 +549,7 @@ def _bitmap(flags: npt.NDArray[np.bool_]) -> pa.Buffer:
     return pa.py_buffer(np.packbits(flags, bitorder="little"))
 
 
-def _form(column: ColumnType) -> _Form:
+def _form(column: ColumnType, parses_text: bool = True) -> _Form:
     types, kind = pa.types, column.storage
     if column.extension == UUID:
         return _Uuid(column)
@@ -557,7 +558,13 @@ def _form(column: ColumnType) -> _Form:
     if column.tensor is not None:
         return _RaggedTensor(column, column.children) if column.tensor.shape is None else _FixedTensor(column)
     if types.is_struct(kind):
-        return _Struct(column, column.children)
+        return _Struct(column, column.children, parses_text)
+    if types.is_map(kind):
+        return _Map(column, parses_text)
+    if is_list(kind):
+        return _List(column, parses_text)
+    if not parses_text and (types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind)):
+        return _NumberWithoutText(_form(column))
     forms: list[tuple[Callable[[pa.DataType], bool], Callable[[ColumnType], _Form]]] = [
         (types.is_null, _Null),
         (types.is_boolean, _Boolean),
@@ -572,8 +579,6 @@ def _form(column: ColumnType) -> _Form:
         (types.is_timestamp, _Timestamp),
         (types.is_duration, _Duration),
         (types.is_interval, _Interval),
-        (types.is_map, _Map),
-        (is_list, _List),
     ]
     return next(form for matches, form in forms if matches(kind))(column)
 
@@ -734,6 +739,23 @@ class _Decimal(_Form):
         if pa.types.is_decimal256(self.type) or not 0 <= self._scale <= self._precision:
             return None
         return self.described(JsonKind.DECIMAL, value_width=self._width, scale=self._scale, precision=self._precision)
+
+
+class _NumberWithoutText(_Form):
+    """A numeric type that rejects the strings which its usual form accepts."""
+
+    def __init__(self, number: _Form) -> None:
+        super().__init__(number.column)
+        self._number = number
+        self.null_size = number.null_size
+
+    def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
+        if str in classes:
+            raise self.invalid(next(value for value in values if type(value) is str), "expected a number")
+        return self._number.read_present(values, classes, budget)
+
+    def write_present(self, array: pa.Array) -> list[Any]:
+        return self._number.write_present(array)
 
 
 # Strings and bytes
@@ -981,10 +1003,10 @@ class _Interval(_Form):
 
 
 class _Struct(_Form):
-    def __init__(self, column: ColumnType, fields: Sequence[ColumnType]) -> None:
+    def __init__(self, column: ColumnType, fields: Sequence[ColumnType], parses_text: bool = True) -> None:
         super().__init__(column)
         self.names = [field.field.name for field in fields]
-        self._forms = list(map(_form, fields))
+        self._forms = [_form(field, parses_text) for field in fields]
         self.null_size += sum(form.null_size for form in self._forms)
 
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
@@ -1082,9 +1104,9 @@ def _split_items(array: pa.Array, items: list[Any]) -> list[list[Any]]:
 
 
 class _List(_Form):
-    def __init__(self, column: ColumnType) -> None:
+    def __init__(self, column: ColumnType, parses_text: bool = True) -> None:
         super().__init__(column)
-        self.item = _form(column.children[0])
+        self.item = _form(column.children[0], parses_text)
         self._size = getattr(self.type, "list_size", None)
         if self._size is not None:
             item_type = self.item.type
@@ -1166,9 +1188,10 @@ class _FixedTensor(_List):
 
 
 class _Map(_Form):
-    def __init__(self, column: ColumnType) -> None:
+    def __init__(self, column: ColumnType, parses_text: bool) -> None:
         super().__init__(column)
-        self._key, self._item = map(_form, column.children[0].children)
+        key, item = column.children[0].children
+        self._key, self._item = _form(key), _form(item, parses_text)
 
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
         pairs = list(chain.from_iterable(self.each(_map_entries, values)))

@@ -413,6 +413,39 @@ def test_new_json_field_reaches_the_function_only_if_the_target_has_it(env: Env)
     ]
 
 
+@pytest.mark.parametrize("columns", [None, ("key", "n", "value_type")])
+def test_function_receives_decoded_keys_and_results_inherit_their_bytes(env: Env, columns: Any) -> None:
+    source = env.topic()
+    env.default_producer.produce(source, b'{"n": 1}', key=b'{"id": 5}').result(TIMEOUT)
+    settings = {"value_format": "json", "key_format": "json"}
+    options = {"consumer_settings": settings, "keep_key_and_headers": True, "columns": columns}
+
+    def function(batch: pa.Table) -> Any:
+        assert batch.column_names == list(columns or ("topic", "partition", "offset", "timestamp", "key", "n"))
+        return {"n": [row["key"]["id"] + row["n"] for row in batch.to_pylist()]}
+
+    spec = new_spec(env, function, count=0, source=source, **options)
+    with connect(spec.connection) as (client, connection):
+        spec = replace(spec, decoded_schema=find_decoded_schema(spec, client, connection))
+    with running(spec) as run:
+        wait_for_progress(env, spec, run, 1)
+    assert [(result.key, result.value) for result in env.read(spec.target)] == [(b'{"id": 5}', {"n": 6})]
+
+
+def test_worker_that_has_seen_one_event_type_passes_the_alternatives_of_the_deployment(env: Env) -> None:
+    source = env.topic()
+    env.default_producer.produce(source, b'{"id": 7}').result(TIMEOUT)
+    deployed = pa.schema({"id": pa.struct({"as_int": pa.int64(), "as_string": pa.string()})})
+
+    def function(batch: pa.Table) -> Any:
+        return {"n": [value["as_int"] for value in batch["id"].to_pylist()]}
+
+    options = {"consumer_settings": {"value_format": "json"}, "decoded_schema": deployed.serialize().to_pybytes()}
+    spec = new_spec(env, function, count=0, source=source, **options)
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 1) == [7]
+
+
 @pytest.mark.parametrize("is_typed", [True, False])
 def test_results_inherit_keys_and_headers(env: Env, is_typed: bool) -> None:
     source = env.topic(schema=pa.schema({"user": pa.string(), "n": pa.int64()}), key_column="user")
