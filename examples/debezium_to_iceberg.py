@@ -26,6 +26,7 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.serialization import SerializationContext
 from pyiceberg.catalog import load_catalog
+from pyiceberg.exceptions import NoSuchTableError
 from pyiceberg.table import Table
 
 import rayqueue
@@ -250,6 +251,14 @@ def change_orders(connector: Connector) -> None:
     connector.send("c", None, {"id": 3, "item": "rug", "quantity": 1, "price": Decimal("99.90"), "coupon": "SPRING"})
 
 
+def count_changes(admin: rayqueue.AdminClient, target: str) -> int:
+    """Returns the number of rows in the Iceberg table, which a broker creates in the background."""
+    try:
+        return load_table(admin, target).scan().count()
+    except NoSuchTableError:
+        return 0
+
+
 def main() -> None:
     source, target = "shop.public.orders", "orders"
     with tempfile.TemporaryDirectory() as directory:
@@ -266,7 +275,7 @@ def main() -> None:
             change_orders(Connector(producer, registry, source))
             count = stage.wait(TIMEOUT_S, until_caught_up=True).records_out
             stage.delete()
-            wait_until(lambda: load_table(admin, target).scan().count() == count, TIMEOUT_S)
+            wait_until(lambda: count_changes(admin, target) == count, TIMEOUT_S)
             rows = current_rows(load_table(admin, target)).select("id, item, price, due, coupon, _op")
             print(rows)
             sys.exit(0 if [row[0] for row in rows.fetchall()] == [1, 3] else 1)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sized
+from collections.abc import Collection, Iterable, Mapping, Sized
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.errors import RecordTooLarge, SchemaMismatch
+from rayqueue.format.schema.schemas import MAX_COLUMNS
 from rayqueue.producer import InternalProducer
 from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
 from rayqueue.stage.batch import Batch
@@ -53,25 +54,23 @@ class OutputProducer(InternalProducer):
     def __init__(self, spec: StageSpec, config: Mapping[str, Any]) -> None:
         super().__init__(config)
         self._spec = spec
-        self._known_names: set[Any] = set()  # The columns of the results that have been converted.
+        self._checked_names: set[str] = set()
 
     def find_target(self) -> ProducerTopic:
         """Returns the target, after looking it up if necessary."""
         target: ProducerTopic = self.call_core(self.core.find_topic, self._spec.target)[0]
         return target
 
-    def convert(self, target: ProducerTopic, part: Any, inherited: pa.Table | None) -> pa.RecordBatch:
-        """Converts a result to the columns of the target.
-
-        A name that is new to the worker makes it fetch the target's schema first. The target may have gained a column
-        such as `key` or `offset`, whose values the cached schema would take for metadata without an error.
-        """
-        names = _column_names(part) - self._known_names
-        if target.typed and not names <= target.schema.declared.keys():
+    def find_target_columns(self, wanted: Collection[str]) -> Collection[str]:
+        """Returns the target's columns. The first time that a wanted one is missing, it fetches the schema again."""
+        target = self.find_target()
+        missing = {name for name in wanted if name not in target.schema.declared} - self._checked_names
+        if missing and target.typed:
             self._driver.run(self.core.refresh_topic(target.name))
-        result: pa.RecordBatch = self.call_core(self.core.convert_table, target, part, None, inherited)
-        self._known_names |= names
-        return result
+            if len(self._checked_names) > MAX_COLUMNS:  # The names in a failed result can come from its records.
+                self._checked_names = set()
+            self._checked_names |= missing
+        return target.schema.declared
 
     def write(self, output: PendingOutput, offsets: list[TopicPartition], group: ConsumerGroupMetadata) -> None:
         """Begins a transaction, and adds the output and the offsets. The call can be repeated after an abort.
@@ -122,8 +121,11 @@ class ResultBuilder:
         inherited = self._batch.keys_and_headers
         if inherited is not None:
             inherited = inherited.slice(self._rows)
+        producer = self._producer
+        # A schema that lacks a new column such as `key` or `offset` would take it for metadata without an error.
+        producer.find_target_columns(_column_names(part))
         try:
-            result = self._producer.convert(self._target, part, inherited)
+            result = producer.call_core(producer.core.convert_table, self._target, part, None, inherited)
         except SchemaMismatch as error:
             if error.has_wrong_columns:
                 raise InvalidResult(str(error)) from error
@@ -150,7 +152,7 @@ def _is_empty(part: Any) -> bool:
     return part is None or (isinstance(part, Sized) and len(part) == 0)
 
 
-def _column_names(part: Any) -> set[Any]:
+def _column_names(part: Any) -> set[str]:
     """Returns the names in a table, a DataFrame, a dict of columns or a list of dicts. Any other value has none."""
     if isinstance(part, Mapping):
         return set(part)
@@ -158,7 +160,8 @@ def _column_names(part: Any) -> set[Any]:
         return {name for row in part if isinstance(row, Mapping) for name in row}
     if isinstance(part, pa.Table | pa.RecordBatch):
         return set(part.column_names)
-    return {name for name in getattr(part, "columns", ()) if isinstance(name, str)}
+    columns = getattr(part, "columns", None)
+    return {name for name in columns if isinstance(name, str)} if isinstance(columns, Iterable) else set()
 
 
 def _as_array(column: Any) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing
 from dataclasses import fields
 from functools import cached_property
@@ -76,14 +76,16 @@ class StageInput:
     Args:
         spec: The stage.
         source: The current metadata of the source.
-        target_columns: The columns of the target. A decoded field with such a name is passed on even if it is new,
-            because a sample of plain JSON can miss a rare field that the results need.
+        find_target_columns: Receives the names of new decoded fields, and returns the columns of the target. A field
+            with such a name is passed on, because the results need it. A sample of plain JSON can miss a rare one.
 
     Attributes:
         columns: The columns that the consumer must return, or None for its default ones.
     """
 
-    def __init__(self, spec: StageSpec, source: TopicInfo, target_columns: Collection[str]) -> None:
+    def __init__(
+        self, spec: StageSpec, source: TopicInfo, find_target_columns: Callable[[Collection[str]], Collection[str]]
+    ) -> None:
         self._spec = spec
         config = ConsumerConfig.parse(decoding_settings(spec))
         self._allow_pickle = config.allow_pickle
@@ -95,7 +97,7 @@ class StageInput:
         self._leading_count = LEADING_COLUMNS + (config.key_format is not None)
         self._rescued_count = 2 if config.on_bad_value == "rescue" else 0
         self._decoded = None if spec.decoded_schema is None else pa.ipc.read_schema(pa.py_buffer(spec.decoded_schema))
-        self._target_columns = set(target_columns)
+        self._find_target_columns = find_target_columns
         self._omitted: set[str] = set()
         self.columns: tuple[str, ...] | None = None
         if not self._is_decoded:
@@ -151,12 +153,13 @@ class StageInput:
     def _fixed_names(self, current: list[str], deployed: list[str]) -> list[str]:
         end = len(current) - self._rescued_count
         added = [name for name in current[self._leading_count : end] if name not in deployed]
-        omitted = set(added) - self._target_columns - self._omitted
+        target_columns = self._find_target_columns(added) if added else ()
+        passed = [name for name in added if name in target_columns]
+        omitted = set(added) - set(passed) - self._omitted
         if omitted and self._spec.columns is None:
             self._omitted |= omitted
             message = "The stage %r omits the fields %s, which its source did not have when it was deployed."
             log.warning(message, self._spec.label, ", ".join(sorted(omitted)))
-        passed = [name for name in added if name in self._target_columns]
         return [*current[: self._leading_count], *deployed, *passed, *current[end:]]
 
 

@@ -295,8 +295,7 @@ class StageWorker:
     def _find_input(self) -> StageInput:
         with connect(self._spec.connection) as (client, _):
             source = client.topic(self._spec.source)
-        is_fixed = self._spec.decoded_schema is not None
-        return StageInput(self._spec, source, self._producer.find_target().schema.declared if is_fixed else ())
+        return StageInput(self._spec, source, self._producer.find_target_columns)
 
     def _construct(self) -> None:
         """Waits for the constructor. An error of the environment is retried, because a worker can start at any time."""

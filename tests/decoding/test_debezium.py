@@ -79,7 +79,7 @@ def test_table_has_each_change_once_through_schema_changes_and_deployments(env: 
     connector.send("c", None, {"id": 7, "item": "cup", "until": "infinity"})
     assert stage.wait(TIMEOUT_S, until_caught_up=True).records_in == 12  # This includes one tombstone.
 
-    wait_until(lambda: recipe.load_table(env.admin, target).scan().count() >= 11, TIMEOUT_S)
+    wait_until(lambda: recipe.count_changes(env.admin, target) >= 11, TIMEOUT_S)
     table = recipe.load_table(env.admin, target)
     assert {field.name: str(field.field_type) for field in table.schema().fields if field.name[:2] != "__"} == {
         "_op": "string",

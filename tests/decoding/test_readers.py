@@ -81,6 +81,13 @@ def orders(env: Env, external: ExternalRegistry) -> Orders:
     return Orders(env, external)
 
 
+def test_reader_that_starts_at_a_tombstone_has_the_columns_of_the_subject(env: Env, external: ExternalRegistry) -> None:
+    orders = Orders(env, external).write(0, None)
+    consumer = env.consumer(**orders.settings)
+    consumer.assign([TopicPartition(orders.topic, 0, 1)])
+    assert consumer.consume_arrow(1, TIMEOUT).select(["offset", "n"]).to_pylist() == [{"offset": 1, "n": None}]
+
+
 @pytest.mark.parametrize("mapped_reads", [True, False])
 def test_consumer_returns_columns_that_grow_with_the_subject(env: Env, orders: Orders, mapped_reads: bool) -> None:
     consumer = env.consumer(orders.topic, mapped_reads=mapped_reads, **orders.settings)

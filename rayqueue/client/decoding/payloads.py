@@ -155,6 +155,7 @@ class PayloadDecoder:
         self._is_framed = payload_format == "registry"
         self._subject = f"{topic}-{part}" if self._is_framed and self.grows else None
         self._used_versions: set[Version] = set()
+        self._has_added_schemas = False
         self._chosen_columns: dict[Version, Column] = {}
         self._json_readers: dict[object, JsonReader] = {}
 
@@ -186,6 +187,7 @@ class PayloadDecoder:
         ids = self._catalog.subjects.get(self._subject)
         if ids is None:
             raise SchemasNeeded([], self._subject)
+        self._has_added_schemas = True
         subject = self._latest_versions(ids)
         # A registry gives each new schema a higher id.
         others = sorted(self._used_versions.difference(subject), key=lambda used: (used.schema_id, used.writer.name))
@@ -222,7 +224,9 @@ class PayloadDecoder:
         step = Step(np.diff(value_offsets(column)))
         groups = step.groups = self._group(column.to_pylist(), step)
         versions = {group.version for group in groups}
-        if self._subject is not None and not versions <= self._used_versions:
+        # A reader that starts at a tombstone needs the subject's columns too.
+        is_new = not versions <= self._used_versions or not self._has_added_schemas
+        if self._subject is not None and is_new:
             if self._subject not in self._catalog.subjects:
                 raise SchemasNeeded([], self._subject)
             self._used_versions |= versions

@@ -414,6 +414,20 @@ def test_new_json_field_reaches_the_function_only_if_the_target_has_it(env: Env)
     ]
 
 
+def test_new_field_reaches_the_function_if_the_target_has_gained_it_since_the_deployment(env: Env) -> None:
+    source = env.topic()
+    env.default_producer.produce(source, b'{"n": 0}').result(TIMEOUT)
+    spec = new_spec(env, fail_on(), count=0, source=source, consumer_settings={"value_format": "json"})
+    with connect(spec.connection) as (client, connection):
+        spec = replace(spec, decoded_schema=find_decoded_schema(spec, client, connection))
+    with running(spec) as run:
+        wait_for_progress(env, spec, run, 1)
+        env.admin.alter_topic_schema(spec.target, add={"added": pa.int64()})
+        env.default_producer.produce(source, b'{"n": 1, "added": 2}').result(TIMEOUT)
+        wait_for_progress(env, spec, run, 2)
+    assert [result.value for result in env.read(spec.target)] == [{"n": 0, "added": None}, {"n": 1, "added": 2}]
+
+
 @pytest.mark.parametrize("as_result", [pa.table, dict, pd.DataFrame, lambda columns: pa.table(columns).to_pylist()])
 def test_new_column_of_the_target_is_not_taken_for_metadata(env: Env, as_result: Callable[..., Any]) -> None:
     target = env.topic(schema=NUMBERS)
