@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
@@ -55,12 +56,15 @@ class MetadataLoader:
         state: The metadata as of `index`. A snapshot replaces the object.
         index: The index of the next record.
         failed: Whether `on_error` was called.
+        fenced_since_s: The `time.monotonic()` at which this process learned that a replica actor is fenced, by the
+            actor's incarnation. The log has no times, so a process that has just started takes every failure as new.
     """
 
     def __init__(self, listener: MetadataListener, on_error: Callable[[RayQueueError], None]) -> None:
         self.state = ClusterState()
         self.index = 0
         self.failed = False
+        self.fenced_since_s: dict[str, float] = {}
         self._listener = listener
         self._on_error = on_error
         self._advanced = Condition()
@@ -85,6 +89,8 @@ class MetadataLoader:
             self._on_error(type(error)(f"Failed to load the metadata log after index {self.index}. {error}"))
             return
         self.state, self.index = state, batch.end_index
+        now_s, fenced = time.monotonic(), map(state.incarnation_of, state.fenced_actors)
+        self.fenced_since_s = {incarnation: self.fenced_since_s.get(incarnation, now_s) for incarnation in fenced}
         self._listener(state, records, self.index, is_snapshot)
         self._advanced.notify()
 

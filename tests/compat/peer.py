@@ -23,7 +23,7 @@ _IGNORED_FIELDS = frozenset(
     | {"cluster_id", "host", "port", "rack", "client_host", "log_dir", "partition_size"}
 )
 # Clients do not use these fields of an entry that has an error.
-_DETAILS_OF_ERRORS = frozenset({"high_watermark", "last_stable_offset", "log_start_offset", "record_errors"})
+_DETAILS_OF_ERRORS = frozenset({"high_watermark", "last_stable_offset", "log_start_offset"})
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 

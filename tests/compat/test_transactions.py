@@ -1,17 +1,24 @@
-"""Runs TransactionalMessageCopier, the client of Kafka's system test for transactions, and `kafka-transactions`."""
+"""Runs exactly-once applications on Java's client and on librdkafka through crashes, and `kafka-transactions`."""
 
 from __future__ import annotations
 
 import json
+import os
+import signal
+import sys
+from contextlib import closing
 
 import pytest
 
 import rayqueue
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.protocol.kafka import apis
+from rayqueue.server.kafka.metadata_apis import GROUP_KEY_TYPE, TRANSACTION_KEY_TYPE
 from rayqueue.testing import wait_until
 from tests.compat import install
-from tests.compat.harness import TIMEOUT_S, BackgroundProgram, Cluster, kill_leader, running, unique_name
+from tests.compat.harness import PROGRAMS_DIR, TIMEOUT_S, BackgroundProgram, Cluster, kill_leader, running, unique_name
 from tests.compat.test_admin_commands import table, tool
+from tests.kafka.support import RawKafkaConnection
 
 pytestmark = pytest.mark.compat
 
@@ -51,6 +58,63 @@ def test_copier_copies_each_record_once(mode: list[str], cluster: Cluster) -> No
 
     wait_until(lambda: len(cluster.read_committed(target)) >= RECORDS, TIMEOUT_S, "the last marker")
     assert [int(record.value) for record in cluster.read_committed(target)] == list(range(RECORDS))
+
+
+def kill_coordinator(cluster: Cluster, key: str, key_type: int) -> None:
+    """Kills the replica actor that coordinates a group or a transaction, and waits until the cluster has recovered."""
+    host, port = cluster.bootstrap_servers.split(",")[0].split(":")
+    with closing(RawKafkaConnection(host, int(port))) as connection:
+
+        def find_endpoint() -> str | None:
+            node = connection.call(apis.FIND_COORDINATOR, {"key": key, "key_type": key_type}, 3)
+            return None if node["error_code"] else f"{node['host']}:{node['port']}"
+
+        endpoint = wait_until(find_endpoint, TIMEOUT_S, "the coordinator")
+        [victim] = [process for process in rayqueue.status(cluster.name).processes if process.endpoint == endpoint]
+        os.kill(victim.pid, signal.SIGKILL)
+        wait_until(lambda: find_endpoint() not in (None, endpoint), TIMEOUT_S, "the new coordinator")
+
+    def has_recovered() -> bool:
+        topics = [cluster.admin.describe_topic(topic) for topic in (GROUPS_TOPIC, TRANSACTION_STATE_TOPIC)]
+        return all(len(partition.isr) == 3 for topic in topics for partition in topic.partitions)
+
+    wait_until(has_recovered, TIMEOUT_S, "the recovery of the killed coordinator")
+
+
+def test_librdkafka_application_survives_ten_crashes_without_a_restart(cluster: Cluster) -> None:
+    """The crashes hit the coordinators of its group and of its transactions, and the leaders of its topics."""
+    source, target, name = cluster.create_topic(), cluster.create_topic(), unique_name("doubler")
+    program = PROGRAMS_DIR / "librdkafka_exactly_once.py"
+    sent = 0
+
+    def wait_for_progress() -> None:
+        goal = application.lines().count("committed") + 3
+
+        def has_committed() -> bool:
+            nonlocal sent
+            assert application.process.poll() is None, "The application has failed."
+            producer.produce(source, str(sent), partition=sent % 3)
+            sent += 1
+            return application.lines().count("committed") >= goal
+
+        wait_until(has_committed, 60, "more transactions")
+        for _ in range(300):  # The next crash interrupts the work on these records.
+            has_committed()
+
+    command = [sys.executable, program, cluster.bootstrap_servers, source, target, name]
+    with cluster.producer() as producer, running(command) as application:
+        for victim in [GROUP_KEY_TYPE, TRANSACTION_KEY_TYPE, target, GROUP_KEY_TYPE, source] * 2:
+            wait_for_progress()
+            if isinstance(victim, str):
+                kill_leader(cluster, victim)
+            else:
+                kill_coordinator(cluster, name, victim)
+        wait_for_progress()
+        producer.flush()
+        wait_until(lambda: sum(cluster.committed_offsets(name).values()) == sent, TIMEOUT_S, "the last commit")
+
+    wait_until(lambda: len(cluster.read_committed(target)) >= sent, TIMEOUT_S, "the last marker")
+    assert sorted(int(record.value) for record in cluster.read_committed(target)) == list(range(0, 2 * sent, 2))
 
 
 @pytest.mark.parametrize("action", ["abort", "forceTerminateTransaction"])

@@ -98,10 +98,40 @@ def test_each_replica_actor_is_a_node_whose_id_survives_a_restart(start_cluster)
     wait_until(lambda: env.kafka_metadata()["brokers"] == before["brokers"], TIMEOUT, "the node to return")
 
 
+def test_failed_node_stays_in_the_metadata_for_a_while_without_any_role(start_cluster, monkeypatch):
+    monkeypatch.setattr(metadata_apis, "FAILED_NODE_LISTED_S", 3600)
+    env = start_cluster(brokers=3, config={"offsets.topic.num.partitions": 3})
+    topic, connection = env.topic(partitions=3), env.connect()
+    lookup = {"coordinator_keys": [f"group-{number}" for number in range(20)]}
+
+    def coordinators():
+        return {entry["node_id"] for entry in connection.call(apis.FIND_COORDINATOR, lookup)["coordinators"]}
+
+    def listed(response):
+        return [node.get("node_id", node.get("broker_id")) for node in response["brokers"]]
+
+    wait_until(lambda: coordinators() == {0, 1, 2}, TIMEOUT, "the coordinators")
+    env.cluster.stop_replica(0)
+    wait_until(lambda: coordinators() == {1, 2}, TIMEOUT, "the new coordinators")
+    metadata = env.kafka_metadata(topic)
+    assert (listed(metadata), metadata["controller_id"]) == ([0, 1, 2], 1)
+    assert 0 not in [partition["leader_id"] for partition in metadata["topics"][0]["partitions"]]
+    # An admin client would wait for the failed node, because it sends ListGroups to every node in these responses.
+    assert listed(env.kafka_metadata()) == listed(connection.call(apis.DESCRIBE_CLUSTER, {})) == [1, 2]
+
+    env.cluster.stop_replica(1)
+    env.cluster.start_replica(1)  # This process has not seen node 0 fail.
+    (restarted,) = wait_until(lambda: [node for node in env.kafka_metadata()["brokers"] if node["node_id"] == 1])
+    assert listed(env.connect(restarted).call(apis.METADATA, {"topics": None})) == [0, 1, 2]
+    monkeypatch.setattr(metadata_apis, "FAILED_NODE_LISTED_S", 0)
+    wait_until(lambda: listed(env.kafka_metadata(topic)) == [1, 2], TIMEOUT, "the failed node to disappear")
+
+
 def test_metadata_never_has_an_empty_list_of_nodes(start_cluster):
     env = start_cluster(config={"num.replica.actors": 1})
     env.cluster.stop_replica(0)
     wait_until(lambda: env.try_kafka_metadata() is None, TIMEOUT, "the only node to be fenced")
+    assert env.try_kafka_metadata("any-topic") is None  # A list of failed nodes would be as useless as an empty one.
     env.cluster.start_replica(0)
     assert len(env.kafka_metadata()["brokers"]) == 1
 
@@ -422,3 +452,21 @@ def test_delete_records_requires_the_delete_policy_on_a_compacted_topic(env, pol
     request = {"topics": [{"name": topic, "partitions": [{"offset": 0}]}], "timeout": 30_000}
     response = env.connect_to_leader(topic).call(apis.DELETE_RECORDS, request)
     assert response["topics"][0]["partitions"][0]["error_code"] == code
+
+
+def test_delete_records_without_a_timeout_waits_only_for_the_leader(start_cluster):
+    env = start_cluster(brokers=2)
+    topic = env.topic(replication_factor=2, config={"retention.ms": -1})
+    connection = env.connect_to_leader(topic)
+    connection.produce(topic, build_batch([b"a", b"b", b"c"]))
+
+    def delete(offset, timeout_ms):
+        request = {"topics": [{"name": topic, "partitions": [{"offset": offset}]}], "timeout": timeout_ms}
+        (result,) = connection.call(apis.DELETE_RECORDS, request)["topics"][0]["partitions"]
+        return result["error_code"], result["low_watermark"]
+
+    with env.cluster.cut_broker_link(0, 1):
+        assert delete(1, timeout_ms=0) == (0, 1)
+        assert connection.fetch(topic, 0)["error_code"] == errors.OffsetOutOfRange.code
+        assert delete(2, timeout_ms=1) == (errors.RequestTimeout.code, -1)
+    assert delete(2, timeout_ms=30_000) == (0, 2)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from contextlib import closing
 
 import confluent_kafka
@@ -18,7 +19,7 @@ from rayqueue.errors import TopicAuthorizationFailed, TransactionAbortable, Tran
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode
 from rayqueue.protocol.transactions import AddToTransactionResponse
-from rayqueue.server.kafka import record_reader
+from rayqueue.server.kafka import metadata_apis, record_reader, server
 from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT, unique_name
@@ -393,3 +394,38 @@ def test_commits_of_librdkafka_survive_a_power_failure(start_cluster):
         wait_until(lambda: not restarted.admin.list_transactions())
         assert [message.value for message in restarted.read(topic)] == [b"a"]
         assert [offset.committed for offset in restarted.admin.describe_group("group").offsets] == [1, 2]
+
+
+def test_librdkafka_finds_the_new_coordinator_of_its_group_after_the_old_one_has_left_the_metadata(
+    start_cluster, monkeypatch
+):
+    """The producer is idle for longer than a failed node stays listed. Only a closed connection wakes it then."""
+    monkeypatch.setattr(metadata_apis, "FAILED_NODE_LISTED_S", 0)
+    monkeypatch.setattr(server, "STALLED_TRANSACTION_S", 0.2)
+    env = start_cluster(brokers=3, config={"offsets.topic.num.partitions": 3})
+    topic, connection = env.topic(), env.connect()
+
+    def coordinator_of(key, key_type):
+        return connection.call(apis.FIND_COORDINATOR, {"key": key, "key_type": key_type}, 3)["node_id"]
+
+    wait_until(lambda: min(coordinator_of("writer", 1), coordinator_of("group", 0)) >= 0, TIMEOUT, "the coordinators")
+    groups = (f"group-{number}" for number in range(100))
+    group = next(name for name in groups if coordinator_of(name, 0) not in (-1, coordinator_of("writer", 1)))
+    failing, metadata = coordinator_of(group, 0), env.kafka_consumer(group_id=group).consumer_group_metadata()
+    # With a connection to every node, no later connection can wake the producer by chance.
+    producer = env.kafka_producer(transactional_id="writer", enable_sparse_connections=False)
+    producer.init_transactions(TIMEOUT)
+
+    def commit(offset):
+        producer.begin_transaction()
+        producer.send_offsets_to_transaction([confluent_kafka.TopicPartition(topic, 0, offset)], metadata, TIMEOUT)
+        producer.commit_transaction(TIMEOUT)
+
+    commit(1)
+    env.cluster.stop_replica(failing)
+    wait_until(lambda: coordinator_of(group, 0) not in (-1, failing), TIMEOUT, "the new coordinator")
+    wait_until(lambda: failing not in producer.list_topics(timeout=TIMEOUT).brokers, TIMEOUT, "the node to disappear")
+    committing = threading.Thread(target=commit, args=(2,), daemon=True)  # The call ignores its timeout if it hangs.
+    committing.start()
+    committing.join(TIMEOUT)
+    wait_until(lambda: [entry.committed for entry in env.admin.describe_group(group).offsets] == [2], TIMEOUT)

@@ -349,6 +349,36 @@ def from_kafka(data: Bytes, count: int, base_timestamp: int, now_ms: int, uses_a
     return ArrowBatch(*write_message(keys, values, headers, times), 0, min(times), max(times), items)
 
 
+def find_invalid_header_keys(data: Bytes, count: int) -> list[int]:
+    """Returns the positions of the records that have a header whose key is not UTF-8. The extension has no such function.
+
+    It examines only the first `count` records, and stops at the record that exceeds `MAX_ITEMS_PER_BATCH` headers.
+
+    Raises:
+        InvalidRecord: The lengths are inconsistent.
+    """
+    batch, found, items = _KafkaReader(bytes(data)), [], 0
+    for position in range(count):
+        record = _KafkaReader(batch.take(batch.varint()))
+        record.take(1)  # The attributes, the two deltas, the key and the value are skipped.
+        record.varint()
+        record.varint()
+        record.nullable_bytes()
+        record.nullable_bytes()
+        header_count = record.varint()
+        items += max(0, header_count)
+        if items > MAX_ITEMS_PER_BATCH:
+            break
+        for _ in range(header_count):
+            try:
+                record.take(record.varint()).decode()
+            except UnicodeDecodeError:
+                found.append(position)
+                break
+            record.nullable_bytes()
+    return found
+
+
 class _KafkaReader:
     """A position in the bytes of a record or of several records."""
 

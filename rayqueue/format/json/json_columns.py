@@ -84,6 +84,7 @@ _CONTAINER_BYTES = 96
 # A lenient read checks values in blocks, and checks each value of a block that fails. That is slow, so it is limited.
 _RESCUE_BLOCK = 32
 _MAX_SINGLE_CHECKS = 100_000
+_UNCHECKED = "the batch has too many invalid values to check each of them"
 _FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 _SECONDS_PER_DAY = 86_400
 _EPOCH = datetime(1970, 1, 1)
@@ -260,6 +261,11 @@ class JsonRows:
 
 def _join_chunks(chunks: list[list[pa.Array]]) -> list[pa.Array]:
     return chunks[0] if len(chunks) == 1 else [pa.concat_arrays(parts) for parts in zip(*chunks, strict=True)]
+
+
+def is_unchecked(reason: str) -> bool:
+    """Returns whether a reason from `read_leniently` is for a value that was left out unchecked, and may be valid."""
+    return reason.endswith(f"{_UNCHECKED}.")
 
 
 def is_json(text: str) -> bool:
@@ -463,7 +469,7 @@ class _Form(ABC):
             for position in block if problem(block.start, block.stop) else ():
                 rescue.single_checks -= 1
                 if rescue.single_checks < 0:
-                    rescue.note(rows[position], path, "the batch has too many invalid values to check each of them")
+                    rescue.note(rows[position], path, _UNCHECKED)
                     misfits.add(position)
                 elif (found := problem(position, position + 1)) is not None:
                     rescue.note(rows[position], *found)

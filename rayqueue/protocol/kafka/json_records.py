@@ -28,6 +28,7 @@ from rayqueue.format.json.json_columns import (
     JsonRows,
     RowHook,
     encode_json,
+    is_unchecked,
 )
 from rayqueue.format.log.projection import projection
 from rayqueue.format.schema.column_types import ColumnType, boolean_array
@@ -41,6 +42,7 @@ MAX_NULL_BYTES = 64 << 20
 MAX_VALUE_BYTES = 4 << 20
 # The text of a value is typically this many times larger than its Arrow form.
 _VALUE_EXPANSION = 2
+MISSING_KEY = "The record has no key, but the topic is compacted."
 _OTHER_KEY = "the record key differs from this field, which is the topic's key column"
 _TOO_LARGE = "A record is too large to convert to JSON. Read it with rayqueue's consumer."
 
@@ -94,19 +96,18 @@ class JsonCodec:
                 f"A record has {longest} bytes of JSON, but the limit is {MAX_VALUE_BYTES}. Use rayqueue's producer."
             )
         if config.compacted and None in keys:
-            raise InvalidJsonRecord("The record has no key, but the topic is compacted.", keys.index(None))
-        is_lenient, is_rescued, reasons = config.schema_validation == "lenient", False, dict[int, str]()
+            raise InvalidJsonRecord(MISSING_KEY, keys.index(None))
+        is_lenient = config.schema_validation == "lenient"
+        reasons: dict[int, str] = {}
+        other_keys: dict[int, bytes | None] = {}
         try:
             columns = self._read_strictly(keys, values, find_first=not is_lenient)
         except InvalidJsonRecord:
             if not is_lenient:
                 raise
-            is_rescued, hook = True, self._row_hook(keys, values, checks_required=True)
-            columns, reasons = self._partial_rows.read_leniently(_texts(values), hook, MAX_NULL_BYTES)
+            columns, reasons, other_keys = self._read_leniently(keys, values)
 
         if schema.key_column:
-            other_keys = self._keys_that_differ(keys, columns) if is_rescued else {}
-            reasons = dict.fromkeys(other_keys, f"Field {schema.key_column!r}: {_OTHER_KEY}.") | reasons
             raw_keys = (
                 binary_array([keys[row] if row in other_keys else None for row in range(len(keys))])
                 if other_keys
@@ -120,6 +121,27 @@ class JsonCodec:
             tombstones=boolean_array(np.array([value is None for value in values])) if None in values else None,
             rescued=_rescued_columns(values, reasons) if reasons else None,
         )
+
+    def find_misfits(self, records: pa.RecordBatch) -> dict[int, str]:
+        """Returns the reason for each record that does not match the schema. It costs as much as a lenient conversion.
+
+        If the batch has very many invalid values, the result can lack some of their records.
+
+        Raises:
+            RecordTooLarge: The null, missing and invalid fields exceed `MAX_NULL_BYTES`.
+        """
+        _, reasons, _ = self._read_leniently(records.column(0).to_pylist(), records.column(1).to_pylist())
+        return {row: reason for row, reason in reasons.items() if not is_unchecked(reason)}
+
+    def _read_leniently(
+        self, keys: list[bytes | None], values: list[bytes | None]
+    ) -> tuple[list[pa.Array], dict[int, str], dict[int, bytes | None]]:
+        """Returns the columns, the reason for each row that does not fit, and the result of `_keys_that_differ`."""
+        hook = self._row_hook(keys, values, checks_required=True)
+        columns, reasons = self._partial_rows.read_leniently(_texts(values), hook, MAX_NULL_BYTES)
+        other_keys = self._keys_that_differ(keys, columns)
+        reasons = dict.fromkeys(other_keys, f"Field {self._schema.key_column!r}: {_OTHER_KEY}.") | reasons
+        return columns, reasons, other_keys
 
     def _read_strictly(self, keys: list[bytes | None], values: list[bytes | None], find_first: bool) -> list[pa.Array]:
         has_tombstones = None in values

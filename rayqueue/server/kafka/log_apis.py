@@ -59,8 +59,10 @@ class LogApis:
         return self._for_each_partition(partial(_list_offset, isolation_of(request.body)), request)
 
     def _delete_records(self, request: KafkaRequest) -> Awaitable[Message]:
-        timeout_s = min(request.body["timeout"] / 1000, DELETE_RECORDS_TIMEOUT_S)
-        deadline_s = asyncio.get_running_loop().time() + timeout_s
+        """Deletes records. As in Kafka, the request's timeout limits only the wait for the followers."""
+        now_s, timeout_s = asyncio.get_running_loop().time(), request.body["timeout"] / 1000
+        deadline_s = now_s + DELETE_RECORDS_TIMEOUT_S
+        followers_deadline_s = min(deadline_s, now_s + timeout_s) if timeout_s > 0 else None
 
         async def delete(partition: Partition, entry: Message) -> Message:
             if (
@@ -70,7 +72,7 @@ class LogApis:
             ):
                 return {"error_code": ErrorCode.POLICY_VIOLATION, "low_watermark": -1}
             offset = partition.high_watermark if entry["offset"] == ALL_RECORDS else entry["offset"]
-            return {"low_watermark": await partition.delete_records(offset, deadline_s)}
+            return {"low_watermark": await partition.delete_records(offset, deadline_s, followers_deadline_s)}
 
         return self._for_each_partition(delete, request)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Sequence
 
 from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, TRANSACTION_STATE_TOPIC, is_topic_name
@@ -35,6 +36,9 @@ TRANSACTION_KEY_TYPE = 1
 COORDINATOR_TOPICS = {GROUP_KEY_TYPE: GROUPS_TOPIC, TRANSACTION_KEY_TYPE: TRANSACTION_STATE_TOPIC}
 BROKER_ENDPOINT_TYPE = 1
 CONTROLLER_ENDPOINT_TYPE = 2
+# The time for which Metadata still lists a failed node. librdkafka looks for a group's new coordinator when it fails to
+# connect to the old one, but it stops connecting to a node that is not listed, and then waits forever (its issue 5511).
+FAILED_NODE_LISTED_S = 15.0
 
 
 class MetadataApis:
@@ -68,8 +72,10 @@ class MetadataApis:
         if request.body.get("include_topic_authorized_operations"):
             async for topic in in_steps([topic for topic in topics if "name" in topic]):
                 topic["topic_authorized_operations"] = authorized_operations(caller, ResourceType.TOPIC, topic["name"])
-        nodes = _describe_nodes(self._loader.state, request)
-        if not nodes["brokers"]:
+        # Admin clients ask for no topics before a call that needs every listed node to respond, such as ListGroups.
+        is_only_for_nodes = wanted == [] and request.version > 0
+        nodes = self._describe_nodes(request, with_failed=not is_only_for_nodes)
+        if nodes["controller_id"] == NO_NODE:
             # An empty list can make librdkafka drop all addresses, its bootstrap servers included, and never reconnect.
             # This error closes the connection, so the client retries as it does while a Kafka cluster is down.
             raise BrokerNotAvailable("No replica actor is online. Run `rayqueue status` to see which ones are down.")
@@ -101,9 +107,32 @@ class MetadataApis:
                 "error_code": ErrorCode.MISMATCHED_ENDPOINT_TYPE if is_known else ErrorCode.UNSUPPORTED_ENDPOINT_TYPE,
                 "error_message": "The coordinators do not accept Kafka clients. Use bootstrap.servers.",
             }
-        response = _describe_nodes(self._loader.state, request) | _cluster_operations(request)
+        response = self._describe_nodes(request, with_failed=False) | _cluster_operations(request)
         response["brokers"] = [{**node, "broker_id": node["node_id"]} for node in response["brokers"]]
         return response
+
+    def _describe_nodes(self, request: KafkaRequest, with_failed: bool) -> Message:
+        """Lists the online nodes. Any of them accepts admin requests, so the first one is named as the controller.
+
+        Args:
+            request: The request, whose listener determines the addresses.
+            with_failed: Whether to include the nodes that have failed within `FAILED_NODE_LISTED_S`.
+        """
+        state = self._loader.state
+        addresses = AddressBook(state, request.connection.listener)
+        nodes, online_ids = [], []
+        for actor in state.replica_actors.values():
+            if addresses.address_of(actor) == NO_ADDRESS:
+                continue
+            node = _describe_node(actor, addresses)
+            failed_s = self._loader.fenced_since_s.get(actor.incarnation)
+            if failed_s is None:
+                nodes.append(node)
+                online_ids.append(node["node_id"])
+            elif with_failed and time.monotonic() - failed_s < FAILED_NODE_LISTED_S:
+                nodes.append(node)
+        nodes.sort(key=lambda node: node["node_id"])
+        return {"cluster_id": state.cluster_id, "controller_id": min(online_ids, default=NO_NODE), "brokers": nodes}
 
     async def _find_coordinator(self, request: KafkaRequest) -> Message:
         key_type = request.body.get("key_type", GROUP_KEY_TYPE)
@@ -202,19 +231,6 @@ def _describe_partition(state: ClusterState, partition: PartitionRecord) -> Mess
 
 def _online_leader(state: ClusterState, partition: PartitionRecord) -> ReplicaActorRecord | None:
     return state.leader_actor(partition) if state.is_online(partition, partition.leader) else None
-
-
-def _describe_nodes(state: ClusterState, request: KafkaRequest) -> Message:
-    """Lists the unfenced nodes. Any of them accepts admin requests, so the first one is named as the controller."""
-    actors = [actor for key, actor in state.replica_actors.items() if key not in state.fenced_actors]
-    addresses = AddressBook(state, request.connection.listener)
-    nodes = [_describe_node(actor, addresses) for actor in actors if addresses.address_of(actor) != NO_ADDRESS]
-    nodes.sort(key=lambda node: node["node_id"])
-    return {
-        "cluster_id": state.cluster_id,
-        "controller_id": nodes[0]["node_id"] if nodes else NO_NODE,
-        "brokers": nodes,
-    }
 
 
 def _describe_node(actor: ReplicaActorRecord, addresses: AddressBook) -> Message:

@@ -13,6 +13,7 @@ from functools import partial
 from rayqueue.config.names import MAX_TRANSACTIONAL_ID_CHARACTERS
 from rayqueue.errors import (
     InvalidProducerIdMapping,
+    InvalidRecord,
     InvalidTransactionState,
     RayQueueError,
     RequestTimeout,
@@ -31,12 +32,12 @@ from rayqueue.protocol.kafka import apis, conversion, records
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.protocol.kafka.conversion import ProducedBatch
-from rayqueue.protocol.kafka.json_records import InvalidJsonRecord
 from rayqueue.protocol.kafka.records import KafkaBatch
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
 from rayqueue.security.acls import Operation
 from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
+from rayqueue.server.kafka.record_errors import RecordErrors
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.network.scheduler import ITEMS_PER_STEP, in_steps
 from rayqueue.server.replication.partition import Partition
@@ -51,6 +52,7 @@ RESCUE_WORK_FACTOR = 8
 # The loop converts a request of this size itself, because a thread switch would cost more than the work.
 MAX_INLINE_REQUEST_BYTES = 256 << 10 if codec.NAME == "compiled" else 8 << 10
 
+NAMES_RECORDS = 8  # The first version with `record_errors` (KIP-467).
 # The first versions with these features of KIP-890.
 REPORTS_ABORTABLE = 11
 ADDS_PARTITIONS = 12
@@ -58,7 +60,12 @@ ADDS_PARTITIONS = 12
 
 @dataclass(slots=True)
 class _Append:
-    """One batch on its way from the request to the log. `response` is the partition's entry in the response."""
+    """One batch on its way from the request to the log.
+
+    Attributes:
+        response: The partition's entry in the response.
+        invalid: The error of the batch, if some of its records may be to blame.
+    """
 
     topic: Topic
     partition: Partition
@@ -66,12 +73,16 @@ class _Append:
     response: Message
     request: KafkaRequest
     rescued_records: int = 0
+    invalid: InvalidRecord | None = None
 
     def fail(self, error: RayQueueError) -> None:
         """Sets and counts the error of the batch. Any thread may call it."""
         is_outside_transaction = self.source.is_transactional and isinstance(error, InvalidTransactionState)
         if is_outside_transaction and self.request.version >= REPORTS_ABORTABLE:
             error = TransactionAbortable(str(error))
+        if isinstance(error, InvalidRecord):
+            # The traceback and the context would keep the parsed records in memory.
+            self.invalid, error.__context__ = error.with_traceback(None), None
         _set_error(self.response, error)
         self.request.connection.count_rejection(self.topic.name, error)
 
@@ -103,7 +114,7 @@ class ProduceApi:
                 topic["partition_responses"].append(self._accept(request, key, entry, appends))
             entries = []
             if (converted := self._convert_inline(appends)) is not None:
-                return self._append(request, converted, AppendOrigin.CONVERTER)
+                return self._append(request, appends, converted, AppendOrigin.CONVERTER)
         request.connection.pause_reading()  # The next request must not overtake this one.
         return self._convert_on_pool(request, entries, appends)
 
@@ -149,7 +160,7 @@ class ProduceApi:
             async for topic, key, entry in in_steps(entries):
                 topic["partition_responses"].append(self._accept(request, key, entry, appends))
             converted = await context.loop.run_in_executor(context.conversion_pool, self._convert_all, appends)
-            appending = self._append(request, converted, AppendOrigin.CLIENT)
+            appending = self._append(request, appends, converted, AppendOrigin.CLIENT)
         finally:
             request.connection.resume_reading()
         return await appending
@@ -161,7 +172,7 @@ class ProduceApi:
         the batches beyond the number that a native request may have.
         """
         now_ms = int(self._context.wall_clock() * 1000)
-        batch_limit = min(MAX_WORK_BYTES, self._context.config.socket_request_max_bytes)
+        batch_limit = self._batch_limit
         converted: list[_Converted] = []
         work = 0
         for append in appends:
@@ -185,11 +196,11 @@ class ProduceApi:
     # Appending
 
     def _append(
-        self, request: KafkaRequest, converted: list[_Converted], origin: AppendOrigin
+        self, request: KafkaRequest, appends: list[_Append], converted: list[_Converted], origin: AppendOrigin
     ) -> asyncio.Future[Message | None]:
         future: asyncio.Future[Message | None] = self._context.loop.create_future()
         if not converted:
-            _complete(request, future)
+            self._finish(request, appends, future)
             return future
 
         def respond() -> None:
@@ -202,7 +213,7 @@ class ProduceApi:
                 append.response["base_offset"] = result.base_offset
                 append.response["log_append_time"] = result.timestamp
                 append.response["log_start_offset"] = -1 if log is None else append.partition.log_start_offset
-            _complete(request, future)
+            self._finish(request, appends, future)
 
         charges, size = request.connection.charges, sum(len(data) for _, _, data in converted)
         charges.hold(size)
@@ -217,6 +228,41 @@ class ProduceApi:
             on_written=partial(charges.release, size),
         )
         return future
+
+    # Responding
+
+    def _finish(self, request: KafkaRequest, appends: list[_Append], future: asyncio.Future[Message | None]) -> None:
+        """Sets the response. If a batch was invalid, a thread first finds the records that are to blame."""
+        invalid = [append for append in appends if append.invalid is not None]
+        if not invalid or request.version < NAMES_RECORDS or request.body["acks"] == 0:
+            _complete(request, future)
+            return
+
+        def respond(search: asyncio.Future[None]) -> None:
+            request.connection.resume_reading()
+            if search.cancelled() or future.cancelled():
+                future.cancel()
+            elif (error := search.exception()) is not None:
+                future.set_exception(error)
+            else:
+                _complete(request, future)
+
+        request.connection.pause_reading()  # One client must not fill the pool's queue.
+        context = self._context
+        context.loop.run_in_executor(context.conversion_pool, self._name_records, invalid).add_done_callback(respond)
+
+    def _name_records(self, appends: list[_Append]) -> None:
+        """Adds the invalid records to the responses. `_convert_all` has limited the total size of these batches."""
+        errors = RecordErrors(self._context.wall_ms(), appends[0].request.is_from_librdkafka)
+        for append in appends:
+            assert append.invalid is not None
+            schema, config = append.partition.topic.schemas.current, append.partition.config
+            append.response |= errors.describe(append.source, self._batch_limit, schema, config, append.invalid)
+
+    @property
+    def _batch_limit(self) -> int:
+        """The maximum size of a batch after decompression, in bytes."""
+        return min(MAX_WORK_BYTES, self._context.config.socket_request_max_bytes)
 
 
 def _check_transactional_id(transactional_id: str | None) -> None:
@@ -253,8 +299,6 @@ def _describe(append: _Append, schema: LogSchema, produced: ProducedBatch) -> _C
 
 def _set_error(response: Message, error: RayQueueError) -> None:
     response["error_code"], response["error_message"] = error_code(error.code), str(error)
-    if isinstance(error, InvalidJsonRecord):  # The client reports the error for this record (KIP-467).
-        response["record_errors"] = [{"batch_index": error.index, "batch_index_error_message": str(error)}]
 
 
 def _complete(request: KafkaRequest, future: asyncio.Future[Message | None]) -> None:

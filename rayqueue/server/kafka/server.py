@@ -52,6 +52,8 @@ ELEMENT_BYTES = 512
 MAX_REQUEST_BYTES = 8 << 20
 # The number of responses that a process builds at the same time for each API with `large_response`.
 MAX_LARGE_RESPONSES = 8
+# The time after AddOffsetsToTxn at which a silent connection of librdkafka is closed. See `_wake_stalled_client`.
+STALLED_TRANSACTION_S = 5.0
 
 _RESPONSE_HEADER = struct.Struct(">ii")
 _FINISHED = object()
@@ -65,6 +67,7 @@ class KafkaRequest:
     Attributes:
         size: The size of the request on the wire, in bytes.
         memory_bytes: The estimated memory that the request takes until it has been answered.
+        is_from_librdkafka: Whether the client has named that library, or a binding of it, in its ApiVersions request.
     """
 
     version: int
@@ -73,6 +76,7 @@ class KafkaRequest:
     connection: ServerConnection
     size: int
     memory_bytes: int
+    is_from_librdkafka: bool = False
 
     @property
     def client_host(self) -> str:
@@ -179,6 +183,8 @@ class KafkaSession:
         self._sasl: SaslServer | None = None  # The exchange that is in progress.
         self._has_bare_tokens = False  # After version 0 of SaslHandshake, the SASL messages have no header.
         self._has_final_identity = False  # A login can replace the identity only before the first other request.
+        self._is_librdkafka = False
+        self._stall_timer: asyncio.TimerHandle | None = None
         self._own_handlers = {
             apis.API_VERSIONS.key: _Route(self._api_versions),
             apis.SASL_HANDSHAKE.key: _Route(self._sasl_handshake),
@@ -197,6 +203,9 @@ class KafkaSession:
         Raises:
             RayQueueError: The connection must be closed.
         """
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
         if self._sasl is not None and self._has_bare_tokens:
             self._connection.pause_reading()
             self._connection.turns.start_handler(self._answer_bare_token(bytes(frame[SIZE.size :])), len(frame))
@@ -288,7 +297,8 @@ class KafkaSession:
         if audit is not None:
             connection.peer.audit_change(api.name, audit(body))
         size = len(frame) + reader.elements * ELEMENT_BYTES
-        response = handler(KafkaRequest(sent_version, body, client_id, connection, len(frame), size))
+        request = KafkaRequest(sent_version, body, client_id, connection, len(frame), size, self._is_librdkafka)
+        response = handler(request)
         if pipelined and isinstance(response, asyncio.Future):
             connection.request_started()
             connection.charges.hold(size + HANDLER_BYTES)
@@ -369,6 +379,18 @@ class KafkaSession:
             sent = self._pending.popleft()
             self._connection.write([ready])
             self._actor.server.kafka_request_durations[sent.api.name].observe(time.perf_counter() - sent.started_s)
+        if self._is_librdkafka and pending.api is apis.ADD_OFFSETS_TO_TXN:
+            self._stall_timer = self._actor.loop.call_later(STALLED_TRANSACTION_S, self._wake_stalled_client)
+
+    def _wake_stalled_client(self) -> None:
+        """Closes the idle connection of a producer that has added a group to its transaction and has not continued.
+
+        librdkafka remembers the group's coordinator. If that node was ever missing from the metadata, the client waits
+        for it until any other connection opens or closes (its issue 5511). A client that is only slow reconnects.
+        """
+        if not self._connection.closed:
+            log.debug("Closed the connection of %r, whose transaction has stalled.", self._connection)
+            self._connection.close()
 
     def _fail(self, api: KafkaApi, error: Exception) -> None:
         if isinstance(error, RayQueueError):
@@ -381,6 +403,8 @@ class KafkaSession:
 
     def _api_versions(self, request: KafkaRequest) -> Message:
         api, features = apis.API_VERSIONS, apis.FINALIZED_FEATURES.items()
+        software = request.body.get("client_software_name", "")  # A binding can replace the name of the library.
+        self._is_librdkafka = "rdkafka" in software or software.startswith("confluent-kafka")
         return {
             "error_code": 0 if api.min_version <= request.version <= api.max_version else UnsupportedVersion.code,
             "api_keys": [

@@ -351,7 +351,7 @@ class ReplicaApis:
 
         async def delete(query: rpc.DeleteRecordsQuery) -> rpc.OffsetResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
-            return rpc.OffsetResult(await partition.delete_records(query.offset, deadline_s))
+            return rpc.OffsetResult(await partition.delete_records(query.offset, deadline_s, deadline_s))
 
         return rpc.ListOffsetsResponse(await _run_queries(request.queries, delete, rpc.OffsetResult))
 

@@ -487,11 +487,11 @@ class Leader:
         self._retention.schedule()
         self.wake_followers()
 
-    async def delete_records(self, offset: int, deadline_s: float) -> bool:
-        """Deletes the records below `offset` on all in-sync replicas. Returns False if the role ends first.
+    async def delete_records(self, offset: int, deadline_s: float, followers_deadline_s: float | None) -> bool:
+        """Deletes the records below `offset`. Returns False if the role ends first. See `Partition.delete_records`.
 
         Raises:
-            RequestTimeout: A replica has not deleted the records by the deadline.
+            RequestTimeout: A replica has not deleted the records by its deadline.
             StorageError: The leader has failed to delete them.
         """
         loop = self._context.loop
@@ -499,10 +499,12 @@ class Leader:
         await asyncio.wait([deletion], timeout=deadline_s - loop.time())
         if deletion.done() and (error := deletion.result()) is not None:
             raise error
+        if self._active and not deletion.done():
+            raise RequestTimeout(f"The leader of partition {self._partition} has not deleted the records yet.")
         while self._active:
-            if deletion.done() and all(follower.start_offset >= offset for follower in self.tracker.members()):
+            if followers_deadline_s is None or all(member.start_offset >= offset for member in self.tracker.members()):
                 return True
-            if loop.time() >= deadline_s:
+            if loop.time() >= followers_deadline_s:
                 raise RequestTimeout(
                     f"Not all in-sync replicas of partition {self._partition} have deleted the records yet."
                 )

@@ -298,6 +298,14 @@ def _check_empty_arrays(array: pa.Array) -> None:
         _check_empty_arrays(array.field(index) if pa.types.is_struct(kind) else array.values)
 
 
+def accepted_timestamps(config: TopicConfig, now_ms: int) -> tuple[int, int]:
+    """Returns the smallest and the largest timestamp that `_check_timestamps` accepts."""
+    if config.message_timestamp_type != "CreateTime":
+        return MIN_TIMESTAMP_MS, MAX_TIMESTAMP_MS
+    earliest = max(MIN_TIMESTAMP_MS, now_ms - config.message_timestamp_before_max_ms)
+    return earliest, min(MAX_TIMESTAMP_MS, now_ms + config.message_timestamp_after_max_ms)
+
+
 def _check_timestamps(low: int, high: int, config: TopicConfig, now_ms: int) -> None:
     """Checks the smallest and the largest timestamp of a batch."""
     if low < MIN_TIMESTAMP_MS or high > MAX_TIMESTAMP_MS:

@@ -501,8 +501,13 @@ class Partition:
         """Returns the offset from which compaction must keep tombstones, because a follower is still copying them."""
         return self.high_watermark if self.leader is None else self.leader.tombstone_limit()
 
-    async def delete_records(self, offset: int, deadline_s: float) -> int:
+    async def delete_records(self, offset: int, deadline_s: float, followers_deadline_s: float | None) -> int:
         """Deletes the records below `offset` on all in-sync replicas, and returns the new start offset (KIP-107).
+
+        Args:
+            offset: The first offset to keep.
+            deadline_s: The loop's time until which to wait for the leader's own deletion.
+            followers_deadline_s: The same for the followers. With None, they delete the records in the background.
 
         Raises:
             InvalidTopic: The topic is internal or read-only.
@@ -523,7 +528,9 @@ class Partition:
             )
         leader = self.leader
         await self._delete_remote_records(offset, deadline_s)
-        if leader is None or not await leader.delete_records(offset, deadline_s) or log is not self.log:
+        if leader is None or not await leader.delete_records(offset, deadline_s, followers_deadline_s):
+            raise self.not_leader_error()
+        if log is not self.log:
             raise self.not_leader_error()
         return self.log_start_offset
 

@@ -184,7 +184,8 @@ class QueueLeader:
     async def _delete_finished_prefix(self) -> None:
         finished = min(self.share.stored_start_offset, self.share.readable_end)
         if finished > self._partition.read_bounds(FetchIsolation.LOG_END).log_start:
-            await self._partition.delete_records(finished, self._context.loop.time() + DELETION_TIMEOUT_S)
+            deadline_s = self._context.loop.time() + DELETION_TIMEOUT_S
+            await self._partition.delete_records(finished, deadline_s, deadline_s)
 
     async def _delete_if_expired(self) -> None:
         unused_ms = (self._context.loop.time() - self._used_at_s) * 1000

@@ -294,7 +294,7 @@ class ModelPartition:
         if entries:
             yield unpack_entries(b"".join(entries))
 
-    async def delete_records(self, offset: int, deadline_s: float) -> None:
+    async def delete_records(self, offset: int, deadline_s: float, followers_deadline_s: float) -> None:
         if self.leader_epoch != self.log.leader_epoch:
             raise self.not_leader_error()
         self.log_start_offset = self.log.start_offset = max(self.log.start_offset, offset)
