@@ -293,7 +293,7 @@ class GroupCoordinator(BrokerActor):
         is_share_group = group_id in self._groups.shard_for(group_id).machine.state.share_groups
         if is_share_group and request.partitions is None and not state.is_queue(group_id):
             await self._alter_share_offsets(share.AlterShareOffsetsRequest(group_id, deleted_topics=None))
-            if overrides := state.group_overrides.get(group_id):
+            if not request.keeps_settings and (overrides := state.group_overrides.get(group_id)):
                 removal = AlterGroupConfigRequest(group_id, dict.fromkeys(overrides))
                 await self.coordinator.call(ALTER_GROUP_CONFIG, removal, COORDINATOR_TIMEOUT_S)
         return await self._handle_group_request(request)

@@ -149,7 +149,8 @@ class TopicConfig(Config, kind="topic"):
     max_message_bytes: int = setting(
         1024 * 1024,
         byte_size(0, MAX_RECORD_BYTES),
-        "Maximum size of one record, in bytes. Larger batches are split automatically.",
+        "Maximum size of one record, in bytes. Larger batches are split automatically. On an untyped topic, a Kafka "
+        "producer can send a larger record in a batch that has at most this size after compression.",
     )
     delete_retention_ms: int = setting(
         24 * 3600 * 1000,

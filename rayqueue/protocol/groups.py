@@ -373,10 +373,12 @@ class DeleteGroupRequest(ApiMessage):
 
     Attributes:
         partitions: The partitions whose offsets to delete, or None to delete the whole group.
+        keeps_settings: Whether the settings of a share group remain, as in Kafka. Release 0.2 always deletes them.
     """
 
     group_id: Name
     partitions: LongList[GroupPartition] | None = None
+    keeps_settings: Annotated[bool, Since(2, ignorable=True)] = False
 
 
 FIND_GROUP_COORDINATOR = Api(10_300, "FindGroupCoordinator", FindGroupCoordinatorRequest, GroupCoordinatorAddress)

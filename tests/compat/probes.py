@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gzip
+import random
 import struct
 from collections.abc import Callable
 from typing import Any
@@ -19,6 +21,12 @@ HOUR_MS = 3_600_000
 TOPIC, BROKER = 2, 4
 SET, DELETE, APPEND, SUBTRACT = range(4)
 BATCH = build_batch([b"x"], timestamp=TIME_MS)
+NOISE = random.Random(0).randbytes(2000)
+
+
+def gzipped(value: bytes) -> bytes:
+    batch = build_batch([value])
+    return replace_payload(batch, gzip.compress(batch[61:]), attributes=1)
 
 
 def sequences(peer: Peer, *batches: tuple[int, int]) -> None:
@@ -90,6 +98,9 @@ PRODUCE: dict[str, Probe] = {
         p.create().produce(build_batch([None, b""], key=b"", headers=[("", None), ("", b"")])).fetch()
     ),
     "large record": lambda p: p.create(max_message_bytes=1000).produce(build_batch([bytes(2000)])),
+    "large record that compresses well": lambda p: p.create(max_message_bytes=1000).produce(gzipped(bytes(2000))),
+    "large record that does not compress": lambda p: p.create(max_message_bytes=1000).produce(gzipped(NOISE)),
+    "several invalid timestamps": lambda p: p.create().produce(timed_batch(2**62, TIME_MS, TIME_MS + 9 * HOUR_MS)),
     "record at the default limit": lambda p: p.create().produce(build_batch([bytes(1_048_500)])),
     "compaction without a key": lambda p: p.create(cleanup_policy="compact").produce(BATCH),
     "future timestamp": lambda p: p.create().produce(timed_batch(TIME_MS, TIME_MS + 9 * HOUR_MS)),

@@ -18,6 +18,7 @@ ALLOWED = [
     "TestAddRemovePartitions",
     "TestClient_Produce",
     "TestClient_ProduceLargeMessages",
+    "TestConsumeMaxDecompressBatchBytes",
     "TestConsumeRegex",
     "TestConsumeRegexShareSkipsInternal",
     "TestConsumeTopicRetrieval",
@@ -50,7 +51,6 @@ ALLOWED = [
     "TestUnknownGroupOffsetFetchPinned",
 ]
 EXCLUDED = {
-    "TestConsumeMaxDecompressBatchBytes": difference("max.message.bytes applies after decompression."),
     "TestIssueProduceBrokerTooOldFailsRecords": difference(
         "Produce is advertised from version 0 although message formats 0 and 1 are rejected, so the test skips itself."
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 
 import kafka
 import pyarrow as pa
@@ -100,3 +101,20 @@ def test_compaction_keeps_the_codec(start_cluster, codec):
     env.kafka_produce(topic, records, compression_type=codec, linger_ms=1000)
     wait_until(lambda: len(env.read(topic)) == 100, TIMEOUT, "the compaction")
     assert_consumers_receive(env, topic, codec, VALUES[100:])
+
+
+def test_size_limit_applies_to_a_compressed_batch_as_in_kafka(env):
+    def error_of(topic, value, codec="zstd"):
+        (report,) = env.kafka_produce(topic, [{"value": value}], compression_type=codec)
+        return report.error() and report.error().name()
+
+    limit, value = {"max.message.bytes": 2000}, json.dumps({"text": "a" * 50_000}).encode()
+    topic = env.topic(config=limit)
+    assert error_of(topic, value) is None
+    assert error_of(topic, value, codec="none") == "MSG_SIZE_TOO_LARGE"
+    assert error_of(topic, random.randbytes(3000) + value) == "MSG_SIZE_TOO_LARGE"
+    assert_consumers_receive(env, topic, "zstd", [value])
+    assert [record.value for record in env.read(topic)] == [value]
+
+    assert error_of(env.topic(config={**limit, "compression.type": "uncompressed"}), value) == "MSG_SIZE_TOO_LARGE"
+    assert error_of(env.topic(config=limit, schema=pa.schema({"text": pa.string()})), value) == "MSG_SIZE_TOO_LARGE"

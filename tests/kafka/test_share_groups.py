@@ -10,6 +10,7 @@ import confluent_kafka
 import pyarrow as pa
 import pytest
 
+import rayqueue
 from rayqueue import errors
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode
@@ -334,6 +335,14 @@ def test_member_joins_is_described_and_leaves(group):
     assert group.call(apis.SHARE_GROUP_DESCRIBE, {"group_ids": [group.id]})["group_state"] == "Empty"
     assert group.call(apis.DELETE_GROUPS, {"groups_names": [group.id]})["error_code"] == 0
     assert group.call(apis.SHARE_GROUP_DESCRIBE, {"group_ids": [group.id]})["error_code"] == errors.GroupNotFound.code
+
+
+def test_deleted_group_keeps_its_settings_and_starts_again_at_the_beginning(env, group):
+    group.heartbeat("m", 0, [group.topic])
+    group.heartbeat("m", -1)
+    assert group.call(apis.DELETE_GROUPS, {"groups_names": [group.id]})["error_code"] == 0
+    with rayqueue.ShareConsumer(group.topic, group_id=group.id, bootstrap_servers=env.servers) as consumer:
+        assert [record.value for record in consumer.consume(1, timeout=TIMEOUT)] == [b"0"]
 
 
 def test_consumer_group_apis_do_not_find_a_share_group(group):

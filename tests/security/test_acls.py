@@ -409,6 +409,59 @@ def test_classic_description_of_a_group_has_only_the_topics_that_the_user_may_de
         assert hidden.encode() not in members[0][field]
 
 
+def call_coordinator(env: SecureEnv, user: str, key: str, key_type: int, api: apis.KafkaApi, body: dict) -> dict:
+    """Sends a Kafka request of a user to the coordinator of a group or a transaction."""
+
+    def call(host: str, port: int, api: apis.KafkaApi, body: dict) -> dict:
+        with closing(RawKafkaConnection(host, port)) as connection:
+            connection.call(apis.SASL_HANDSHAKE, {"mechanism": "PLAIN"})
+            connection.call(apis.SASL_AUTHENTICATE, {"auth_bytes": f"\0{user}\0{PASSWORD}".encode()})
+            return connection.call(api, body)
+
+    host, port = env.cluster.bootstrap_servers.split(",")[0].split(":")
+    lookup = {"coordinator_keys": [key], "key_type": key_type}
+    (node,) = call(host, int(port), apis.FIND_COORDINATOR, lookup)["coordinators"]
+    return call(node["host"], node["port"], api, body)
+
+
+def test_kafka_description_of_a_group_fails_if_it_is_assigned_a_hidden_topic(env: SecureEnv):
+    visible, hidden, group = env.topic(records=1), env.topic(records=1), unique_name("g")
+    take(env.open(rayqueue.Consumer(visible, hidden, group_id=group, **env.superuser, **EARLIEST)), 2)
+    user = env.user(f"describe topic {visible}", f"describe group {group}")
+
+    def describe() -> tuple[int, int]:
+        (found,) = call_coordinator(env, user, group, 0, apis.CONSUMER_GROUP_DESCRIBE, {"group_ids": [group]})["groups"]
+        assert hidden not in found["error_message"] if found["error_code"] else found["group_id"] == group
+        return found["error_code"], len(found["members"])
+
+    assert describe() == (errors.TopicAuthorizationFailed.code, 0)
+    env.allow(user, f"describe topic {hidden}")
+    assert describe() == (0, 1)
+
+
+def test_denied_topic_keeps_the_other_partitions_out_of_a_kafka_transaction(env: SecureEnv):
+    allowed, denied, name = env.topic(), env.topic(), unique_name("id")
+    user = env.user(f"write topic {allowed}", f"write transactional_id {name}")
+    env.open(rayqueue.Producer(**env.login(user), transactional_id=name)).init_transactions()
+
+    def describe() -> dict:
+        response = call_coordinator(env, user, name, 1, apis.DESCRIBE_TRANSACTIONS, {"transactional_ids": [name]})
+        return response["transaction_states"][0]
+
+    before = describe()
+    fields = {
+        "transactional_id": name,
+        "producer_id": before["producer_id"],
+        "producer_epoch": before["producer_epoch"],
+        "topics": [{"name": topic, "partitions": [0]} for topic in (allowed, denied)],
+    }
+    body = {f"v3_and_below_{field}": value for field, value in fields.items()}
+    results = call_coordinator(env, user, name, 1, apis.ADD_PARTITIONS_TO_TXN, body)["results_by_topic_v3_and_below"]
+    codes = {topic["name"]: topic["results_by_partition"][0]["partition_error_code"] for topic in results}
+    assert codes == {allowed: apis.ErrorCode.OPERATION_NOT_ATTEMPTED, denied: errors.TopicAuthorizationFailed.code}
+    assert describe() == before
+
+
 def test_error_does_not_show_whether_a_topic_exists(env: SecureEnv):
     existing, admin = env.topic(), env.open(rayqueue.AdminClient(**env.login(env.user())))
     for call in (admin.describe_topic, admin.delete_topic, admin.create_topic):

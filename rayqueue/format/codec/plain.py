@@ -350,7 +350,7 @@ def from_kafka(data: Bytes, count: int, base_timestamp: int, now_ms: int, uses_a
 
 
 def find_invalid_header_keys(data: Bytes, count: int) -> list[int]:
-    """Returns the positions of the records that have a header whose key is not UTF-8. The extension has no such function.
+    """Returns the positions of the records that have a header whose key is not UTF-8. Both codecs use it.
 
     It examines only the first `count` records, and stops at the record that exceeds `MAX_ITEMS_PER_BATCH` headers.
 

@@ -70,6 +70,11 @@ class KafkaBatch(NamedTuple):
     is_transactional: bool
     payload: memoryview
 
+    @property
+    def length(self) -> int:
+        """The size on the wire in bytes, without the base offset and the length field."""
+        return HEADER_SIZE - _BEFORE_LENGTH + len(self.payload)
+
 
 def read_batch(data: memoryview) -> KafkaBatch:
     """Checks the header and the CRC of the one batch that a produce request has for a partition.

@@ -499,7 +499,7 @@ class GroupApis:
 
     async def _delete_groups(self, request: KafkaRequest) -> Message:
         async def delete(group_id: str) -> Message:
-            await self._coordinator.call(rpc.DELETE_GROUP, rpc.DeleteGroupRequest(group_id))
+            await self._coordinator.call(rpc.DELETE_GROUP, rpc.DeleteGroupRequest(group_id, keeps_settings=True))
             return {}
 
         return {"results": await for_each_group(request, request.body["groups_names"], delete)}

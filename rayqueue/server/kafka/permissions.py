@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from rayqueue.errors import RayQueueError
+from rayqueue.errors import RayQueueError, TopicAuthorizationFailed
 from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ConfigResource, KafkaApi, UnknownTopicId, error_code
+from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ConfigResource, ErrorCode, KafkaApi, UnknownTopicId, error_code
 from rayqueue.protocol.kafka.codec import Message, Steps
 from rayqueue.security.acls import CLUSTER_NAME, OPERATIONS, Operation, ResourceType
 from rayqueue.security.caller import Action, Caller, UnresolvedTopicId
@@ -61,17 +61,19 @@ def _nothing(_: Any) -> Iterable[Action]:
 
 @dataclass(frozen=True)
 class Items:
-    """A list in a request whose entries fail independently.
+    """A list in a request for whose entries the response has separate errors.
 
     Attributes:
         request_fields: The names of the lists. A version need not have all of them.
         response_field: The name of the list in the response that has an entry for each item.
         needs: Returns the actions for one item.
+        are_atomic: Whether the denial of one item also prevents the others, which get `OPERATION_NOT_ATTEMPTED`.
     """
 
     request_fields: tuple[str, ...]
     response_field: str
     needs: Needs = _nothing
+    are_atomic: bool = False
 
 
 @dataclass(frozen=True)
@@ -114,6 +116,11 @@ class Authorization:
         if self._items is not None:
             for field in filter(self._body.get, self._items.request_fields):
                 self._body[field] = yield from self._allowed_items(self._body[field], self._items.needs, denial)
+            if self._items.are_atomic and self._failures and denial is None:
+                skipped = {"error_code": ErrorCode.OPERATION_NOT_ATTEMPTED}
+                for field in self._items.request_fields:
+                    self._failures += [_failed_item(item, skipped) for item in self._body[field]]
+                return self._with_failures({})
         if denial is None:
             return None
         self.error = denial
@@ -126,7 +133,7 @@ class Authorization:
                 allowed.append(item)
                 self.has_allowed_item = True
             else:
-                self._failures.append(_failed_item(item, error))
+                self._failures.append(_failed_item(item, _error_fields(error)))
                 self.error = error
             if not number % ITEMS_PER_STEP:
                 yield
@@ -163,15 +170,14 @@ def _error_fields(error: RayQueueError) -> Message:
     return {"error_code": denial_code(error), "error_message": str(error)}
 
 
-def _failed_item(item: Message | str, error: RayQueueError) -> Message:
+def _failed_item(item: Message | str, failure: Message) -> Message:
     """Returns an item's entry in a response. It has the fields of all APIs, and the codec picks those that it needs."""
-    failure = _error_fields(error)
     if isinstance(item, str):
         names = dict.fromkeys(("name", "group_id", "transactional_id", "key"), item)
         return failure | names | {"node_id": -1, "port": -1}
     identity = {field: item[field] for field in _IDENTITY_FIELDS if field in item} | {"user": item.get("name")}
     if "producer_id" in item:  # Only the entry for a marker lists topics.
-        return identity | {"topics": [_failed_item(topic, error) for topic in item["topics"]]}
+        return identity | {"topics": [_failed_item(topic, failure) for topic in item["topics"]]}
     common = failure | dict.fromkeys(("low_watermark", "committed_offset", "start_offset"), -1)
     common["partition_error_code"] = failure["error_code"]
     entries = next((item[field] for field in _PARTITION_LISTS if field in item), ())
@@ -283,7 +289,7 @@ def _restrict_group_offsets(caller: Caller, body: Message, response: Message) ->
         group["topics"] = _visible_topics(caller, group.get("topics", ()))
         for topic in named.get(group.get("group_id")) or ():
             if (error := caller.find_denial(_topic(DESCRIBE)(topic))) is not None:
-                group["topics"].append(_failed_item(topic, error))
+                group["topics"].append(_failed_item(topic, _error_fields(error)))
 
 
 def _restrict_groups(caller: Caller, _: Message, response: Message) -> None:
@@ -291,11 +297,18 @@ def _restrict_groups(caller: Caller, _: Message, response: Message) -> None:
 
 
 def _restrict_members(caller: Caller, _: Message, response: Message) -> None:
-    for member in (member for group in response.get("groups", ()) for member in group.get("members", ())):
-        names = member["subscribed_topic_names"]
-        member["subscribed_topic_names"] = [name for name in names if caller.may(DESCRIBE, TOPIC, name)]
-        for field in member.keys() & {"assignment", "target_assignment"}:
-            member[field] = {"topic_partitions": _visible_topics(caller, member[field]["topic_partitions"])}
+    """Fails a group that is assigned a forbidden topic, because a partial assignment would look like a complete one."""
+    groups = response.get("groups", [])
+    for position, group in enumerate(groups):
+        assigned = []
+        for member in group.get("members", ()):
+            names = member["subscribed_topic_names"]
+            member["subscribed_topic_names"] = [name for name in names if caller.may(DESCRIBE, TOPIC, name)]
+            for field in member.keys() & {"assignment", "target_assignment"}:
+                assigned += member[field]["topic_partitions"]
+        if len(_visible_topics(caller, assigned)) < len(assigned):
+            error = TopicAuthorizationFailed("The group is assigned a topic that the user may not describe.")
+            groups[position] = {"group_id": group["group_id"], **_error_fields(error)}
 
 
 def _restrict_transactions(caller: Caller, _: Message, response: Message) -> None:
@@ -382,7 +395,8 @@ PERMISSIONS: dict[KafkaApi, KafkaPermission] = {
     apis.INIT_PRODUCER_ID: KafkaPermission(_init_producer_id),
     apis.ADD_PARTITIONS_TO_TXN: KafkaPermission(
         _transactional_id("v3_and_below_transactional_id"),
-        _each("v3_and_below_topics", "results_by_topic_v3_and_below", _topic(WRITE)),
+        # After a denial, Java's producer assumes that no transaction has started, and aborts without a request.
+        lambda _: Items(("v3_and_below_topics",), "results_by_topic_v3_and_below", _topic(WRITE), are_atomic=True),
     ),
     apis.ADD_OFFSETS_TO_TXN: KafkaPermission(_transactional_offsets),
     apis.END_TXN: KafkaPermission(_transactional_id()),

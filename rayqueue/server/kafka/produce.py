@@ -22,7 +22,7 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format import codec
-from rayqueue.format.batch_header import NO_PRODUCER
+from rayqueue.format.batch_header import COMPRESSION_MASK, NO_PRODUCER
 from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.metadata.state import Topic
@@ -217,6 +217,10 @@ class ProduceApi:
 
         charges, size = request.connection.charges, sum(len(data) for _, _, data in converted)
         charges.hold(size)
+        within_size_limit = set()
+        for position, (append, batch, _) in enumerate(converted):
+            if batch.attributes & COMPRESSION_MASK and _fits_when_compressed(append):
+                within_size_limit.add(position)
         delayed = self._partitions.manager.append(
             request.connection,
             [batch for _, batch, _ in converted],
@@ -226,6 +230,7 @@ class ProduceApi:
             partial(self._context.defer, self._context.responses, respond),
             origin=origin,
             on_written=partial(charges.release, size),
+            within_size_limit=within_size_limit,
         )
         return future
 
@@ -271,6 +276,17 @@ def _check_transactional_id(transactional_id: str | None) -> None:
         raise TransactionalIdAuthorizationFailed("A request with a transactional batch must have a transactional id.")
     if not 0 < len(transactional_id) <= MAX_TRANSACTIONAL_ID_CHARACTERS:
         raise InvalidProducerIdMapping(f"A transactional id has 1 to {MAX_TRANSACTIONAL_ID_CHARACTERS} characters.")
+
+
+def _fits_when_compressed(append: _Append) -> bool:
+    """Returns whether Kafka would accept a batch, to which it applies `max.message.bytes` after compression.
+
+    A queue limits each item, which must fit into its dead-letter topic. A typed topic limits each row.
+    """
+    config = append.partition.config
+    if append.source.codec == "none" or config.queue_enable or append.topic.typed:
+        return False
+    return append.source.length <= config.max_message_bytes
 
 
 def _describe(append: _Append, schema: LogSchema, produced: ProducedBatch) -> _Converted:

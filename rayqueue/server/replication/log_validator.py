@@ -105,6 +105,7 @@ class LogValidator:
         now_ms: int,
         optional_columns: int = 0,
         is_from_converter: bool = False,
+        limits_records: bool = True,
     ) -> ValidatedBatch:
         """Checks a batch against the request that describes it and against the topic.
 
@@ -116,6 +117,7 @@ class LogValidator:
             optional_columns: The bits of the optional columns that the result should have even if the batch does not.
             is_from_converter: Whether this process has just created the batch with `conversion.from_kafka_inline`.
                 For a compacted typed topic, that function converts only batches in which every record has a key.
+            limits_records: Whether `max.message.bytes` applies to each record.
 
         Raises:
             UnknownSchemaVersion: This replica has not learned of the batch's schema version yet.
@@ -162,7 +164,7 @@ class LogValidator:
             size = self._check_sizes(message)
             template, rows, compression = ipc.metadata_template(message), message.length, message.codec
             records = _decode(template, message.body, schema, stored)
-            if size > config.max_message_bytes:
+            if limits_records and size > config.max_message_bytes:
                 for columns in schema.limited_columns(records):
                     _check_record_sizes(columns, config.max_message_bytes)
             null_keys = schema.record_keys(records).null_count if config.compacted else 0

@@ -80,6 +80,7 @@ class PendingBatch(msgspec.Struct):
     Attributes:
         validated: The result of the validation, or None while it runs on another thread.
         transaction_number: The number under which the transaction coordinator has confirmed the batch, or None.
+        limits_records: Whether `max.message.bytes` applies to each record.
     """
 
     request: DelayedProduce
@@ -88,3 +89,4 @@ class PendingBatch(msgspec.Struct):
     origin: AppendOrigin
     validated: ValidatedBatch | RayQueueError | None
     transaction_number: int | None = None
+    limits_records: bool = True

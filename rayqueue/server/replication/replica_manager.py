@@ -12,7 +12,7 @@ import os
 import random
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import islice
 
@@ -206,6 +206,7 @@ class ReplicaManager:
         *,
         origin: AppendOrigin,
         on_written: Callable[[], None] | None = None,
+        within_size_limit: Container[int] = (),
     ) -> DelayedProduce:
         """Validates batches and queues them for their logs. The batches of one connection keep their order.
 
@@ -218,6 +219,8 @@ class ReplicaManager:
             on_complete: Called when every batch has a result. This can happen before `append` returns.
             origin: The writer of the batches. A member counts as a coordinator where it writes to an internal topic.
             on_written: Called when `data` is no longer needed, which does not depend on followers.
+            within_size_limit: The positions of the compressed batches to which the caller has applied
+                `max.message.bytes` as a whole. Their records may be larger.
 
         Returns:
             The request, which holds the results.
@@ -225,7 +228,8 @@ class ReplicaManager:
         context = self.context
         deadline_s = context.loop.time() + timeout_ms / 1000
         request = DelayedProduce(len(batches), acks, deadline_s, on_complete, (connection.host, connection.number))
-        steps = self._queue_batches(request, batches, data, origin, connection.peer.caller, on_written)
+        caller = connection.peer.caller
+        steps = self._queue_batches(request, batches, data, origin, caller, on_written, within_size_limit)
         if len(batches) <= BATCHES_PER_STEP:
             next(steps, None)
         else:
@@ -241,6 +245,7 @@ class ReplicaManager:
         origin: AppendOrigin,
         caller: Caller | None,
         on_written: Callable[[], None] | None,
+        within_size_limit: Container[int],
     ) -> Iterator[None]:
         """Passes the batches to their partitions, and yields between steps of `BATCHES_PER_STEP` batches."""
         context = self.context
@@ -271,6 +276,7 @@ class ReplicaManager:
                     or batch.attributes & COMPRESSION_MASK
                     or batch.schema_version < partition.topic.schemas.latest
                 ):
+                    pending.limits_records = index not in within_size_limit
                     deferred.append((partition, pending, data[index], columns))
                 else:
                     pending.validated = partition.topic.validator.validate(
@@ -352,7 +358,9 @@ class ReplicaManager:
                         "decompression. Send fewer batches in one request."
                     )
                 decompressed_bytes += size  # A batch that turns out to be invalid has caused the same work.
-                return partition.topic.validator.validate(pending.batch, data, partition.config, wall_ms, columns)
+                return partition.topic.validator.validate(
+                    pending.batch, data, partition.config, wall_ms, columns, limits_records=pending.limits_records
+                )
             except RayQueueError as error:
                 return error.with_traceback(None)
 
