@@ -18,7 +18,6 @@ ALLOWED = [
     "TestAddRemovePartitions",
     "TestClient_Produce",
     "TestClient_ProduceLargeMessages",
-    "TestConsumeMaxDecompressBatchBytes",
     "TestConsumeRegex",
     "TestConsumeRegexShareSkipsInternal",
     "TestConsumeTopicRetrieval",
@@ -51,6 +50,7 @@ ALLOWED = [
     "TestUnknownGroupOffsetFetchPinned",
 ]
 EXCLUDED = {
+    "TestConsumeMaxDecompressBatchBytes": difference("Fetched batches have other boundaries than produced ones."),
     "TestIssueProduceBrokerTooOldFailsRecords": difference(
         "Produce is advertised from version 0 although message formats 0 and 1 are rejected, so the test skips itself."
     ),
