@@ -206,6 +206,8 @@ def test_kafka_api(world: World, api: KafkaApi):
     def is_denied_in(version: int, user: str) -> bool:
         entity = importlib.import_module("kio.index").load_request_schema(api.key, version)
         body = QuickBuilder(api.name, world.target).kafka(entity) | {"acks": 1, "session_epoch": -1}
+        if api in (apis.CONSUMER_GROUP_DESCRIBE, apis.SHARE_GROUP_DESCRIBE):
+            body["group_ids"] = [world.target.topic]  # This group has no members, whose topics would need permissions.
         if api in (apis.SHARE_FETCH, apis.SHARE_ACKNOWLEDGE):
             body |= {"group_id": world.target.share_group, "member_id": user, "forgotten_topics_data": []}
             body["topics"][0]["partitions"][0]["acknowledgement_batches"] = []
