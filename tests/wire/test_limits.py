@@ -185,9 +185,9 @@ def test_validation_does_not_wait_for_reads(cluster: InProcessCluster, wire: Wir
 def test_batches_of_different_requests_are_validated_alternately(cluster, wire, topic: TopicInfo, monkeypatch):
     validate, order = LogValidator.validate, []
 
-    def record_order(validator: LogValidator, batch: replica.ProduceBatch, *args: object) -> object:
+    def record_order(validator: LogValidator, batch: replica.ProduceBatch, *args: object, **options: bool) -> object:
         order.append(batch.record_count)
-        return validate(validator, batch, *args)
+        return validate(validator, batch, *args, **options)
 
     monkeypatch.setattr(LogValidator, "validate", record_order)
     connection = wire.connect(topic)
