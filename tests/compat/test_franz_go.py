@@ -50,7 +50,7 @@ ALLOWED = [
     "TestUnknownGroupOffsetFetchPinned",
 ]
 EXCLUDED = {
-    "TestConsumeMaxDecompressBatchBytes": difference("max.message.bytes applies after decompression."),
+    "TestConsumeMaxDecompressBatchBytes": difference("Fetched batches have other boundaries than produced ones."),
     "TestIssueProduceBrokerTooOldFailsRecords": difference(
         "Produce is advertised from version 0 although message formats 0 and 1 are rejected, so the test skips itself."
     ),
