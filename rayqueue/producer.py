@@ -575,6 +575,10 @@ class InternalProducer(Producer):
         """Calls a method of `core`. While it would block, waits for at most `max.block.ms` in total."""
         return self._call(partial(call, *arguments))
 
+    def refresh_topic(self, name: str) -> None:
+        """Fetches the metadata of a known topic, within `request.timeout.ms`."""
+        self._driver.run(self._core.refresh_topic(name))
+
     append_table = Producer._append_table
 
 

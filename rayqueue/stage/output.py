@@ -66,7 +66,7 @@ class OutputProducer(InternalProducer):
         target = self.find_target()
         missing = {name for name in wanted if name not in target.schema.declared} - self._checked_names
         if missing and target.typed:
-            self._driver.run(self.core.refresh_topic(target.name))
+            self.refresh_topic(target.name)
             if len(self._checked_names) > MAX_COLUMNS:  # The names in a failed result can come from its records.
                 self._checked_names = set()
             self._checked_names |= missing
