@@ -193,11 +193,12 @@ def test_rebalances_and_a_fenced_worker_repeat_no_result(env: Env) -> None:
         with running(spec, 1):
             wait_for_records(env, spec, first, 2)
             produce(2)
+        produce(4)  # `first` owns both partitions again, so the next member makes it commit and revoke one.
         with running(spec, 0) as successor:  # It fences `first`, which then fails to commit.
             wait_until(lambda: first.done() or successor.done(), TIMEOUT, "the fencing")
             assert isinstance(first.exception(), errors.ProducerFenced)
     with running(StageSpec(**{**vars(spec), "commit_interval": 0.0})) as run:
-        assert sorted(wait_for_records(env, spec, run, 4)) == [0, 1, 2, 3]
+        assert sorted(wait_for_records(env, spec, run, 6)) == list(range(6))
 
 
 def test_stage_skips_deleted_records_only_on_request(env: Env) -> None:
