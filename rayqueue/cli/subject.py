@@ -52,7 +52,8 @@ def describe(subject: str, deleted: bool, as_json: bool, connection: ConnectionO
         output.write_json(description.to_dict())
         return
     output.write(
-        f"Subject {subject} has the compatibility {description.compatibility} and the mode {description.mode}.\n"
+        f"Subject {subject} has the compatibility {description.compatibility}, the policy "
+        f"{description.compatibility_policy} and the mode {description.mode}.\n"
     )
     rows = [
         (v.version, v.schema_id, v.schema_type, "deleted" if v.is_deleted else "active") for v in description.versions

@@ -22,7 +22,7 @@ from rayqueue.protocol.controller import (
     TokenSource,
 )
 from rayqueue.protocol.features import FIRST_LEVEL, LEVEL_OF_0_3, THIS_RELEASE, Release
-from rayqueue.schema_registry.subjects import StoredSchema, SubjectSettings, SubjectVersion
+from rayqueue.schema_registry.subjects import CompatibilityPolicy, StoredSchema, SubjectSettings, SubjectVersion
 from rayqueue.security.acls import Acl
 from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.security.scram import ScramCredential
@@ -290,6 +290,15 @@ class SubjectSettingsRecord(BaseRecord, frozen=True, tag=53):
     settings: SubjectSettings
 
 
+class SubjectPolicyRecord(BaseRecord, frozen=True, tag=55):
+    """Sets or removes the `compatibilityPolicy` of a subject, or the default one."""
+
+    required_level: ClassVar[int] = LEVEL_OF_0_3
+
+    subject: str
+    policy: CompatibilityPolicy | None
+
+
 class RegistryIdsRecord(BaseRecord, frozen=True, tag=54):
     """Records that the schema ids below `next_id` may be in use, even if the registry does not have them."""
 
@@ -521,6 +530,7 @@ Record = (
     | SubjectVersionRecord
     | RemoveSubjectVersionRecord
     | SubjectSettingsRecord
+    | SubjectPolicyRecord
     | RegistryIdsRecord
     | RemoteLogRecord
     | ReadOnlyRemoteLogRecord

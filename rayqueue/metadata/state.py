@@ -60,6 +60,7 @@ from rayqueue.metadata.records import (
     RetireCoordinatorRecord,
     SchemaRecord,
     SettingsRecord,
+    SubjectPolicyRecord,
     SubjectSettingsRecord,
     SubjectVersionRecord,
     TopicRecord,
@@ -327,6 +328,8 @@ class ClusterState:
                 self.registry.remove_version(record.subject, record.version)
             case SubjectSettingsRecord():
                 self.registry.put_settings(record.subject, record.settings)
+            case SubjectPolicyRecord():
+                self.registry.put_policy(record.subject, record.policy)
             case RegistryIdsRecord():
                 self.registry.next_id = max(self.registry.next_id, record.next_id)
             case RemoteLogRecord():
@@ -471,6 +474,7 @@ class ClusterState:
         for versions in self.registry.subjects.values():
             records += map(SubjectVersionRecord, versions.values())
         records += [SubjectSettingsRecord(*settings) for settings in self.registry.settings.items()]
+        records += [SubjectPolicyRecord(*policy) for policy in self.registry.policies.items()]
         if self.registry.next_id > 1:
             records.append(RegistryIdsRecord(self.registry.next_id))
         records += self.lowered_min_isr.values()

@@ -7,7 +7,7 @@ highest level of its release, and an operator raises the level after an upgrade.
     level   first release   what it adds
     1       0.2             everything in that release
     2       0.3             read-only topics; delays, time limits and formats of queues; sources of dead letters;
-                            the entries of stages
+                            the entries of stages; the compatibility policies of subjects
 """
 
 from __future__ import annotations

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from rayqueue.protocol.api import Api, Empty, Name
 from rayqueue.protocol.controller import ChangeResponse
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, Since
 from rayqueue.schema_registry.schemas import SchemaType
 from rayqueue.schema_registry.subjects import (
     Compatibility,
+    CompatibilityPolicy,
     LinkedSchema,
     Mode,
     RegistryExtract,
@@ -41,6 +44,7 @@ class SubjectInfo(ApiMessage):
     latest_version: int
     latest_id: int
     version_count: int
+    policy: Annotated[CompatibilityPolicy, Since(2, ignorable=True)] = CompatibilityPolicy.STRICT
 
 
 class ListSubjectsResponse(ApiMessage):
@@ -105,10 +109,18 @@ class DeleteVersionsRequest(ApiMessage):
 
 
 class SetCompatibilityRequest(ApiMessage):
-    """Sets the level of a subject or of `ALL_SUBJECTS`. None restores the default."""
+    """Sets the level and the policy of a subject or of `ALL_SUBJECTS`. None restores the default.
+
+    Attributes:
+        sets_level: Whether `compatibility` applies. Otherwise the level stays as it is.
+        sets_policy: Whether `policy` applies. A controller of release 0.2 has no policy that None could remove.
+    """
 
     subject: str
     compatibility: Compatibility | None
+    policy: Annotated[CompatibilityPolicy | None, Since(2)] = None
+    sets_level: Annotated[bool, Since(2)] = True
+    sets_policy: Annotated[bool, Since(2, ignorable=True)] = False
 
 
 class SetModeRequest(ApiMessage):

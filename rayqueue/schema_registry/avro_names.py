@@ -1,19 +1,26 @@
-"""The names in an Avro schema. The functions take and return plain JSON data."""
+"""The structure and the names of an Avro schema. The functions take and return plain JSON data.
+
+A schema is valid if it determines how its values are encoded. Any text can be a name, and the attributes that do not
+affect the encoding can have any value.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable
 from typing import Any
 
+from rayqueue.schema_registry.names import check_name_length
+
 PRIMITIVES = frozenset({"null", "boolean", "int", "long", "float", "double", "bytes", "string"})
-_NAMED_TYPES = ("record", "error", "enum", "fixed")
+NAMED_TYPES = ("record", "error", "enum", "fixed")
 # The key under which each type of container has the type of its elements.
-_ELEMENT_KEYS = {"array": "items", "map": "values"}
+ELEMENT_KEYS = {"array": "items", "map": "values"}
 
 
 def inline_references(schema: Any, references: list[Any]) -> Any:
     """Returns a schema that needs no other. For malformed input, it raises a built-in error such as `KeyError`."""
-    return _Inliner(references).inline(schema, "")
+    return _Inliner(schema, references).inline(schema, "")
 
 
 def normalize(schema: Any) -> Any:
@@ -26,87 +33,154 @@ def _normalize(node: Any, namespace: str, defined: set[str]) -> Any:
         return [_normalize(branch, namespace, defined) for branch in node]
     if isinstance(node, str):
         # A short name can also refer to a type without a namespace.
-        full_name = _qualify(node, namespace)
+        full_name = qualify(node, namespace)
         return full_name if node not in PRIMITIVES and full_name in defined else node
     if node.keys() == {"type"}:
         return node["type"]
     node = dict(node)
-    if node["type"] in _NAMED_TYPES:
+    if node["type"] in NAMED_TYPES:
         node["name"] = _full_name(node, namespace)
         node.pop("namespace", None)
         defined.add(node["name"])
         namespace = node["name"].rpartition(".")[0]
     if node["type"] in ("record", "error"):
         node["fields"] = [{**one, "type": _normalize(one["type"], namespace, defined)} for one in node["fields"]]
-    elif (key := _ELEMENT_KEYS.get(node["type"])) is not None:
+    elif (key := ELEMENT_KEYS.get(node["type"])) is not None:
         node[key] = _normalize(node[key], namespace, defined)
     return node
 
 
-class _Inliner:
-    """Copies an Avro schema, and replaces the first use of each type from its references with the definition."""
+def definitions(schema: Any) -> dict[str, dict[str, Any]]:
+    """Returns the named types in the result of `normalize` by their full names."""
+    found, pending = {}, [schema]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, dict) and node["type"] in NAMED_TYPES:
+            found[node["name"]] = node
+        pending += _nested_types(node)
+    return found
 
-    def __init__(self, references: list[Any]) -> None:
-        self._available = dict(found for reference in references for found in _definitions(reference, ""))
-        self._defined: set[str] = set()
+
+class _Inliner:
+    """Copies an Avro schema, and moves the definition of each named type to its first use."""
+
+    def __init__(self, schema: Any, references: list[Any]) -> None:
+        self._referenced: dict[str, dict[str, Any]] = {}
+        for reference in references:
+            _collect_definitions(reference, "", self._referenced)
+        self._own: dict[str, dict[str, Any]] = {}
+        _collect_definitions(schema, "", self._own)
+        self._defined: dict[str, dict[str, Any]] = {}
 
     def inline(self, node: Any, namespace: str) -> Any:
         if isinstance(node, list):
-            return [self.inline(branch, namespace) for branch in node]
+            branches = [self.inline(branch, namespace) for branch in node]
+            _check_unique("type in a union", [self._branch_name(branch, namespace) for branch in branches])
+            return branches
         if isinstance(node, str):
             return self._inline_name(node, namespace)
         if not isinstance(node, dict):
             raise ValueError(f"{node!r} is not a type.")
         kind = node["type"]
-        if kind in _NAMED_TYPES:
+        if kind in NAMED_TYPES:
             return self._inline_definition(node, namespace)
-        if isinstance(kind, str) and kind in _ELEMENT_KEYS:
-            key = _ELEMENT_KEYS[kind]
+        if isinstance(kind, str) and kind in ELEMENT_KEYS:
+            key = ELEMENT_KEYS[kind]
             return {**node, key: self.inline(node[key], namespace)}
         if isinstance(kind, str) and kind in PRIMITIVES:
             return node
         return self.inline(kind, namespace)
 
+    def _branch_name(self, branch: Any, namespace: str) -> str:
+        if isinstance(branch, list):
+            raise ValueError("A union cannot contain another union.")
+        if isinstance(branch, dict):
+            return f".{_full_name(branch, namespace)}" if branch["type"] in NAMED_TYPES else branch["type"]
+        if branch in PRIMITIVES:
+            return str(branch)
+        full_name = qualify(branch, namespace)
+        return f".{full_name if full_name in self._defined else branch}"
+
     def _inline_name(self, name: str, namespace: str) -> Any:
         if name in PRIMITIVES:
             return name
-        for candidate in (_qualify(name, namespace), name):
-            if candidate in self._defined:
-                return name
-            if candidate in self._available:
-                return self.inline(self._available[candidate], namespace)
+        candidates = (qualify(name, namespace), name)
+        for available in (self._referenced, self._own):
+            for candidate in candidates:
+                if candidate in self._defined:
+                    return name
+                if candidate in available:
+                    return self.inline(available[candidate], namespace)
         raise ValueError(f"The type {name!r} is not defined. Define it, or add a reference to it.")
 
     def _inline_definition(self, node: dict[str, Any], namespace: str) -> Any:
-        name = _full_name(node, namespace)
-        if name in self._defined and name in self._available:
-            return name  # Two references contain the type.
-        self._defined.add(name)
-        if node["type"] in ("enum", "fixed"):
+        name, definition = _with_namespace(node, namespace)
+        if name in self._defined:
+            if name not in self._referenced and definition != self._defined[name]:
+                raise ValueError(f"The type {name!r} has two different definitions.")
+            return name if "." in name or not namespace else f".{name}"
+        if name in PRIMITIVES:
+            raise ValueError(f"The name {name!r} belongs to a primitive type.")
+        self._defined[name] = definition
+        if node["type"] == "fixed":
+            if type(node["size"]) is not int or not 0 <= node["size"] < 2**31:
+                raise ValueError(f"The size of {name!r} must be a number of bytes.")
             return node
-        inner = name.rpartition(".")[0]
+        if node["type"] == "enum":
+            _check_unique(f"symbol of {name!r}", _list(node, "symbols"))
+            return node
+        _check_unique(f"field of {name!r}", [field["name"] for field in _list(node, "fields")])
+        inner = definition["namespace"]
         return {**node, "fields": [{**field, "type": self.inline(field["type"], inner)} for field in node["fields"]]}
 
 
-def _definitions(node: Any, namespace: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields the full name and the definition of each named type. The definitions state their namespace."""
-    if isinstance(node, list):
-        for branch in node:
-            yield from _definitions(branch, namespace)
-    elif isinstance(node, dict):
-        if node["type"] in _NAMED_TYPES:
-            name = _full_name(node, namespace)
-            namespace, _, short_name = name.rpartition(".")
-            yield name, {**node, "name": short_name, "namespace": namespace}
-            yield from _definitions([field["type"] for field in node.get("fields", ())], namespace)
-        else:
-            yield from _definitions([node["type"], *map(node.get, _ELEMENT_KEYS.values())], namespace)
+def _list(node: dict[str, Any], key: str) -> list[Any]:
+    if not isinstance(value := node[key], list):
+        raise ValueError(f"The attribute {key!r} must be an array.")
+    return value
+
+
+def _check_unique(description: str, names: Iterable[Any]) -> None:
+    for name, count in Counter(names).items():
+        if not isinstance(name, str):
+            raise ValueError(f"The name of a {description} must be a string, not {name!r}.")
+        if count > 1:
+            raise ValueError(f"The {description} {name.removeprefix('.')!r} occurs twice.")
+
+
+def _nested_types(node: Any) -> list[Any]:
+    if not isinstance(node, dict):
+        return node if isinstance(node, list) else []
+    kind = node["type"]
+    if kind in ("record", "error"):
+        return [field["type"] for field in _list(node, "fields")]
+    if not isinstance(kind, str):
+        return [kind]
+    return [node[ELEMENT_KEYS[kind]]] if kind in ELEMENT_KEYS else []
+
+
+def _collect_definitions(node: Any, namespace: str, found: dict[str, dict[str, Any]]) -> None:
+    """Adds the definition of each named type under its full name. The definitions state their namespace."""
+    if isinstance(node, dict) and node["type"] in NAMED_TYPES:
+        name, definition = _with_namespace(node, namespace)
+        found[name], namespace = definition, definition["namespace"]
+    for nested in _nested_types(node):
+        _collect_definitions(nested, namespace, found)
+
+
+def _with_namespace(definition: dict[str, Any], namespace: str) -> tuple[str, dict[str, Any]]:
+    name = _full_name(definition, namespace)
+    namespace, _, short_name = name.rpartition(".")
+    return name, {**definition, "name": short_name, "namespace": namespace}
 
 
 def _full_name(definition: dict[str, Any], namespace: str) -> str:
-    own_namespace = definition.get("namespace")
-    return _qualify(definition["name"], namespace if own_namespace is None else own_namespace)
+    name, own_namespace = definition["name"], definition.get("namespace")
+    if not isinstance(name, str) or not name:
+        raise ValueError(f"{name!r} is not the name of a type.")
+    return check_name_length(qualify(name, own_namespace if isinstance(own_namespace, str) else namespace))
 
 
-def _qualify(name: str, namespace: str) -> str:
-    return name if "." in name or not namespace else f"{namespace}.{name}"
+def qualify(name: str, namespace: str) -> str:
+    """Returns the full name for a name or an alias. One that starts with a dot has no namespace."""
+    return name.removeprefix(".") if "." in name or not namespace else f"{namespace}.{name}"

@@ -6,22 +6,18 @@ A hostile schema can make these functions use any amount of time and memory, so 
 from __future__ import annotations
 
 import base64
+import dataclasses
 import json
 from collections.abc import Iterable
 from itertools import islice
 from typing import Any, NamedTuple
 
-import avro.compatibility
-import avro.schema
-import fastavro.schema
-
 from rayqueue.errors import InvalidSchema
-from rayqueue.schema_registry import avro_names, json_compatibility, protobuf_compatibility
+from rayqueue.schema_registry import avro_compatibility, json_compatibility, protobuf_compatibility
 from rayqueue.schema_registry.json_references import JsonSchema
 from rayqueue.schema_registry.protobuf_files import is_source
-from rayqueue.schema_registry.protobuf_source import to_source
-from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_protobuf
-from rayqueue.schema_registry.subjects import Compatibility
+from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, load_json, load_protobuf_references, parse_avro
+from rayqueue.schema_registry.subjects import Compatibility, CompatibilityPolicy
 
 MAX_PROBLEMS = 10
 MAX_PROBLEM_CHARACTERS = 500
@@ -40,48 +36,66 @@ class SchemaForms(NamedTuple):
 
 
 class ParsedSchema:
-    """A schema in the form that its library compares.
+    """A schema in the form in which it is compared.
+
+    A *flaw* is a mistake that does not keep records from being decoded, such as a default with the wrong type. Other
+    registries have accepted flaws, so only a new schema is rejected for them.
+
+    Attributes:
+        flaws: The description of each flaw.
 
     Raises:
-        InvalidSchema: The schema is invalid.
+        InvalidSchema: The schema is invalid, or it has a flaw and `allows_flaws` is not set.
     """
 
-    def __init__(self, schema: ResolvedSchema) -> None:
+    def __init__(self, schema: ResolvedSchema, allows_flaws: bool = False) -> None:
         self._schema = schema
         self._parsed: Any
+        self.flaws: list[str] = []
         match schema.schema_type:
             case SchemaType.AVRO:
-                self._parsed = avro.schema.make_avsc_object(parse_avro(schema))
+                self._parsed = avro_compatibility.AvroSchema(parse_avro(schema))
+                self.flaws = [f"The Avro schema is invalid: {flaw}" for flaw in self._parsed.find_flaws()]
             case SchemaType.PROTOBUF:
-                self._parsed = parse_protobuf(schema)
+                self._files = load_protobuf_references(schema)
+                self._parsed = self._files.add_schema(schema.text)
             case SchemaType.JSON:
                 self._parsed = JsonSchema.parse(schema)
-                self._parsed.check_targets()
+                self.flaws = list(self._parsed.find_flaws())
+        if self.flaws and not allows_flaws:
+            raise InvalidSchema(self.flaws[0])
 
-    def forms(self) -> SchemaForms:
-        """Returns what the registry stores."""
+    def forms(self, normalizes: bool = False) -> SchemaForms:
+        """Returns what the registry stores. With `normalizes`, the entry message of a map is only a spelling."""
         text = self._schema.text
         match self._schema.schema_type:
             case SchemaType.AVRO:
-                return SchemaForms(text, "", _sorted_json(avro_names.normalize(parse_avro(self._schema))))
+                return SchemaForms(text, "", _sorted_json(self._parsed.root))
             case SchemaType.PROTOBUF:
-                source, descriptor = to_source(self._parsed), base64.b64encode(self._parsed.serialized_pb).decode()
-                return SchemaForms(text if is_source(text) else source, descriptor, source)
+                return self._protobuf_forms(normalizes)
             case SchemaType.JSON:
-                return SchemaForms(text, "", _sorted_json(self._parsed.content))
+                return SchemaForms(text, "", _sorted_json(load_json(text)))
 
-    def check_defaults(self) -> None:
-        """Raises `InvalidSchema` if the default of an Avro field does not have the field's type.
+    def _protobuf_forms(self, normalizes: bool) -> SchemaForms:
+        text = self._schema.text
+        source, descriptor = self._files.print_forms(self._parsed)
+        if not is_source(text):
+            # The pool has not checked all that was printed. The stored forms must not contradict each other.
+            if not self._parsed.is_plain:
+                return ParsedSchema(dataclasses.replace(self._schema, text=source)).forms(normalizes)
+            text = source
+        if self._parsed.has_explicit_entries and not normalizes:
+            # Java counts only the messages in the source when it computes the index by which a record names its type.
+            source += "// The entries of maps are explicit.\n"
+        return SchemaForms(text, base64.b64encode(descriptor).decode(), source)
 
-        Such a field appears to be optional, but a reader fails when it needs the default.
-        """
-        if self._schema.schema_type is SchemaType.AVRO:
-            try:
-                fastavro.schema.parse_schema(parse_avro(self._schema))
-            except fastavro.schema.SchemaParseException as error:
-                raise InvalidSchema(f"The Avro schema is invalid: {error}") from error
-
-    def find_problems(self, level: Compatibility, version: int, earlier: ParsedSchema) -> list[str]:
+    def find_problems(
+        self,
+        level: Compatibility,
+        version: int,
+        earlier: ParsedSchema,
+        policy: CompatibilityPolicy = CompatibilityPolicy.STRICT,
+    ) -> list[str]:
         """Returns the reasons why this schema cannot follow an earlier version."""
         old_type, new_type = earlier._schema.schema_type, self._schema.schema_type
         if old_type is not new_type and level is not Compatibility.NONE:
@@ -89,29 +103,22 @@ class ParsedSchema:
         problems = []
         if level.is_backward:
             prefix = f"The new schema cannot read the data of version {version}."
-            problems += [f"{prefix} {problem}" for problem in islice(self._read(earlier), MAX_PROBLEMS)]
+            problems += [f"{prefix} {problem}" for problem in islice(self._read(earlier, policy), MAX_PROBLEMS)]
         if level.is_forward:
             prefix = f"Version {version} cannot read the data of the new schema."
-            problems += [f"{prefix} {problem}" for problem in islice(earlier._read(self), MAX_PROBLEMS)]
+            problems += [f"{prefix} {problem}" for problem in islice(earlier._read(self, policy), MAX_PROBLEMS)]
         return [problem[:MAX_PROBLEM_CHARACTERS] for problem in problems]
 
-    def _read(self, writer: ParsedSchema) -> Iterable[str]:
+    def _read(self, writer: ParsedSchema, policy: CompatibilityPolicy) -> Iterable[str]:
         """Returns the reasons why this schema cannot read the data of another one."""
         match self._schema.schema_type:
             case SchemaType.AVRO:
-                return _find_avro_problems(self._parsed, writer._parsed)
+                return dict.fromkeys(avro_compatibility.find_problems(self._parsed, writer._parsed))
             case SchemaType.PROTOBUF:
-                return protobuf_compatibility.find_problems(self._parsed, writer._parsed)
+                return protobuf_compatibility.find_problems(self._parsed.file, writer._parsed.file)
             case SchemaType.JSON:
-                return dict.fromkeys(json_compatibility.find_problems(self._parsed, writer._parsed))
-
-
-def _find_avro_problems(reader: avro.schema.Schema, writer: avro.schema.Schema) -> list[str]:
-    result = avro.compatibility.ReaderWriterCompatibilityChecker().get_compatibility(reader, writer)
-    if result.compatibility is not avro.compatibility.SchemaCompatibilityType.incompatible:
-        return []
-    kinds = ", ".join(dict.fromkeys(kind.name.replace("_", " ") for kind in result.incompatibilities))
-    return [f"At {', '.join(sorted(result.locations))}: {kinds} ({', '.join(sorted(result.messages))})."]
+                is_lenient = policy is CompatibilityPolicy.LENIENT
+                return dict.fromkeys(json_compatibility.find_problems(self._parsed, writer._parsed, is_lenient))
 
 
 def _sorted_json(document: Any) -> str:

@@ -3,20 +3,27 @@
 The *reader* is a conjunction of keywords, and the *writer* must imply each of them. The check is conservative. A
 keyword that has no rule here must be the same in both schemas, and any other change of it is reported as one that
 cannot be checked.
+
+As in Confluent's registry, a default stands in for a required property, and the objects in a `oneOf` are taken to be
+distinct types. The lenient policy also assumes that a writer sends only the properties that it describes, and that a
+reader ignores the others.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Iterator
+from fractions import Fraction
 from itertools import combinations
-from typing import Any
+from typing import Any, NamedTuple
 
 from rayqueue.schema_registry.json_references import JsonSchema
 
 _NUMBERS = frozenset({"integer", "fraction"})
 _STRINGS, _ARRAYS, _OBJECTS = frozenset({"string"}), frozenset({"array"}), frozenset({"object"})
 _ALL_TYPES = _NUMBERS | _STRINGS | _ARRAYS | _OBJECTS | {"null", "boolean"}
+_PROPERTIES = ("properties", "additionalProperties", "patternProperties", "unevaluatedProperties")
 
 # The keywords of each group form one constraint, on the values of the given types. All other keywords are annotations.
 _GROUPS: dict[tuple[str, ...], frozenset[str]] = {
@@ -28,25 +35,36 @@ _GROUPS: dict[tuple[str, ...], frozenset[str]] = {
     ("multipleOf",): _NUMBERS,
     **{(keyword,): _STRINGS for keyword in ("minLength", "maxLength", "pattern")},
     **{(keyword,): _ARRAYS for keyword in ("minItems", "maxItems", "uniqueItems")},
-    ("items", "prefixItems", "additionalItems"): _ARRAYS,
+    ("items", "prefixItems", "additionalItems", "unevaluatedItems"): _ARRAYS,
     ("contains", "minContains", "maxContains"): _ARRAYS,
     **{(keyword,): _OBJECTS for keyword in ("required", "minProperties", "maxProperties", "propertyNames")},
     **{(keyword,): _OBJECTS for keyword in ("dependencies", "dependentRequired", "dependentSchemas")},
-    ("properties", "additionalProperties", "patternProperties"): _OBJECTS,
+    _PROPERTIES: _OBJECTS,
 }
 # The meaning of these keywords depends on the schemas around them.
-_CONTEXTUAL = ("unevaluatedProperties", "unevaluatedItems", "$dynamicRef", "$recursiveRef")
+_DYNAMIC_REFERENCES = ("$dynamicRef", "$recursiveRef")
+# Next to one of these keywords, `unevaluatedProperties` and `unevaluatedItems` also depend on other schemas.
+_IN_PLACE = frozenset({"allOf", "anyOf", "oneOf", "$ref", "if", "dependentSchemas", "contains", *_DYNAMIC_REFERENCES})
 
 
-def find_problems(reader: JsonSchema, writer: JsonSchema) -> list[str]:
+def find_problems(reader: JsonSchema, writer: JsonSchema, is_lenient: bool = False) -> list[str]:
     """Returns the reasons why the reader may reject a document that the writer accepts."""
-    return _Comparison().compare(reader, writer, "$")
+    return _Comparison(is_lenient).compare(reader, writer, "$")
+
+
+class _Constraint(NamedTuple):
+    """A group of the reader's keywords. For `_PROPERTIES`, it concerns one name, or with None all other names."""
+
+    reader: JsonSchema
+    group: tuple[str, ...]
+    name: str | None = None
 
 
 class _Comparison:
     """Compares two schemas. A pair of their parts counts as compatible while its own comparison is in progress."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_lenient: bool) -> None:
+        self._is_lenient = is_lenient
         self._assumed: dict[tuple[int, int], None] = {}
 
     def compare(self, reader: JsonSchema, writer: JsonSchema, path: str) -> list[str]:
@@ -55,49 +73,82 @@ class _Comparison:
             return []
         if reader.content is False:
             return [f"At {path}, the writer allows a value, but the reader does not."]
-        if _is_same(reader, reader.content, writer, writer.content):
+        if _is_same(reader, reader.content, writer, writer.content) or _are_connect_bytes(reader, writer):
             return []
         self._assumed[pair] = None
-        problems = [_unchecked(keyword, path) for keyword in _CONTEXTUAL if keyword in reader.keywords]
+        problems = [_unchecked(keyword, path) for keyword in self._unchecked_keywords(reader, writer)]
         for conjunct in reader.conjuncts():
             problems += self.compare(conjunct, writer, path)
         for group in _GROUPS:
             if not reader.keywords.keys().isdisjoint(group):
-                problems += self._imply(reader, group, writer, path)
+                names = _property_names(reader, writer) if group is _PROPERTIES else []
+                for name in (*names, None):
+                    problems += self._imply(_Constraint(reader, group, name), writer, path)
         while problems and len(self._assumed) > known:  # The results since then may depend on the wrong assumption.
             self._assumed.popitem()
         return problems
 
-    def _imply(self, reader: JsonSchema, group: tuple[str, ...], writer: JsonSchema, path: str) -> list[str]:
+    def _unchecked_keywords(self, reader: JsonSchema, writer: JsonSchema) -> list[str]:
+        read = reader.keywords
+        keywords = list(_DYNAMIC_REFERENCES)
+        if not _IN_PLACE.isdisjoint(read):
+            keywords += ["unevaluatedItems"] if self._is_lenient else ["unevaluatedItems", "unevaluatedProperties"]
+        if reader.find_target(read.get("$ref")) is None and read.get("$ref") != writer.keywords.get("$ref"):
+            keywords.append("$ref")
+        return [keyword for keyword in keywords if keyword in read]
+
+    def _imply(self, constraint: _Constraint, writer: JsonSchema, path: str) -> list[str]:
         """Checks one constraint of the reader. It can follow from the writer's keywords or from its subschemas."""
+        reader, group, name = constraint
         if _types(writer).isdisjoint(_GROUPS[group]):
             return []
-        if _is_same(reader, _select(reader, group), writer, _select(writer, group)):
-            return []
+        if group is not _PROPERTIES and _is_same(reader, _select(reader, group), writer, _select(writer, group)):
+            if not any(keyword.startswith("unevaluated") for keyword in _select(writer, group)):
+                return []
         alternatives = [[conjunct] for conjunct in writer.conjuncts()]
         alternatives += filter(None, map(writer.branches, ("anyOf", "oneOf")))
+        skips_silent = self._is_lenient and group is _PROPERTIES
+        if skips_silent:  # A part that does not describe the property must not hide a part that does.
+            alternatives = [parts for parts in alternatives if any(_describes(part, name) for part in parts)]
         failures = []
         for parts in alternatives:
-            failures.append([problem for part in parts for problem in self._imply(reader, group, part, path)])
+            failures.append([problem for part in parts for problem in self._imply(constraint, part, path)])
             if not failures[-1]:
                 return []
-        problems = list(self._apply_rule(reader, group, writer, path))
+        if skips_silent and _property_schemas(writer, name) == [True]:
+            return failures[0] if failures else []
+        problems = list(self._apply_rule(constraint, writer, path))
         return failures[0] if problems and failures and not _select(writer, group) else problems
 
-    def _apply_rule(self, reader: JsonSchema, group: tuple[str, ...], writer: JsonSchema, path: str) -> Iterator[str]:
+    def _apply_rule(self, constraint: _Constraint, writer: JsonSchema, path: str) -> Iterator[str]:
+        reader, group, name = constraint
         keyword, read, written = group[0], reader.keywords, writer.keywords
         is_implied = True
         match keyword:
             case "properties":
-                yield from self._compare_properties(reader, writer, path)
-            case "items" if not _is_tuple(reader) and not _is_tuple(writer):
-                items = reader.child(read.get("items", True)), writer.child(written.get("items", True))
-                yield from self.compare(*items, f"{path}[*]")
-            case "anyOf" | "oneOf" if keyword == "anyOf" or _are_exclusive(reader.branches(keyword)):
+                yield from self._compare_property(reader, writer, name, path)
+            case "items":
+                yield from self._compare_items(reader, writer, path)
+            case "anyOf" | "oneOf" if keyword == "anyOf" or self._is_lenient or _are_distinct(reader.branches(keyword)):
                 yield from self._compare_branches(reader.branches(keyword), writer, path)
             case "required":
                 for name in sorted(set(read[keyword]) - set(written.get(keyword, ()))):
-                    yield f"At {path}, the reader requires the property {name!r}, which the writer can omit."
+                    if not _has_default(reader.child(read.get("properties", {}).get(name, True))):
+                        yield (
+                            f"At {path}, the reader requires the property {name!r}, which has no default, and which "
+                            "the writer can omit."
+                        )
+            case "dependencies" | "dependentRequired" | "dependentSchemas":
+                yield from self._compare_dependencies(reader, writer, keyword, path)
+            case "not" if keyword in written and _excludes_less(reader, writer):
+                pass
+            case "format" if self._is_lenient:
+                pass
+            case "contains" if keyword in read and _is_same(reader, read[keyword], writer, written.get(keyword)):
+                is_implied = written.get("minContains", 1) >= read.get("minContains", 1)
+                is_implied &= _bound(written, ("maxContains",), -1) >= _bound(read, ("maxContains",), -1)
+            case "multipleOf":
+                is_implied = keyword in written and Fraction(str(written[keyword])) % Fraction(str(read[keyword])) == 0
             case "type":
                 is_implied = _types(writer) <= _named_types(read[keyword])
             case "enum":
@@ -114,25 +165,54 @@ class _Comparison:
         if not is_implied:
             yield f"At {path}, the reader's {json.dumps(_select(reader, group))} excludes values of the writer."
 
-    def _compare_properties(self, reader: JsonSchema, writer: JsonSchema, path: str) -> Iterator[str]:
-        read, written = reader.keywords.get("properties", {}), writer.keywords.get("properties", {})
-        patterns = reader.keywords.get("patternProperties", {}), writer.keywords.get("patternProperties", {})
-        if any(patterns) and not (_is_same(reader, patterns[0], writer, patterns[1]) and read.keys() == written.keys()):
-            yield _unchecked("patternProperties", path)
-            return
-        read_other = reader.keywords.get("additionalProperties", True)
-        written_other = writer.keywords.get("additionalProperties", True)
-        for name in {**read, **written}:
-            parts = reader.child(read.get(name, read_other)), writer.child(written.get(name, written_other))
-            problems = self.compare(*parts, f"{path}.{name}")
-            if problems and name not in written and written_other is True:
+    def _compare_property(self, reader: JsonSchema, writer: JsonSchema, name: str | None, path: str) -> Iterator[str]:
+        if name is None:
+            yield from self._compare_patterns(reader, writer, path)
+        written = _property_schemas(writer, name)
+        for content in _property_schemas(reader, name):
+            if self._is_lenient and content is False and name not in reader.keywords.get("properties", {}):
+                continue
+            parts = [self.compare(reader.child(content), writer.child(part), f"{path}.{name or '*'}") for part in written]
+            if all(parts) and name is not None and written == [True] and name not in writer.keywords.get("properties", {}):
                 yield (
                     f"At {path}, only the reader describes the property {name!r}, and the writer allows any value for "
-                    'it. Properties can be added only to a schema with "additionalProperties": false.'
+                    'it. To add properties to a schema without "additionalProperties": false, set the '
+                    "compatibilityPolicy LENIENT."
                 )
-            else:
-                yield from problems
-        yield from self.compare(reader.child(read_other), writer.child(written_other), f"{path}.*")
+            elif all(parts):
+                yield from parts[0]
+
+    def _compare_patterns(self, reader: JsonSchema, writer: JsonSchema, path: str) -> Iterator[str]:
+        """Checks the properties that neither schema names, and that match a pattern."""
+        read, written = (schema.keywords.get("patternProperties", {}) for schema in (reader, writer))
+        (read_other,), (written_other,) = _property_schemas(reader, None), _property_schemas(writer, None)
+        for pattern in {**read, **written}:
+            if pattern in read and pattern in written:
+                sources = [written[pattern]]
+            elif self._is_lenient:
+                sources = []
+            else:  # A name that matches a new pattern can also match any pattern of the writer.
+                sources = [written[pattern]] if pattern in written else [written_other, *written.values()]
+            for source in sources:
+                target = reader.child(read.get(pattern, read_other))
+                yield from self.compare(target, writer.child(source), f"{path}./{pattern}/")
+
+    def _compare_items(self, reader: JsonSchema, writer: JsonSchema, path: str) -> Iterator[str]:
+        read, written = _item_schemas(reader), _item_schemas(writer)
+        count = max(len(read), len(written))
+        for index in range(count):
+            parts = reader.child(read[min(index, len(read) - 1)]), writer.child(written[min(index, len(written) - 1)])
+            yield from self.compare(*parts, f"{path}[{index if index < count - 1 else '*'}]")
+
+    def _compare_dependencies(self, reader: JsonSchema, writer: JsonSchema, keyword: str, path: str) -> Iterator[str]:
+        for name, read in reader.keywords[keyword].items():
+            written = writer.keywords.get(keyword, {}).get(name, [] if isinstance(read, list) else True)
+            if isinstance(read, list) != isinstance(written, list):
+                yield _unchecked(keyword, path)
+            elif not isinstance(read, list):
+                yield from self.compare(reader.child(read), writer.child(written), path)
+            elif missing := sorted(set(read) - set(written)):
+                yield f"At {path}, only the reader requires {', '.join(map(repr, missing))} together with {name!r}."
 
     def _compare_branches(self, branches: list[JsonSchema], writer: JsonSchema, path: str) -> list[str]:
         """Checks that one branch accepts all values of the writer."""
@@ -157,8 +237,11 @@ def _is_same(first: JsonSchema, first_part: Any, second: JsonSchema, second_part
         ):
             return False
         if isinstance(first_part, dict):
-            if isinstance(reference := first_part.get("$ref"), str):
-                first_target, second_target = first.target(reference), second.target(reference)
+            first_target, second_target = (side.find_target(first_part.get("$ref")) for side in (first, second))
+            if first_target is None or second_target is None:
+                if first_target is not second_target:
+                    return False
+            else:
                 if (pair := (id(first_target.content), id(second_target.content))) not in visited:
                     visited.add(pair)
                     pending.append((first_target, first_target.content, second_target, second_target.content))
@@ -221,12 +304,87 @@ def _bound(keywords: dict[str, Any], group: tuple[str, ...], sign: int) -> tuple
     return max(bounds)
 
 
-def _is_tuple(schema: JsonSchema) -> bool:
-    return "prefixItems" in schema.keywords or isinstance(schema.keywords.get("items"), list)
+def _remainder(schema: JsonSchema, keyword: str, unevaluated: str) -> Any:
+    """Returns the schema for the properties or items that have no other one."""
+    keywords = schema.keywords
+    if keyword not in keywords and schema.is_modern and _IN_PLACE.isdisjoint(keywords):
+        keyword = unevaluated
+    content = keywords.get(keyword, True)
+    return True if content == {} else content
 
 
-def _are_exclusive(branches: list[JsonSchema]) -> bool:
-    return all(first.isdisjoint(second) for first, second in combinations(map(_types, branches), 2))
+def _item_schemas(schema: JsonSchema) -> list[Any]:
+    """Returns the schema for each position of an array. The last one applies to all further positions."""
+    keywords = schema.keywords
+    if isinstance(keywords.get("items"), list):
+        return [*keywords["items"], _remainder(schema, "additionalItems", "unevaluatedItems")]
+    prefix = keywords.get("prefixItems", []) if schema.is_modern else []
+    return [*prefix, _remainder(schema, "items", "unevaluatedItems")]
+
+
+def _property_schemas(schema: JsonSchema, name: str | None) -> list[Any]:
+    """Returns the schemas that a property must match. None stands for a name that nothing else matches."""
+    found = []
+    if name is not None:
+        if name in (properties := schema.keywords.get("properties", {})):
+            found.append(properties[name])
+        for pattern, content in schema.keywords.get("patternProperties", {}).items():
+            if re.search(_python_pattern(pattern), name):
+                found.append(content)
+    return found or [_remainder(schema, "additionalProperties", "unevaluatedProperties")]
+
+
+def _python_pattern(pattern: str) -> str:
+    """Translates named groups, and approximates the classes of letters and digits, which Python writes differently."""
+    pattern = re.sub(r"\(\?<(?=[A-Za-z])", "(?P<", pattern)
+    return re.sub(r"\\p\{(\w+)\}", lambda match: r"\d" if match[1].startswith(("N", "Digit")) else r"\w", pattern)
+
+
+def _parts(schema: JsonSchema) -> list[JsonSchema]:
+    """Returns a schema and all others that apply to the same value."""
+    parts, visited = [schema], {id(schema.content)}
+    for part in parts:
+        for nested in (*part.conjuncts(), *part.branches("anyOf"), *part.branches("oneOf")):
+            if id(nested.content) not in visited:
+                visited.add(id(nested.content))
+                parts.append(nested)
+    return parts
+
+
+def _property_names(reader: JsonSchema, writer: JsonSchema) -> list[str]:
+    names = [name for part in (reader, *_parts(writer)) for name in part.keywords.get("properties", ())]
+    return list(dict.fromkeys(names))
+
+
+def _describes(schema: JsonSchema, name: str | None) -> bool:
+    return any(_property_schemas(part, name) != [True] for part in _parts(schema))
+
+
+def _has_default(schema: JsonSchema) -> bool:
+    has_own = isinstance(schema.content, dict) and "default" in schema.content
+    return has_own or any(map(_has_default, schema.conjuncts()))
+
+
+def _are_connect_bytes(reader: JsonSchema, writer: JsonSchema) -> bool:
+    """Returns whether both are the bytes of Kafka Connect, whose converter has changed the type of its decimals."""
+    return reader.keywords.get("connect.type") == writer.keywords.get("connect.type") == "bytes"
+
+
+def _excludes_less(reader: JsonSchema, writer: JsonSchema) -> bool:
+    return not find_problems(writer.child(writer.keywords["not"]), reader.child(reader.keywords["not"]))
+
+
+def _are_distinct(branches: list[JsonSchema]) -> bool:
+    """Returns whether a value is taken to match at most one branch."""
+    described = []
+    for branch in branches:
+        is_record = any("properties" in part.keywords for part in _parts(branch))
+        described.append((_types(branch), _values(branch), is_record))
+    for (types, values, is_record), (other_types, other_values, is_other_record) in combinations(described, 2):
+        has_other_values = values is not None and other_values is not None and values.isdisjoint(other_values)
+        if not (types.isdisjoint(other_types) or has_other_values or (is_record and is_other_record)):
+            return False
+    return True
 
 
 def _unchecked(keyword: str, path: str) -> str:

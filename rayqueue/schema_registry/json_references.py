@@ -2,16 +2,46 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 from urllib.parse import urljoin
 
 import jsonschema_specifications
-from referencing import Resource, Specification
+from referencing import Specification
 from referencing.exceptions import Unresolvable
-from referencing.jsonschema import DRAFT7, DRAFT201909, DRAFT202012, specification_with
+from referencing.jsonschema import DRAFT4, DRAFT6, DRAFT7, DRAFT201909, DRAFT202012
 
 from rayqueue.errors import InvalidSchema
+from rayqueue.schema_registry import json_keywords
+from rayqueue.schema_registry.names import check_name_length
 from rayqueue.schema_registry.schemas import ResolvedSchema, parse_json_schema
+
+
+def _tolerant(draft: Specification[Any]) -> Specification[Any]:
+    """Returns a draft that finds subschemas in every form that `json_keywords` accepts, such as those of other drafts."""
+    return Specification(
+        name=draft.name,
+        id_of=lambda content: draft.id_of(content) if isinstance(content, dict) else None,
+        subresources_of=_subschemas,
+        anchors_in=lambda _, content: draft.anchors_in(content) if isinstance(content, dict) else [],
+        maybe_in_subresource=draft.maybe_in_subresource,
+    )
+
+
+def _subschemas(content: Any) -> list[Any]:
+    parts = [part for _, part in json_keywords.subschemas(content)] if isinstance(content, dict) else []
+    for part in parts:
+        part.pop("$schema", None)  # Only a whole document can select a draft.
+    return parts
+
+
+_DRAFTS = {
+    "json-schema.org/draft-04/schema": _tolerant(DRAFT4),
+    "json-schema.org/draft-06/schema": _tolerant(DRAFT6),
+    "json-schema.org/draft/2019-09/schema": _tolerant(DRAFT201909),
+    "json-schema.org/draft/2020-12/schema": _tolerant(DRAFT202012),
+}
+_DEFAULT_DRAFT = _tolerant(DRAFT7)
 
 
 class JsonSchema(NamedTuple):
@@ -25,24 +55,51 @@ class JsonSchema(NamedTuple):
     def parse(cls, schema: ResolvedSchema) -> JsonSchema:
         """Parses a schema. Raises `InvalidSchema` if it is invalid."""
         document, references = parse_json_schema(schema)
-        root = _dialect(document, DRAFT7).create_resource(document)
+        root = _dialect(document, _DEFAULT_DRAFT).create_resource(document)
         base, registry = root.id() or "", jsonschema_specifications.REGISTRY
-        for name, reference in references.items():
-            resource = _dialect(reference, DRAFT7).create_resource(reference)
-            registry = registry.with_resources((uri, resource) for uri in (name, urljoin(base, name)))
-        resolver = registry.with_resource(base, root).crawl().resolver(base)
-        return cls(document, resolver, _dialect(document, DRAFT7))
+        try:
+            for name, reference in references.items():
+                resource = _dialect(reference, _DEFAULT_DRAFT).create_resource(reference)
+                uris = (check_name_length(name), urljoin(base, name))
+                registry = registry.with_resources((uri, resource) for uri in uris)
+            resolver = registry.with_resource(base, root).crawl().resolver(base)
+        except ValueError as error:
+            raise InvalidSchema(f"The JSON Schema has an invalid URI: {error}") from error
+        return cls(document, resolver, _dialect(document, _DEFAULT_DRAFT))
 
-    def check_targets(self) -> None:
-        """Raises `InvalidSchema` if a `$ref` has no target."""
-        _check_targets(self.dialect.create_resource(self.content), self.resolver)
+    def find_flaws(self) -> Iterator[str]:
+        """Yields each `$ref` without a target, and each malformed definition, among the parts that are in use."""
+        pending, visited = [self], set()
+        while pending:
+            schema = pending.pop()
+            if id(schema.content) in visited:
+                continue
+            visited.add(id(schema.content))
+            keywords = schema.keywords
+            if json_keywords.ERROR in keywords:
+                yield f"The JSON Schema is invalid: {keywords[json_keywords.ERROR]}"
+            if (target := schema.find_target(keywords.get("$ref"))) is not None:
+                pending.append(target)
+            elif "$ref" in keywords:
+                yield (
+                    f"The JSON Schema has no target for the $ref {keywords['$ref']!r}. The registry opens no files or "
+                    "URLs, so register the other schema, and add a reference with that name."
+                )
+            for keyword, part in json_keywords.subschemas(keywords):
+                if keyword not in json_keywords.DEFINITIONS:
+                    pending.append(schema.child(part))
+
+    @property
+    def is_modern(self) -> bool:
+        """Whether the schema follows draft 2019-09 or a later one."""
+        return self.dialect.name in (DRAFT201909.name, DRAFT202012.name)
 
     @property
     def keywords(self) -> dict[str, Any]:
         """The keywords that are in effect. Up to draft 7, a `$ref` replaces the keywords next to it."""
         if not isinstance(self.content, dict):
             return {}
-        if "$ref" in self.content and self.dialect not in (DRAFT201909, DRAFT202012):
+        if "$ref" in self.content and not self.is_modern:
             return {"$ref": self.content["$ref"]}
         return self.content
 
@@ -54,9 +111,25 @@ class JsonSchema(NamedTuple):
 
     def target(self, reference: str) -> JsonSchema:
         """Returns the schema that a `$ref` in this one names. Raises `Unresolvable` if there is none."""
-        found = self.resolver.lookup(reference)
-        document = found.resolver.lookup("").contents
+        try:
+            found = self._look_up(reference)
+            document = found.resolver.lookup("").contents
+        except (AttributeError, LookupError, TypeError, ValueError) as error:  # The pointer leads into other data.
+            raise Unresolvable(reference) from error
         return JsonSchema(found.contents, found.resolver, _dialect(document, self.dialect))
+
+    def _look_up(self, reference: str) -> Any:
+        try:
+            return self.resolver.lookup(reference)
+        except Unresolvable:  # Confluent's registry also finds the members of `definitions` under their newer name.
+            return self.resolver.lookup(reference.replace("#/$defs/", "#/definitions/"))
+
+    def find_target(self, reference: Any) -> JsonSchema | None:
+        """Works like `target`, but returns None if there is none, or if the argument is no string."""
+        try:
+            return self.target(reference) if isinstance(reference, str) else None
+        except Unresolvable:
+            return None
 
     def branches(self, keyword: str) -> list[JsonSchema]:
         """Returns the schemas in `allOf`, `anyOf` or `oneOf`."""
@@ -64,24 +137,10 @@ class JsonSchema(NamedTuple):
 
     def conjuncts(self) -> list[JsonSchema]:
         """Returns the other schemas that a value must also match."""
-        return [*self.branches("allOf"), *([self.target(self.keywords["$ref"])] if "$ref" in self.keywords else ())]
+        target = self.find_target(self.keywords.get("$ref"))
+        return self.branches("allOf") if target is None else [*self.branches("allOf"), target]
 
 
 def _dialect(document: Any, default: Specification[Any]) -> Specification[Any]:
-    name = document.get("$schema") if isinstance(document, dict) else None
-    return default if name is None else specification_with(name, default=DRAFT7)
-
-
-def _check_targets(resource: Resource[Any], resolver: Any) -> None:
-    reference = resource.contents.get("$ref") if isinstance(resource.contents, dict) else None
-    try:
-        if reference is not None:
-            resolver.lookup(reference)
-    except Unresolvable as error:
-        raise InvalidSchema(
-            f"The JSON Schema has no target for the $ref {reference!r}. The registry opens no files or URLs, so "
-            "register the other schema, and add a reference with that name."
-        ) from error
-    for part in resource.subresources():
-        if isinstance(part.contents, dict):
-            _check_targets(part, resolver.in_subresource(part))
+    uri = document.get("$schema") if isinstance(document, dict) else None
+    return _DRAFTS.get(uri.partition("://")[2].rstrip("#"), _DEFAULT_DRAFT) if isinstance(uri, str) else default

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator
 from google.protobuf.descriptor import Descriptor, FieldDescriptor, FileDescriptor
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 
+from rayqueue.schema_registry.protobuf_repairs import declared_name, is_enum_scope
+
 # The types in each group have the same encoding.
 _INTERCHANGEABLE = (
     {"int32", "int64", "uint32", "uint64", "bool"},
@@ -42,7 +44,7 @@ def find_problems(reader: FileDescriptor, writer: FileDescriptor) -> Iterator[st
 
 def _with_nested(messages: Iterable[Descriptor]) -> Iterator[Descriptor]:
     for message in messages:
-        if not _is_map_entry(message):
+        if not _is_map_entry(message) and not is_enum_scope(message.name):
             yield message
             yield from _with_nested(message.nested_types)
 
@@ -97,7 +99,7 @@ def _kind(field: FieldDescriptor) -> str:
 
 def _type_name(field: FieldDescriptor) -> str:
     named = field.message_type or field.enum_type
-    return _kind(field) if named is None else named.full_name
+    return _kind(field) if named is None else declared_name(named.full_name)
 
 
 def _describe(field: FieldDescriptor) -> str:

@@ -1,34 +1,43 @@
-"""Loads Protobuf schemas into a descriptor pool, and compiles those that are `.proto` source.
+"""Loads Protobuf schemas into a descriptor pool, from `.proto` source or from descriptors.
 
-`protoc` runs in a child process, because it writes its errors to the standard error stream and aborts on some
-inputs. Its import path is a temporary directory that contains only the schema. It receives the files that the schema
-may import as descriptors.
+As in Confluent's registry, a schema can use the types of all its references and of the built-in files without importing
+them, and an import matters only if one of its types is missing.
 """
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import functools
 import importlib
 import re
-import subprocess
-import sys
-import tempfile
-from pathlib import Path
+from collections.abc import Iterator
+from typing import NamedTuple
 
-from google.protobuf import descriptor_pb2, descriptor_pool, text_format
+from google.protobuf import descriptor_pool, text_format
 from google.protobuf.descriptor import FileDescriptor
-from google.protobuf.descriptor_pb2 import FileDescriptorProto
+from google.protobuf.descriptor_pb2 import (
+    DescriptorProto,
+    EnumDescriptorProto,
+    FieldDescriptorProto,
+    FileDescriptorProto,
+    MethodDescriptorProto,
+)
 from google.protobuf.message import DecodeError
 
 from rayqueue.errors import InvalidSchema
+from rayqueue.schema_registry.names import check_name_length
+from rayqueue.schema_registry.protobuf_options import candidates, declarations, interpret_options, qualify
+from rayqueue.schema_registry.protobuf_parser import parse_source
+from rayqueue.schema_registry.protobuf_repairs import declared_name, escape_name, repair
+from rayqueue.schema_registry.protobuf_source import to_source
 
 # The name of the file in the pool. The name is fixed, because each reference to a schema can name it differently.
 SCHEMA_FILE_NAME = "registry-schema.proto"
-COMPILE_TIMEOUT_S = 30.0
-_MAX_ERROR_LENGTH = 1000
-_RUN_PROTOC = "import sys; from grpc_tools import protoc; sys.exit(protoc.main(sys.argv))"
+# A name is looked up in each scope around its use. The parts of a package count as scopes.
+_MAX_SCOPES = 64
 _BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
+_OPTION_FILES = ("google/protobuf/descriptor.proto", "confluent/meta.proto")
 
 _GOOGLE_FILES = {
     "protobuf": "any api descriptor duration empty field_mask source_context struct timestamp type wrappers",
@@ -92,47 +101,170 @@ _CONFLUENT_FILES = (
 )
 
 
+class _Type(NamedTuple):
+    """A message or an enum, with the full name that it has in the pool."""
+
+    file_name: str
+    full_name: str
+    is_enum: bool
+
+
+class ProtobufSchema(NamedTuple):
+    """A schema in a pool.
+
+    Attributes:
+        file: The schema after its repairs. Its custom options are uninterpreted if it was source.
+        declared: The schema as it was written, with the full names of types.
+        has_explicit_entries: Whether its source declares the entry of a map as a message.
+    """
+
+    file: FileDescriptor
+    declared: FileDescriptorProto
+    has_explicit_entries: bool
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the schema has needed no repair, and has no uninterpreted option."""
+        if self.declared != FileDescriptorProto.FromString(self.file.serialized_pb):
+            return False
+        return not any(found.options.uninterpreted_option for _, found in declarations(self.declared))
+
+
 class ProtobufFiles:
     """The files of one schema. Add each reference after its own references, and the schema last."""
 
     def __init__(self) -> None:
         self._pool = descriptor_pool.DescriptorPool()
-        self._files: dict[str, FileDescriptorProto] = {}
+        self._file_names: set[str] = set()
+        self._full_names: set[str] = set()
+        self._types = dict(_built_in_types())
 
     def add_reference(self, name: str, text: str) -> None:
         """Adds a file that the schema imports. A built-in file takes precedence over a reference with its name."""
         if name not in _built_in_files():
-            self._add(name, self._load(text))
+            self._add(name, text)
 
-    def add_schema(self, text: str) -> FileDescriptor:
-        """Adds the schema itself, and returns its descriptor."""
-        self._add(SCHEMA_FILE_NAME, self._load(text))
-        return self._pool.FindFileByName(SCHEMA_FILE_NAME)
+    def add_schema(self, text: str) -> ProtobufSchema:
+        """Adds the schema itself."""
+        return self._add(SCHEMA_FILE_NAME, text)
 
-    def _load(self, text: str) -> FileDescriptorProto:
-        if is_source(text):
-            return _compile(text, {**_built_in_files(), **self._files})
+    def print_forms(self, schema: ProtobufSchema) -> tuple[str, bytes]:
+        """Returns the normalized source of the schema, and the descriptor for its readers."""
+        for name in _OPTION_FILES:
+            with contextlib.suppress(InvalidSchema):  # The schema defines the same names or extension numbers.
+                self._add_built_in(name)
+        loadable = FileDescriptorProto.FromString(schema.file.serialized_pb)
+        if _OPTION_FILES[0] in self._file_names:
+            interpret_options(schema.declared, self._pool)
+            interpret_options(loadable, self._pool)
+        return to_source(schema.file, schema.declared), loadable.SerializeToString()
+
+    def _add(self, name: str, text: str) -> ProtobufSchema:
         try:
-            return FileDescriptorProto.FromString(base64.b64decode(text))
-        except (DecodeError, ValueError) as error:
-            raise InvalidSchema(
-                f"The Protobuf schema is neither .proto source nor a FileDescriptorProto in base64: {error}"
-            ) from error
+            declared = parse_source(text) if is_source(text) else _parse_descriptor(text)
+            declared.name = name
+            _check_names(declared)
+            entry_count = _count_map_entries(declared)
+            interpret_options(declared)
+            file = FileDescriptorProto.FromString(declared.SerializeToString())
+            repair(file, self._full_names)
+            self._types.update(_types_of(file))
+            self._resolve_types(declared, keeps_names=True)
+            self._set_imports(file, self._resolve_types(file, keeps_names=False))
+        except InvalidSchema:
+            raise
+        except (DecodeError, RecursionError) as error:
+            raise InvalidSchema("The Protobuf schema is invalid: It is nested too deeply.") from error
+        except (TypeError, ValueError) as error:  # A descriptor contains a name that is not UTF-8.
+            raise InvalidSchema(f"The Protobuf schema is invalid: {error}") from error
+        self._load(file)
+        return ProtobufSchema(self._pool.FindFileByName(name), declared, _count_map_entries(declared) > entry_count)
 
-    def _add(self, name: str, file: FileDescriptorProto) -> None:
-        for imported in file.dependency:
-            if imported in self._files:
-                continue
-            if imported not in _built_in_files():
-                raise InvalidSchema(f"The Protobuf schema imports {imported!r}. Add a reference with that name.")
-            self._add(imported, _built_in_files()[imported])
-        if file.name != name:
-            file.name = name
+    def _resolve_types(self, file: FileDescriptorProto, keeps_names: bool) -> set[str]:
+        """Replaces each use of a type with its full name, and returns the files that define the types."""
+        used_files = set()
+        for scope, declaration in declarations(file):
+            for attribute in _type_attributes(declaration):
+                found = self._find_type(file, declared_name(scope), getattr(declaration, attribute))
+                used_files.add(found.file_name)
+                full_name = declared_name(found.full_name) if keeps_names else found.full_name
+                setattr(declaration, attribute, f".{full_name}")
+                if attribute == "type_name" and not declaration.HasField("type"):
+                    declaration.type = declaration.TYPE_ENUM if found.is_enum else declaration.TYPE_MESSAGE
+                if attribute == "type_name" and declaration.default_value and not keeps_names:
+                    declaration.default_value = escape_name(declaration.default_value)
+        return used_files - {file.name}
+
+    def _find_type(self, file: FileDescriptorProto, scope: str, name: str) -> _Type:
+        for candidate in candidates(scope, declared_name(name)):
+            if candidate in self._types:
+                return self._types[candidate]
+        missing = [path for path in file.dependency if not self._can_import(path)]
+        advice = f"Add a reference for the import {missing[0]!r}." if missing else "Define it, or import its file."
+        raise InvalidSchema(f'The Protobuf schema is invalid: "{name}" is not defined. {advice}')
+
+    def _can_import(self, path: str) -> bool:
+        return path in self._file_names or path in _built_in_files()
+
+    def _set_imports(self, file: FileDescriptorProto, used_files: set[str]) -> None:
+        """Removes the imports that are missing or repeated, and adds those that the types need."""
+        public_indexes = set(file.public_dependency)
+        public = {path for index, path in enumerate(file.dependency) if index in public_indexes}
+        paths = list(dict.fromkeys([*filter(self._can_import, file.dependency), *sorted(used_files)]))
+        if paths != list(file.dependency):
+            file.dependency[:] = paths
+            file.public_dependency[:] = [index for index, path in enumerate(paths) if path in public]
+            file.ClearField("weak_dependency")
+        for path in paths:
+            self._add_built_in(path)
+
+    def _add_built_in(self, name: str) -> None:
+        if name not in self._file_names:
+            file = _built_in_files()[name]
+            for imported in file.dependency:
+                self._add_built_in(imported)
+            self._load(file)
+
+    def _load(self, file: FileDescriptorProto) -> None:
         try:
             self._pool.AddSerializedFile(file.SerializeToString())
         except (TypeError, ValueError) as error:
             raise InvalidSchema(f"The Protobuf schema is invalid: {error}") from error
-        self._files[name] = file
+        self._file_names.add(file.name)
+
+
+def _parse_descriptor(text: str) -> FileDescriptorProto:
+    try:
+        return FileDescriptorProto.FromString(base64.b64decode(text))
+    except (DecodeError, ValueError) as error:
+        raise InvalidSchema(
+            f"The Protobuf schema is neither .proto source nor a FileDescriptorProto in base64: {error}"
+        ) from error
+
+
+def _check_names(file: FileDescriptorProto) -> None:
+    for scope, declaration in declarations(file):
+        if check_name_length(scope).count(".") >= _MAX_SCOPES:
+            raise InvalidSchema(f"The Protobuf schema has more than {_MAX_SCOPES} levels of packages and messages.")
+
+
+def _count_map_entries(file: FileDescriptorProto) -> int:
+    return sum(isinstance(found, DescriptorProto) and found.options.map_entry for _, found in declarations(file))
+
+
+def _type_attributes(declaration: object) -> list[str]:
+    """Returns the attributes of a declaration that name a type."""
+    if isinstance(declaration, FieldDescriptorProto):
+        return [attribute for attribute in ("type_name", "extendee") if getattr(declaration, attribute)]
+    return ["input_type", "output_type"] if isinstance(declaration, MethodDescriptorProto) else []
+
+
+def _types_of(file: FileDescriptorProto) -> Iterator[tuple[str, _Type]]:
+    """Yields the messages and enums of a repaired file, each with the full name that the schema has declared."""
+    for scope, declaration in declarations(file):
+        if isinstance(declaration, DescriptorProto | EnumDescriptorProto):
+            full_name = qualify(scope, declaration.name)
+            yield declared_name(full_name), _Type(file.name, full_name, isinstance(declaration, EnumDescriptorProto))
 
 
 def is_source(text: str) -> bool:
@@ -148,26 +280,6 @@ def _built_in_files() -> dict[str, FileDescriptorProto]:
     return {file.name: file for file in files}
 
 
-def _compile(source: str, importable: dict[str, FileDescriptorProto]) -> FileDescriptorProto:
-    with tempfile.TemporaryDirectory(prefix="rayqueue-protoc-") as name:
-        directory = Path(name)
-        (directory / "source").mkdir()
-        (directory / "source" / SCHEMA_FILE_NAME).write_bytes(source.encode(errors="replace"))
-        imports = descriptor_pb2.FileDescriptorSet(file=importable.values())
-        (directory / "imports").write_bytes(imports.SerializeToString())
-        arguments = [
-            f"--proto_path={directory / 'source'}",
-            f"--descriptor_set_in={directory / 'imports'}",
-            f"--descriptor_set_out={directory / 'compiled'}",
-            SCHEMA_FILE_NAME,
-        ]
-        try:
-            command = [sys.executable, "-P", "-c", _RUN_PROTOC, *arguments]
-            result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=COMPILE_TIMEOUT_S)
-        except subprocess.TimeoutExpired as error:
-            raise InvalidSchema(f"The Protobuf schema did not compile within {COMPILE_TIMEOUT_S:g} s.") from error
-        if result.returncode:
-            output = result.stderr.decode(errors="replace").replace(f"{directory / 'source'}/", "")
-            reason = " ".join(output.replace(f"{SCHEMA_FILE_NAME}:", "line ").split())[:_MAX_ERROR_LENGTH]
-            raise InvalidSchema(f"The Protobuf schema is invalid: {reason or 'The compiler has crashed.'}")
-        return descriptor_pb2.FileDescriptorSet.FromString((directory / "compiled").read_bytes()).file[0]
+@functools.cache
+def _built_in_types() -> dict[str, _Type]:
+    return {name: found for file in _built_in_files().values() for name, found in _types_of(file)}

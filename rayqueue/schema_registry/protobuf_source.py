@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from google.protobuf import message_factory, text_encoding, text_format
-from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.descriptor_pb2 import (
     DescriptorProto,
     Edition,
@@ -18,24 +17,52 @@ from google.protobuf.descriptor_pb2 import (
     FieldDescriptorProto,
     FileDescriptorProto,
     ServiceDescriptorProto,
+    UninterpretedOption,
 )
 from google.protobuf.message import Message
 
-_MAX_FIELD_NUMBER = 2**29 - 1
+MAX_FIELD_NUMBER = 2**29 - 1
 _Field = FieldDescriptorProto
+_INVALID_KEY_TYPES = (_Field.TYPE_FLOAT, _Field.TYPE_DOUBLE, _Field.TYPE_BYTES)
 
 
-def to_source(file: FileDescriptor) -> str:
-    """Returns source that compiles to an equivalent descriptor. It has no comments."""
-    return "".join(f"{line}\n" for line in _Printer(file).lines())
+def to_source(file: Any, declared: FileDescriptorProto | None = None) -> str:
+    """Returns source that compiles to an equivalent descriptor. It has no comments.
+
+    Args:
+        file: A `FileDescriptor`, whose pool defines the custom options.
+        declared: The declarations to print, if they are not those of `file`.
+    """
+    printer = _Printer(file.pool, declared or FileDescriptorProto.FromString(file.serialized_pb))
+    return "".join(f"{line}\n" for line in printer.lines())
+
+
+def is_map_entry(message: DescriptorProto) -> bool:
+    """Returns whether a message is marked as the entry of a map, and a map could have its fields."""
+    if not message.options.map_entry or message.oneof_decl or message.extension_range:
+        return False
+    fields = [(field.name, field.number, field.label) for field in message.field]
+    if fields != [("key", 1, _Field.LABEL_OPTIONAL), ("value", 2, _Field.LABEL_OPTIONAL)]:
+        return False
+    return not message.field[0].type_name and message.field[0].type not in _INVALID_KEY_TYPES
+
+
+def uninterpreted_value(option: UninterpretedOption) -> str:
+    """Returns the source of the value of an option that has no definition."""
+    if option.HasField("aggregate_value"):
+        return f"{{ {option.aggregate_value} }}"
+    if option.HasField("string_value"):
+        return quote(option.string_value)
+    number = option.positive_int_value or option.negative_int_value or option.double_value
+    return option.identifier_value or str(number)
 
 
 class _Printer:
     """Yields the lines of each kind of declaration."""
 
-    def __init__(self, file: FileDescriptor) -> None:
-        self._pool = file.pool
-        self._file = FileDescriptorProto.FromString(file.serialized_pb)
+    def __init__(self, pool: Any, file: FileDescriptorProto) -> None:
+        self._pool = pool
+        self._file = file
         self._syntax = self._file.syntax or "proto2"
 
     def lines(self) -> Iterator[str]:
@@ -47,7 +74,7 @@ class _Printer:
         if file.package:
             yield f"package {file.package};"
         for number, path in enumerate(file.dependency):
-            yield f"import {'public ' if number in file.public_dependency else ''}{_quote(path)};"
+            yield f"import {'public ' if number in file.public_dependency else ''}{quote(path)};"
         yield from self._option_statements(file)
         # A record identifies its message by position, so the order of the messages must not change.
         declarations = [
@@ -63,7 +90,7 @@ class _Printer:
         yield from self._option_statements(message)
         yield from self._reserved(message, end_offset=-1)
         for one in message.extension_range:
-            yield f"extensions {_range(one.start, min(one.end - 1, _MAX_FIELD_NUMBER))}{self._option_list(one)};"
+            yield f"extensions {_range(one.start, min(one.end - 1, MAX_FIELD_NUMBER))}{self._option_list(one)};"
         for part in self._messages_and_fields(
             message.nested_type, message.field, message.extension, message.oneof_decl
         ):
@@ -110,13 +137,14 @@ class _Printer:
         message = messages.get(field.type_name.rpartition(".")[2])
         if message is None:
             return None
-        is_map = message.options.map_entry and message.name == _camel_case(f"_{field.name}") + "Entry"
+        is_map = is_map_entry(message) and message.name == camel_case(f"_{field.name}") + "Entry"
+        is_map &= field.label == _Field.LABEL_REPEATED and not (message.nested_type or message.enum_type)
         return message if is_map or field.type == _Field.TYPE_GROUP else None
 
     def _field(self, field: FieldDescriptorProto, messages: dict[str, Any]) -> Iterator[str]:
         options = [f"default = {_default(field)}"] if field.HasField("default_value") else []
-        if field.json_name not in ("", _camel_case(field.name)):
-            options.append(f"json_name = {_quote(field.json_name)}")
+        if field.json_name not in ("", camel_case(field.name)):
+            options.append(f"json_name = {quote(field.json_name)}")
         number = f"= {field.number}{self._option_list(field, options)}"
         message = self._implicit_message(field, messages)
         if message is None:
@@ -150,7 +178,7 @@ class _Printer:
         for one in declaration.reserved_range:
             yield f"reserved {_range(one.start, one.end + end_offset)};"
         for name in declaration.reserved_name:
-            yield f"reserved {name if self._syntax == 'editions' else _quote(name)};"
+            yield f"reserved {name if self._syntax == 'editions' else quote(name)};"
 
     # Options
 
@@ -167,7 +195,11 @@ class _Printer:
         for field, value in self._with_extensions(declaration.options).ListFields():
             name = f"(.{field.full_name})" if field.is_extension else field.name
             for item in value if field.is_repeated else [value]:
-                yield f"{name} = {_option_value(field, item)}"
+                if name == "uninterpreted_option":
+                    parts = [f"({part.name_part})" if part.is_extension else part.name_part for part in item.name]
+                    yield f"{'.'.join(parts)} = {uninterpreted_value(item)}"
+                else:
+                    yield f"{name} = {_option_value(field, item)}"
 
     def _with_extensions(self, options: Message) -> Message:
         """Parses options again in the schema's pool, which is the only one that knows its custom options."""
@@ -194,7 +226,7 @@ def _type(field: FieldDescriptorProto) -> str:
 
 def _default(field: FieldDescriptorProto) -> str:
     if field.type == _Field.TYPE_STRING:
-        return _quote(field.default_value)
+        return quote(field.default_value)
     # The descriptor has the default of a bytes field in its escaped form.
     return f'"{field.default_value}"' if field.type == _Field.TYPE_BYTES else field.default_value
 
@@ -203,7 +235,7 @@ def _option_value(field: Any, value: Any) -> str:
     if isinstance(value, Message):
         return f"{{ {text_format.MessageToString(value, as_one_line=True)} }}"
     if isinstance(value, str | bytes):
-        return _quote(value)
+        return quote(value)
     if field.enum_type is not None and value in field.enum_type.values_by_number:
         return field.enum_type.values_by_number[value].name
     return str(value).lower()
@@ -213,10 +245,12 @@ def _range(first: int, last: int) -> str:
     return str(first) if first == last else f"{first} to {last}"
 
 
-def _quote(text: str | bytes) -> str:
+def quote(text: str | bytes) -> str:
+    """Returns a string literal."""
     return f'"{text_encoding.CEscape(text, as_utf8=isinstance(text, str))}"'
 
 
-def _camel_case(name: str) -> str:
+def camel_case(name: str) -> str:
+    """Returns the name that a field has in JSON by default."""
     first, *others = name.split("_")
     return first + "".join(word[:1].upper() + word[1:] for word in others)

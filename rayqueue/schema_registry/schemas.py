@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import enum
 import json
-import warnings
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from rayqueue.errors import InvalidSchema
-from rayqueue.schema_registry import avro_names
+from rayqueue.schema_registry import avro_names, json_keywords
 
 if TYPE_CHECKING:
     from google.protobuf.descriptor import FileDescriptor
+
+    from rayqueue.schema_registry.protobuf_files import ProtobufFiles
+
+# A string, which is the group, or a comment. One without an end takes the rest, so no text is scanned twice.
+_STRING_OR_COMMENT = re.compile(r"""("(?:[^"\\]|\\.)*+"?)|//[^\n]*|/\*.*?(?:\*/|\Z)""", re.DOTALL)
 
 
 class SchemaType(enum.StrEnum):
@@ -65,43 +70,39 @@ def parse_avro(schema: ResolvedSchema) -> Any:
     Raises:
         InvalidSchema: The schema or one of its references is not valid Avro.
     """
-    import avro.errors
-    import avro.schema
-
     try:
         references = [_load_avro(reference.text) for reference in schema.all_references().values()]
-        inlined = avro_names.inline_references(_load_avro(schema.text), references)
-        with warnings.catch_warnings():
-            # Avro requires readers to ignore unknown and invalid logical types.
-            warnings.simplefilter("ignore", avro.errors.IgnoredLogicalType)
-            avro.schema.make_avsc_object(inlined)
-    except (avro.errors.AvroException, AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
-        # The library raises built-in errors for an attribute that is missing or has the wrong type.
+        return avro_names.inline_references(_load_avro(schema.text), references)
+    except (AttributeError, KeyError, RecursionError, TypeError, ValueError) as error:
         raise InvalidSchema(f"The Avro schema is invalid: {_describe(error)}") from error
-    return inlined
 
 
 def parse_protobuf(schema: ResolvedSchema) -> FileDescriptor:
     """Loads a Protobuf schema and the files that it imports into a new descriptor pool, and returns the schema.
 
     A schema can import `google/protobuf/*`, `google/type/*`, `confluent/type/*` and `confluent/meta.proto`
-    without a reference. Compiling `.proto` source starts a process. rayqueue's registry returns compiled schemas.
+    without a reference.
 
     Raises:
         InvalidSchema: The schema or one of its references is not valid Protobuf.
     """
+    return load_protobuf_references(schema).add_schema(schema.text).file
+
+
+def load_protobuf_references(schema: ResolvedSchema) -> ProtobufFiles:
+    """Returns the files that a Protobuf schema refers to. Raises `InvalidSchema` if one of them is invalid."""
     from rayqueue.schema_registry.protobuf_files import ProtobufFiles
 
     files = ProtobufFiles()
     for name, reference in schema.all_references().items():
         files.add_reference(name, reference.text)
-    return files.add_schema(schema.text)
+    return files
 
 
 def parse_json_schema(schema: ResolvedSchema) -> tuple[Any, dict[str, Any]]:
     """Returns the document of a JSON Schema, and its direct and indirect references by name.
 
-    A document without `$schema` follows draft 7.
+    A document without `$schema` follows draft 7. Malformed keywords that have no effect are removed.
 
     Raises:
         InvalidSchema: The schema or one of its references is not a valid JSON Schema.
@@ -111,28 +112,25 @@ def parse_json_schema(schema: ResolvedSchema) -> tuple[Any, dict[str, Any]]:
 
 
 def _load_json_schema(text: str) -> Any:
-    import jsonschema
-
     try:
-        document = _load_json(text)
+        document = load_json(text)
         if not isinstance(document, dict | bool):
             raise ValueError("A schema must be an object or a boolean.")
-        validator = jsonschema.validators.validator_for(document, default=jsonschema.Draft7Validator)
-        # The check of formats would reject patterns that are valid in ECMAScript, but not in Python.
-        validator.check_schema(document, format_checker=None)
-    except jsonschema.SchemaError as error:
-        raise InvalidSchema(f"The JSON Schema is invalid at {error.json_path}: {error.message}") from error
-    except (AttributeError, RecursionError, TypeError, ValueError) as error:
+        json_keywords.remove_malformed(document)
+    except (RecursionError, ValueError) as error:
         raise InvalidSchema(f"The JSON Schema is invalid: {_describe(error)}") from error
     return document
 
 
 def _load_avro(text: str) -> Any:
-    return text if text in avro_names.PRIMITIVES else _load_json(text)
+    if text in avro_names.PRIMITIVES:
+        return text
+    return load_json(_STRING_OR_COMMENT.sub(lambda match: match[1] or " ", text))  # Java's parser accepts comments.
 
 
-def _load_json(text: str) -> Any:
-    return json.loads(text, strict=False)  # Java's parsers accept a line break in a string.
+def load_json(text: str) -> Any:
+    """Parses JSON. Like Java's parsers, it accepts a line break in a string."""
+    return json.loads(text, strict=False)
 
 
 def _describe(error: Exception) -> str:

@@ -70,6 +70,13 @@ class Compatibility(enum.StrEnum):
         return self.endswith("TRANSITIVE")
 
 
+class CompatibilityPolicy(enum.StrEnum):
+    """How JSON Schemas are compared. `LENIENT` compares only the properties that both schemas describe."""
+
+    STRICT = "STRICT"
+    LENIENT = "LENIENT"
+
+
 class Mode(enum.StrEnum):
     """Which changes a subject accepts. With `IMPORT`, a new version brings its id, and its compatibility is assumed."""
 
@@ -186,6 +193,7 @@ class Registry:
         schemas: The schemas by id.
         subjects: The versions of each subject by their number, in ascending order. It includes deleted versions.
         settings: The settings of each subject that has any, and of `ALL_SUBJECTS`.
+        policies: The policy of each subject that has one, and of `ALL_SUBJECTS`.
         next_id: The id of the next new schema. An id is never assigned twice.
         revision: An object that is replaced by every change of the versions or the settings.
     """
@@ -194,6 +202,7 @@ class Registry:
         self.schemas: dict[int, StoredSchema] = {}
         self.subjects: dict[str, dict[int, SubjectVersion]] = {}
         self.settings: dict[str, SubjectSettings] = {}
+        self.policies: dict[str, CompatibilityPolicy] = {}
         self.next_id = 1
         self.revision = object()
         self._schema_bytes = 0
@@ -238,6 +247,12 @@ class Registry:
         if settings != SubjectSettings():
             self.settings[subject] = settings
         self.revision = object()
+
+    def put_policy(self, subject: str, policy: CompatibilityPolicy | None) -> None:
+        """Sets or removes the policy of a subject."""
+        self.policies.pop(subject, None)
+        if policy is not None:
+            self.policies[subject] = policy
 
     def _index_schema(self, schema_id: int, schema: StoredSchema, is_member: bool) -> None:
         self._schema_bytes += schema.size if is_member else -schema.size
@@ -356,6 +371,10 @@ class Registry:
             )
         return found
 
+    def next_version(self, subject: str) -> int:
+        """Returns the number that a new version of a subject gets."""
+        return next(reversed(self.subjects.get(subject, {})), 0) + 1
+
     def find_version(self, subject: str, fingerprint: bytes, deleted: bool = False) -> SubjectVersion | None:
         """Returns the latest version of a subject that has a schema, or None."""
         ids = self._ids_by_fingerprint.get(fingerprint, ())
@@ -369,6 +388,10 @@ class Registry:
         """Returns the level that applies to a subject."""
         own, default = self.own_settings(subject), self.own_settings(ALL_SUBJECTS)
         return own.compatibility or default.compatibility or Compatibility.BACKWARD
+
+    def policy(self, subject: str) -> CompatibilityPolicy:
+        """Returns the policy that applies to a subject."""
+        return self.policies.get(subject) or self.policies.get(ALL_SUBJECTS, CompatibilityPolicy.STRICT)
 
     def mode(self, subject: str) -> Mode:
         """Returns the mode that applies to a subject."""
@@ -385,7 +408,10 @@ class Registry:
         """Returns a hash of everything in the registry on which the check of a new version depends."""
         versions = [*self.versions_to_check(subject), *map(self.referenced, references)]
         fingerprints = [self.schemas[version.schema_id].fingerprint for version in versions]
-        return hashlib.sha256(msgspec.msgpack.encode([self.compatibility(subject), fingerprints])).digest()
+        inputs: list[object] = [self.compatibility(subject), fingerprints]
+        if self.policy(subject) is not CompatibilityPolicy.STRICT:  # A process of release 0.2 must get the same hash.
+            inputs.append(self.policy(subject))
+        return hashlib.sha256(msgspec.msgpack.encode(inputs)).digest()
 
     def extract(self, topic: str, with_shared: bool) -> RegistryExtract:
         """Returns the subjects of a topic, optionally the shared subjects, and the versions that they refer to."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from rayqueue.errors import SubjectVersionNotFound
@@ -21,6 +21,7 @@ class SubjectSummary:
         version_count: The number of versions.
         compatibility: The level that a new version must meet, such as `"BACKWARD"`.
         mode: `"READWRITE"`, `"READONLY"` or `"IMPORT"`.
+        compatibility_policy: `"STRICT"` or `"LENIENT"`. It decides how JSON Schemas are compared.
     """
 
     subject: str
@@ -30,6 +31,7 @@ class SubjectSummary:
     version_count: int
     compatibility: str
     mode: str
+    compatibility_policy: str = field(default="STRICT", kw_only=True)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
@@ -87,6 +89,7 @@ def summarize_subject(info: SubjectInfo) -> SubjectSummary:
         version_count=info.version_count,
         compatibility=info.compatibility.value,
         mode=info.mode.value,
+        compatibility_policy=info.policy.value,
     )
 
 

@@ -35,6 +35,7 @@ from rayqueue.errors import (
     TopicAuthorizationFailed,
 )
 from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_protobuf
+from rayqueue.schema_registry.subjects import MAX_REFERENCES, MAX_RESOLVED_BYTES, MAX_SCHEMA_BYTES
 
 T = TypeVar("T")
 
@@ -45,6 +46,7 @@ _MAX_REFERENCE_DEPTH = 100
 # The error codes for an unknown subject, version and schema. Any other 404 means that the URL is wrong.
 _NOT_FOUND_CODES = (40401, 40402, 40403)
 _UNKNOWN_ID = "The schema registry has no schema with the id {}"
+_UNUSABLE = "The value's schema cannot be converted to columns. {}"
 
 
 class SchemaSource(Protocol):
@@ -80,7 +82,7 @@ class ClusterRegistry:
         return [version.schema_id for version in description.versions[-MAX_VERSIONS:]]
 
 
-class _Reference(msgspec.Struct):
+class _Reference(msgspec.Struct, frozen=True):
     name: str
     subject: str
     version: int
@@ -97,6 +99,25 @@ class _ErrorResponse(msgspec.Struct):
     error_code: int = 0
 
 
+class _Budget:
+    """Applies the limits of the cluster's registry to one schema of another registry, with its references."""
+
+    def __init__(self) -> None:
+        self._references = 0
+        self._characters = 0
+
+    def add(self, response: _SchemaResponse, depth: int) -> None:
+        """Counts a schema and the references that it declares, or raises `InvalidSchema`."""
+        self._references += len(response.references or ())
+        self._characters += len(response.schema)
+        max_characters = MAX_SCHEMA_BYTES + MAX_RESOLVED_BYTES
+        if self._references > MAX_REFERENCES or self._characters > max_characters or depth > _MAX_REFERENCE_DEPTH:
+            raise InvalidSchema(
+                f"It refers to itself, or it has more than {MAX_REFERENCES} references, {_MAX_REFERENCE_DEPTH} levels "
+                f"of them, or {max_characters} characters with them."
+            )
+
+
 class HttpRegistry:
     """A registry with Confluent's REST API. After a failed request, it continues with the next of its URLs."""
 
@@ -105,33 +126,53 @@ class HttpRegistry:
         self._config = config
         self._urls = [urlsplit(url) for url in (config.schema_registry_url or "").split(",")]
         self._failures = 0
-        self._versions: dict[tuple[str, int], tuple[int, ResolvedSchema]] = {}
+        # A lookup that has timed out continues with what it has fetched.
+        self._version_ids: dict[tuple[str, int], int] = {}
+        self._referenced: dict[tuple[str, int], _SchemaResponse] = {}
 
     async def schema(self, schema_id: int) -> ResolvedSchema | str:
-        response = await self._get(f"/schemas/ids/{schema_id}", _SchemaResponse)
-        return _UNKNOWN_ID.format(schema_id) if response is None else await self._resolve(response, 0)
+        try:
+            if (response := await self._get(f"/schemas/ids/{schema_id}", _SchemaResponse)) is None:
+                return _UNKNOWN_ID.format(schema_id)
+            return await self._resolve(response, {}, _Budget(), 0)
+        except InvalidSchema as error:
+            self._referenced.clear()
+            return _UNUSABLE.format(error)
 
     async def subject_ids(self, subject: str) -> list[int]:
         versions = await self._get(f"/subjects/{quote(subject, safe='')}/versions", list[int]) or []
-        found = [await self._version(subject, version, 0) for version in sorted(versions)[-MAX_VERSIONS:]]
-        return [schema_id for schema_id, _ in found]
+        ids = []
+        for version in sorted(versions)[-MAX_VERSIONS:]:
+            if (subject, version) not in self._version_ids:
+                try:
+                    self._version_ids[subject, version] = (await self._version(subject, version)).id
+                except InvalidSchema:  # The version is too large to contribute columns. Its records state the reason.
+                    continue
+            ids.append(self._version_ids[subject, version])
+        return ids
 
-    async def _version(self, subject: str, version: int, depth: int) -> tuple[int, ResolvedSchema]:
-        if (subject, version) not in self._versions:
-            path = f"/subjects/{quote(subject, safe='')}/versions/{version}?deleted=true"
-            if depth > _MAX_REFERENCE_DEPTH or (response := await self._get(path, _SchemaResponse)) is None:
-                raise SchemaRegistryUnavailable(
-                    f"The schema registry names version {version} of the subject {subject!r}, but it lacks that "
-                    "version, or the version refers to itself. Check the subject in the registry."
-                )
-            self._versions[subject, version] = response.id, await self._resolve(response, depth)
-        return self._versions[subject, version]
+    async def _version(self, subject: str, version: int) -> _SchemaResponse:
+        path = f"/subjects/{quote(subject, safe='')}/versions/{version}?deleted=true"
+        if (response := await self._get(path, _SchemaResponse)) is None:
+            raise SchemaRegistryUnavailable(
+                f"The schema registry names version {version} of the subject {subject!r}, but it lacks that version. "
+                "Check the subject in the registry."
+            )
+        return response
 
-    async def _resolve(self, response: _SchemaResponse, depth: int) -> ResolvedSchema:
-        references = [
-            (one.name, (await self._version(one.subject, one.version, depth + 1))[1])
-            for one in response.references or ()
-        ]
+    async def _resolve(
+        self, response: _SchemaResponse, resolved: dict[_Reference, ResolvedSchema], budget: _Budget, depth: int
+    ) -> ResolvedSchema:
+        """Adds the references to a schema. A parser reads a version once for each of its names."""
+        budget.add(response, depth)
+        references = []
+        for reference in response.references or ():
+            if reference not in resolved:
+                key = reference.subject, reference.version
+                if key not in self._referenced:
+                    self._referenced[key] = await self._version(*key)
+                resolved[reference] = await self._resolve(self._referenced[key], resolved, budget, depth + 1)
+            references.append((reference.name, resolved[reference]))
         return ResolvedSchema(response.schema_type or SchemaType.AVRO, response.schema, tuple(references))
 
     async def _get(self, path: str, result_type: type[T]) -> T | None:
@@ -149,7 +190,10 @@ class HttpRegistry:
         try:
             try:
                 with urllib.request.urlopen(request, timeout=timeout, context=context) as response:
-                    return msgspec.json.decode(response.read(_MAX_RESPONSE_BYTES), type=result_type)
+                    body = response.read(_MAX_RESPONSE_BYTES + 1)
+                if len(body) > _MAX_RESPONSE_BYTES:
+                    raise InvalidSchema(f"The response for {path} has more than {_MAX_RESPONSE_BYTES} bytes.")
+                return msgspec.json.decode(body, type=result_type)
             except urllib.error.HTTPError as error:
                 with error:
                     _check_not_found(base, error)
@@ -203,7 +247,7 @@ def compile_schema(schema: ResolvedSchema) -> WriterSchema | str:
             return ProtobufSchema(parse_protobuf(schema))
         return JsonWriterSchema(schema)
     except (InvalidSchema, OverflowError, RecursionError, ValueError) as error:
-        return f"The value's schema cannot be converted to columns. {error}"
+        return _UNUSABLE.format(error)
 
 
 async def in_thread(network: NetworkClient, function: Callable[[], T]) -> T:

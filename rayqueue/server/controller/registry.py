@@ -8,6 +8,7 @@ connected broker, so that a consumer finds a new id at any of them.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
@@ -18,6 +19,7 @@ from rayqueue.metadata.records import (
     RegistryIdsRecord,
     RegistrySchemaRecord,
     RemoveSubjectVersionRecord,
+    SubjectPolicyRecord,
     SubjectSettingsRecord,
     SubjectVersionRecord,
 )
@@ -30,6 +32,7 @@ from rayqueue.schema_registry.subjects import (
     MAX_SUBJECT_SETTINGS,
     MAX_VERSIONS,
     MAX_VERSIONS_PER_SUBJECT,
+    CompatibilityPolicy,
     Mode,
     Registry,
     RegistryExtract,
@@ -61,7 +64,7 @@ def register_schema(state: ClusterState, request: rpc.RegisterSchemaRequest) -> 
         raise SubjectChanged(f"Subject {subject!r} has changed during the check of the schema. Retry the request.")
     registry.check_references(schema.schema_type, schema.references)
     schema_id = request.schema_id or registry.id_of_fingerprint(schema.fingerprint) or registry.next_id
-    number = request.version or next(reversed(registry.subjects.get(subject, {})), 0) + 1
+    number = request.version or registry.next_version(subject)
     if max(schema_id, number) > MAX_ID:
         raise SchemaOperationNotPermitted(f"The next id or version would exceed {MAX_ID}. Import the schema instead.")
     version = SubjectVersion(subject, number, schema_id)
@@ -160,15 +163,22 @@ def delete_versions(state: ClusterState, request: rpc.DeleteVersionsRequest) -> 
         records = [RemoveSubjectVersionRecord(subject, version.version) for version in selected]
         if selected and selected == versions:
             records += _settings_records(registry, subject, SubjectSettings())
+            records += _policy_records(registry, subject, None)
     else:
         records = [SubjectVersionRecord(replace(version, is_deleted=True)) for version in selected]
     return _await_brokers(state, records, ChangeResponse(-1))
 
 
 def set_compatibility(state: ClusterState, request: rpc.SetCompatibilityRequest) -> ControllerResult:
-    """Sets or removes a level of compatibility. It applies to later versions."""
-    settings = replace(state.registry.own_settings(request.subject), compatibility=request.compatibility)
-    return _await_brokers(state, _settings_records(state.registry, request.subject, settings), ChangeResponse(-1))
+    """Sets or removes a level and a policy of compatibility. They apply to later versions."""
+    registry, subject = state.registry, request.subject
+    records: list[Record] = []
+    if request.sets_level:
+        settings = replace(registry.own_settings(subject), compatibility=request.compatibility)
+        records += _settings_records(registry, subject, settings)
+    if request.sets_policy:
+        records += _policy_records(registry, subject, request.policy)
+    return _await_brokers(state, records, ChangeResponse(-1))
 
 
 def set_mode(state: ClusterState, request: rpc.SetModeRequest) -> ControllerResult:
@@ -188,11 +198,22 @@ def set_mode(state: ClusterState, request: rpc.SetModeRequest) -> ControllerResu
 def _settings_records(registry: Registry, subject: str, settings: SubjectSettings) -> list[Record]:
     if settings == registry.own_settings(subject):
         return []
-    if subject != ALL_SUBJECTS and subject not in registry.settings and len(registry.settings) >= MAX_SUBJECT_SETTINGS:
+    _check_room(registry.settings, subject)
+    return [SubjectSettingsRecord(subject, settings)]
+
+
+def _policy_records(registry: Registry, subject: str, policy: CompatibilityPolicy | None) -> list[Record]:
+    if policy == registry.policies.get(subject):
+        return []
+    _check_room(registry.policies, subject)
+    return [SubjectPolicyRecord(subject, policy)]
+
+
+def _check_room(subjects: Collection[str], subject: str) -> None:
+    if subject != ALL_SUBJECTS and subject not in subjects and len(subjects) >= MAX_SUBJECT_SETTINGS:
         raise SchemaOperationNotPermitted(
             f"At most {MAX_SUBJECT_SETTINGS} subjects can have their own settings. Set a default with PUT /config."
         )
-    return [SubjectSettingsRecord(subject, settings)]
 
 
 def _await_brokers(state: ClusterState, records: list[Record], response: ChangeResponse) -> ControllerResult:

@@ -23,7 +23,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from rayqueue.errors import BrokerNotAvailable, InvalidSchema
-from rayqueue.schema_registry.subjects import Compatibility, LinkedSchema
+from rayqueue.schema_registry.subjects import Compatibility, CompatibilityPolicy, LinkedSchema
 
 log = logging.getLogger(__name__)
 
@@ -45,13 +45,16 @@ class CheckRequest(msgspec.Struct):
     Attributes:
         schemas: The new schema and all the stored ones that the check needs.
         versions: The number and the schema id of each earlier version.
-        checks_defaults: Whether to reject invalid defaults. Other registries have accepted them in the past.
+        rejects_flaws: Whether to reject a flaw that those versions do not have. See `ParsedSchema`.
+        normalizes: Whether the client has asked for normalization.
     """
 
     schemas: list[LinkedSchema]
     versions: list[tuple[int, int]] = []
     level: Compatibility = Compatibility.NONE
-    checks_defaults: bool = False
+    policy: CompatibilityPolicy = CompatibilityPolicy.STRICT
+    rejects_flaws: bool = False
+    normalizes: bool = False
 
 
 class CheckResult(msgspec.Struct):
@@ -141,8 +144,8 @@ class SchemaChecker:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._stop_worker)
 
     def _stop_worker(self) -> None:
-        if (worker := self._worker) is not None and worker.returncode is None:
-            _kill_group(worker)
+        if (worker := self._worker) is not None:
+            worker.kill()
         self._thread.submit(self._discard_worker)
 
     # The following methods run on the thread.
@@ -175,8 +178,7 @@ class SchemaChecker:
         if worker is None:
             return None
         with contextlib.suppress(BrokenPipeError), worker:  # A part of a request may be left in the buffer.
-            if worker.returncode is None:
-                _kill_group(worker)
+            worker.kill()
         return worker.wait()
 
 
@@ -189,9 +191,3 @@ def _start_worker() -> subprocess.Popen[bytes]:
     command = [sys.executable, "-P", "-m", "rayqueue.server.schema_registry.worker", str(MAX_CPU_S)]
     pipe = subprocess.PIPE
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, process_group=0)
-
-
-def _kill_group(worker: subprocess.Popen[bytes]) -> None:
-    """Kills the process, and the Protobuf compiler if it has started one."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS rejects a group that has only a zombie.
-        os.killpg(worker.pid, signal.SIGKILL)

@@ -131,4 +131,5 @@ def _describe(registry: Registry, versions: list[SubjectVersion]) -> rpc.Subject
         latest_version=latest.version,
         latest_id=latest.schema_id,
         version_count=len(versions),
+        policy=registry.policy(latest.subject),
     )

@@ -29,6 +29,7 @@ from rayqueue.schema_registry.subjects import (
     MAX_REFERENCES,
     MAX_SUBJECT_CHARACTERS,
     Compatibility,
+    CompatibilityPolicy,
     Mode,
     Registry,
     SchemaReference,
@@ -48,6 +49,7 @@ from rayqueue.server.schema_registry.writer import Import, NewSchema, RegistryWr
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+Body = TypeVar("Body", bound=msgspec.Struct)
 Choice = TypeVar("Choice", bound=enum.StrEnum)
 
 # One schema can be in many subjects, so a list of schemas can be much larger than the registry.
@@ -63,6 +65,7 @@ _ERROR_CODES: dict[type[errors.RayQueueError], tuple[int, int]] = {
     errors.InvalidSchema: (422, 42201),
     errors.SchemaConflict: (422, 42205),
     errors.SchemaOperationNotPermitted: (422, 42205),
+    errors.UnsupportedVersion: (422, 42205),
     errors.SchemaInUse: (422, 42206),
     errors.BrokerNotAvailable: (503, 50003),
     errors.RequestTimeout: (503, 50002),
@@ -70,6 +73,13 @@ _ERROR_CODES: dict[type[errors.RayQueueError], tuple[int, int]] = {
 }
 _NUMBER = re.compile(r"[0-9]{1,10}")
 _MAX_QUERY_FIELDS = 100
+# Any other parameter must be empty or false. There are no aliases or contexts, so some of these have no effect.
+_PARAMETERS = frozenset(
+    "aliases defaultToGlobal deleted deletedOnly deleted_only force format latestOnly limit lookupDeletedSchema "
+    "normalize offset permanent referenceFormat reference_format subject subjectPrefix verbose".split()
+)
+# The JSON that clients send for an option that is not in use: null, false, "", [], or objects with only such values.
+_UNUSED = re.compile(rb'(?:[\s{},]|"\w+"\s*:|null|false|""|\[\s*\])*+')
 
 
 # --- Bodies ---
@@ -81,20 +91,6 @@ class _Reference(msgspec.Struct):
     version: Annotated[int, msgspec.Meta(ge=LATEST_VERSION, le=MAX_ID)]
 
 
-class _Extension(msgspec.Struct, rename="camel"):
-    """The parts of `metadata` and `ruleSet`. They stay undecoded, because the registry only rejects them."""
-
-    tags: msgspec.Raw = msgspec.Raw(b"null")
-    properties: msgspec.Raw = msgspec.Raw(b"null")
-    sensitive: msgspec.Raw = msgspec.Raw(b"null")
-    domain_rules: msgspec.Raw = msgspec.Raw(b"null")
-    migration_rules: msgspec.Raw = msgspec.Raw(b"null")
-    encoding_rules: msgspec.Raw = msgspec.Raw(b"null")
-
-    def __bool__(self) -> bool:
-        return any(bytes(part) not in (b"null", b"{}", b"[]") for part in msgspec.structs.astuple(self))
-
-
 class _SchemaBody(msgspec.Struct, rename="camel"):
     schema: str
     schema_type: SchemaType | None = None
@@ -102,12 +98,19 @@ class _SchemaBody(msgspec.Struct, rename="camel"):
     id: Annotated[int, msgspec.Meta(ge=-1, le=MAX_ID)] | None = None  # Java's client sends -1 and 0 for none.
     version: Annotated[int, msgspec.Meta(ge=-1, le=MAX_ID)] | None = None
     guid: uuid.UUID | None = None
-    metadata: _Extension | None = None
-    rule_set: _Extension | None = None
+    # A response also describes a version with these fields. An import can send it back unchanged.
+    subject: msgspec.Raw = msgspec.Raw()
+    deleted: msgspec.Raw = msgspec.Raw()
+    ts: msgspec.Raw = msgspec.Raw()
 
 
-class _ConfigBody(msgspec.Struct):
-    compatibility: Name
+class _ConfigBody(msgspec.Struct, rename="camel"):
+    """A setting that is absent stays as it is, and null removes it. A response has `compatibilityLevel`."""
+
+    compatibility: Name | msgspec.UnsetType | None = msgspec.UNSET
+    compatibility_level: Name | None = None
+    compatibility_policy: Name | msgspec.UnsetType | None = msgspec.UNSET
+    validate_new_schemas: bool | None = None
 
 
 class _ModeBody(msgspec.Struct):
@@ -118,6 +121,10 @@ class _Text(NamedTuple):
     """A response that is the text of a schema, and not a JSON string."""
 
     text: str
+
+
+def _unsupported(option: str, error_code: int = 422) -> HttpError:
+    return HttpError(422, f"The registry does not support {option[:100]!r}. Remove it from the request.", error_code)
 
 
 # --- Routes ---
@@ -159,6 +166,19 @@ class RestCall:
             raise HttpError(422, f"A version must be 'latest' or a number from 1 to {MAX_ID}.", 42202)
         return int(text)
 
+    def check_query(self) -> None:
+        """Raises `HttpError` if the query requests something that the registry does not support."""
+        for name, value in self.query.items():
+            if name not in _PARAMETERS and value.lower() != "false":
+                raise _unsupported(name)
+        if self.query.get("format", "default") not in ("default", "serialized", "resolved"):
+            raise _unsupported(f"format={self.query['format']}")
+
+    @property
+    def is_deleted_only(self) -> bool:
+        """Whether the query selects only what is deleted. Python's client uses the second spelling."""
+        return self.flag("deletedOnly") or self.flag("deleted_only")
+
     def flag(self, name: str) -> bool:
         """Returns whether the query sets a flag."""
         return self.query.get(name, "").lower() == "true"
@@ -169,9 +189,13 @@ class RestCall:
         remaining = items[int(offset) :] if _NUMBER.fullmatch(offset) else items
         return remaining[: int(limit)] if _NUMBER.fullmatch(limit) else remaining
 
-    def decode(self, body_type: type[T], error_code: int) -> T:
-        """Returns the body."""
+    def decode(self, body_type: type[Body], error_code: int) -> Body:
+        """Returns the body. It may have other fields than those of the type only if they request nothing."""
         try:
+            supported = {field.encode_name for field in msgspec.structs.fields(body_type)}
+            for name, value in msgspec.json.decode(self.body, type=dict[str, msgspec.Raw]).items():
+                if name not in supported and not _UNUSED.fullmatch(value):
+                    raise _unsupported(name, error_code)
             return msgspec.json.decode(self.body, type=body_type)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise HttpError(422, f"The body of the request is invalid: {str(error)[:500]}", error_code) from error
@@ -282,6 +306,7 @@ class RestApi:
             name = f"{route.method} {route.path}"
             if call.caller is not None:
                 await route.requirement(call, call.caller)
+            call.check_query()
             result = await route.handler(call)
             await call.connection.charges.wait_to_respond()  # Until it is encoded, the result shares the stored texts.
             return HttpResponse(200, result.text.encode() if isinstance(result, _Text) else msgspec.json.encode(result))
@@ -384,6 +409,8 @@ async def _versions_of_schema(call: RestCall) -> list[SubjectVersion]:
 
 
 def _text(call: RestCall, schema: StoredSchema) -> str:
+    if call.query.get("format") == "resolved" and schema.schema_type is SchemaType.AVRO and schema.references:
+        raise _unsupported("format=resolved")
     return (schema.descriptor if call.query.get("format") == "serialized" else "") or schema.text
 
 
@@ -419,12 +446,12 @@ async def _selected_subjects(call: RestCall) -> list[str]:
 
 def _is_listed(call: RestCall, registry: Registry, subject: str) -> bool:
     is_deleted = not registry.versions(subject)
-    return is_deleted if call.flag("deletedOnly") else call.flag("deleted") or not is_deleted
+    return is_deleted if call.is_deleted_only else call.flag("deleted") or not is_deleted
 
 
 @_route("GET", "/subjects/{subject}/versions", needs=_readable_subject)
 async def _list_versions(call: RestCall) -> Any:
-    deleted_only = call.flag("deletedOnly")
+    deleted_only = call.is_deleted_only
     deleted = deleted_only or call.flag("deleted")
     versions = await call.reader.find(lambda registry: registry.existing_versions(call.subject, deleted))
     return call.page([version.version for version in versions if version.is_deleted or not deleted_only])
@@ -453,8 +480,7 @@ async def _register(call: RestCall) -> Any:
     if body.id is not None and body.id > 0:
         if call.caller is not None:
             call.caller.require(Operation.ALTER, ResourceType.CLUSTER)  # All subjects share the ids.
-        number = body.version if body.version is not None and body.version > 0 else None
-        imported = Import(body.id, number, None if body.guid is None else str(body.guid))
+        imported = Import(body.id, None if body.guid is None else str(body.guid))
     schema = await _new_schema(call, body)
     version, is_new = await call.writer.register(call.connection.peer.user, call.subject, schema, imported)
     if is_new:
@@ -487,8 +513,6 @@ async def _test_compatibility(call: RestCall) -> Any:
 
 async def _new_schema(call: RestCall, body: _SchemaBody) -> NewSchema:
     """Returns the schema of a request. The user must be allowed to read its references."""
-    if body.metadata or body.rule_set:
-        raise errors.InvalidSchema("The registry supports neither metadata nor rules. Remove them from the schema.")
     references = []
     for one in body.references or ():
         await access.require_version(call.caller, call.reader.registry, one.subject, one.version)
@@ -496,7 +520,10 @@ async def _new_schema(call: RestCall, body: _SchemaBody) -> NewSchema:
         if number == LATEST_VERSION:
             number = (await call.reader.find(partial(Registry.version, subject=one.subject, number=number))).version
         references.append(SchemaReference(one.name, one.subject, number))
-    return NewSchema(body.schema_type or SchemaType.AVRO, body.schema, tuple(references))
+    version = body.version if body.version is not None and body.version > 0 else None
+    schema_type = body.schema_type or SchemaType.AVRO
+    normalizes = schema_type is SchemaType.PROTOBUF and call.flag("normalize")  # The other types have one normal form.
+    return NewSchema(schema_type, body.schema, tuple(references), normalizes, version)
 
 
 @_route("DELETE", "/subjects/{subject}", needs=_allowed(Operation.DELETE))
@@ -536,24 +563,47 @@ async def _delete(
 @_route("GET", "/config", "/config/{subject}", needs=_allowed(Operation.DESCRIBE_CONFIGS))
 async def _get_compatibility(call: RestCall) -> Any:
     registry = call.reader.registry
-    _check_is_set(call, registry.own_settings(call.subject).compatibility, 40408)
-    return {"compatibilityLevel": registry.compatibility(call.subject)}
+    own_level = registry.own_settings(call.subject).compatibility
+    _check_is_set(call, own_level or registry.policies.get(call.subject), 40408)
+    return _config_entity(registry, call.subject)
+
+
+def _config_entity(registry: Registry, subject: str) -> dict[str, str]:
+    entity: dict[str, str] = {"compatibilityLevel": registry.compatibility(subject)}
+    if subject in registry.policies or ALL_SUBJECTS in registry.policies:
+        entity["compatibilityPolicy"] = registry.policy(subject)
+    return entity
 
 
 @_route("PUT", "/config", "/config/{subject}", needs=_allowed(Operation.ALTER_CONFIGS))
 async def _set_compatibility(call: RestCall) -> Any:
-    level = _choice(Compatibility, call.decode(_ConfigBody, 42203).compatibility, 42203)
-    call.audit("SetCompatibility", f"compatibility={level}")
-    await call.writer.change(rpc.SET_COMPATIBILITY, rpc.SetCompatibilityRequest(call.subject, level))
-    return {"compatibility": level}
+    body = call.decode(_ConfigBody, 42203)
+    if body.validate_new_schemas is False:
+        raise _unsupported("validateNewSchemas=false", 42203)
+    level_name = body.compatibility or body.compatibility_level or body.compatibility
+    level = _choice(Compatibility, level_name, 42203) if isinstance(level_name, str) else None
+    policy_name = body.compatibility_policy
+    policy = _choice(CompatibilityPolicy, policy_name, 42203) if isinstance(policy_name, str) else None
+    sets_level, sets_policy = level_name is not msgspec.UNSET, policy_name is not msgspec.UNSET
+    changes: dict[str, str | None] = {}
+    if sets_level:
+        changes["compatibility"] = level
+    if sets_policy:
+        changes["compatibilityPolicy"] = policy
+    if not changes:
+        raise HttpError(422, "The request changes nothing. Pass compatibility or compatibilityPolicy.", 42203)
+    call.audit("SetCompatibility", " ".join(f"{name}={value}" for name, value in changes.items()))
+    request = rpc.SetCompatibilityRequest(call.subject, level, policy, sets_level, sets_policy)
+    await call.writer.change(rpc.SET_COMPATIBILITY, request)
+    return changes
 
 
 @_route("DELETE", "/config", "/config/{subject}", needs=_allowed(Operation.ALTER_CONFIGS))
 async def _reset_compatibility(call: RestCall) -> Any:
-    previous = call.reader.registry.compatibility(call.subject)
+    previous = _config_entity(call.reader.registry, call.subject)
     call.audit("SetCompatibility", "compatibility=None")
-    await call.writer.change(rpc.SET_COMPATIBILITY, rpc.SetCompatibilityRequest(call.subject, None))
-    return {"compatibilityLevel": previous}
+    await call.writer.change(rpc.SET_COMPATIBILITY, rpc.SetCompatibilityRequest(call.subject, None, sets_policy=True))
+    return previous
 
 
 @_route("GET", "/mode", "/mode/{subject}", needs=_allowed(Operation.DESCRIBE_CONFIGS))

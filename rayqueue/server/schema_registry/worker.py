@@ -13,6 +13,7 @@ import msgspec
 
 from rayqueue.errors import InvalidSchema
 from rayqueue.schema_registry.checks import MAX_PROBLEM_CHARACTERS, MAX_PROBLEMS, ParsedSchema
+from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.schema_registry.subjects import resolve
 from rayqueue.server.schema_registry.checker import (
     MAX_MEMORY_BYTES,
@@ -31,10 +32,10 @@ def check(request: CheckRequest) -> CheckResult:
     """Returns the result of a request. A schema on which a library fails is invalid or incompatible."""
     schemas = resolve(request.schemas)
     try:
-        parsed = ParsedSchema(schemas[NEW_SCHEMA_ID])
-        if request.checks_defaults:
-            parsed.check_defaults()
-        text, descriptor, normal_form = parsed.forms()
+        parsed = ParsedSchema(schemas[NEW_SCHEMA_ID], allows_flaws=True)
+        if request.rejects_flaws and parsed.flaws:
+            _check_flaws(parsed, [schemas[schema_id] for _, schema_id in request.versions[-1:]])
+        text, descriptor, normal_form = parsed.forms(request.normalizes)
         result = CheckResult(_encodable(text), descriptor, hashlib.sha256(normal_form.encode()).digest())
     except InvalidSchema as error:
         return CheckResult(error=_encodable(str(error)[:MAX_ERROR_CHARACTERS]))
@@ -42,13 +43,22 @@ def check(request: CheckRequest) -> CheckResult:
         return CheckResult(error=f"The schema cannot be parsed: {_describe(error)}")
     for version, schema_id in reversed(request.versions):
         try:
-            problems = parsed.find_problems(request.level, version, ParsedSchema(schemas[schema_id]))
+            earlier = ParsedSchema(schemas[schema_id], allows_flaws=True)
+            problems = parsed.find_problems(request.level, version, earlier, request.policy)
         except Exception as error:
             problems = [f"The registry cannot check the schema against version {version}: {_describe(error)}"]
         result.problems += map(_encodable, problems)
         if len(result.problems) >= MAX_PROBLEMS:
             break
     return result
+
+
+def _check_flaws(parsed: ParsedSchema, earlier: list[ResolvedSchema]) -> None:
+    """Raises `InvalidSchema` for a new flaw. The successor of an imported schema may keep its flaws."""
+    inherited = {flaw for schema in earlier for flaw in ParsedSchema(schema, allows_flaws=True).flaws}
+    for flaw in parsed.flaws:
+        if flaw not in inherited:
+            raise InvalidSchema(flaw)
 
 
 def _describe(error: Exception) -> str:
@@ -69,8 +79,7 @@ def _limit_process() -> None:
     # macOS does not enforce a limit on data, and rejects one that is below its address space.
     if sys.platform == "linux" and (hard == resource.RLIM_INFINITY or hard > MAX_MEMORY_BYTES):
         resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
-    for number in (signal.SIGPROF, signal.SIGCHLD):  # The broker may ignore them, which a process inherits.
-        signal.signal(number, signal.SIG_DFL)
+    signal.signal(signal.SIGPROF, signal.SIG_DFL)  # The broker may ignore it, which a process inherits.
 
 
 def main() -> None:

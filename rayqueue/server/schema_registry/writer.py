@@ -45,18 +45,19 @@ MAX_CHECKS = 20
 
 
 class NewSchema(NamedTuple):
-    """A schema as a client has sent it."""
+    """A schema as a client has sent it, with the client's `normalize` flag and the version that it expects, if any."""
 
     schema_type: SchemaType
     text: str
     references: tuple[SchemaReference, ...]
+    normalizes: bool = False
+    version: int | None = None
 
 
 class Import(NamedTuple):
-    """What an imported schema keeps. The version and the UUID are optional."""
+    """What an imported schema keeps, apart from its version. The UUID is optional."""
 
     schema_id: int
-    version: int | None
     guid: str | None
 
 
@@ -96,9 +97,9 @@ class RegistryWriter:
             RayQueueError: The schema is invalid, or the controller has rejected it or is not available.
         """
         if imported is None:
-            fingerprint = await self._fingerprint(user, schema)
-            if (existing := self._reader.registry.find_version(subject, fingerprint)) is not None:
-                return existing, False
+            for fingerprint in await self._fingerprints_of(user, schema):
+                if (existing := self._reader.registry.find_version(subject, fingerprint)) is not None:
+                    return existing, False
         for _ in range(MAX_CHECKS):
             await self._reader.sync()
             try:
@@ -110,12 +111,17 @@ class RegistryWriter:
     async def _check_and_register(
         self, user: str | None, subject: str, schema: NewSchema, imported: Import | None
     ) -> tuple[SubjectVersion, bool]:
-        stored, problems, digest = await self._check(user, schema, subject, checks_defaults=imported is None)
+        stored, problems, digest = await self._check(user, schema, subject, rejects_flaws=imported is None)
         registry = self._reader.registry
         if imported is None:
             if (existing := registry.find_version(subject, stored.fingerprint)) is not None:
                 return existing, False
             check_mode(registry, subject, is_import=False)
+            if schema.version not in (None, following := registry.next_version(subject)):
+                raise InvalidSchema(
+                    f"The next version of subject {subject!r} is {following}, not {schema.version}. Remove the "
+                    "version from the request, or import the schema with its id."
+                )
         if problems and imported is None:
             raise IncompatibleSchema(
                 f"The schema does not meet the level {registry.compatibility(subject)} of subject {subject!r}. "
@@ -124,18 +130,19 @@ class RegistryWriter:
         request = rpc.RegisterSchemaRequest(subject, stored, digest)
         if imported is not None:
             stored = msgspec.structs.replace(stored, guid=imported.guid or stored.guid)
-            request = rpc.RegisterSchemaRequest(subject, stored, digest, imported.schema_id, imported.version)
+            request = rpc.RegisterSchemaRequest(subject, stored, digest, imported.schema_id, schema.version)
         return (await self.change(rpc.REGISTER_SCHEMA, request)).version, True
 
     async def look_up(self, user: str | None, subject: str, schema: NewSchema, deleted: bool) -> SubjectVersion:
         """Returns the version of a subject that has a schema. Raises `SubjectNotFound` or `SchemaNotFound`."""
         await self._reader.find(lambda registry: registry.existing_versions(subject, deleted))
-        fingerprint = await self._fingerprint(user, schema)
+        fingerprints = await self._fingerprints_of(user, schema)
 
         def find(registry: Registry) -> SubjectVersion:
-            if (version := registry.find_version(subject, fingerprint, deleted)) is None:
-                raise SchemaNotFound(f"Schema not found in subject {subject!r}. Register it first.")
-            return version
+            for fingerprint in fingerprints:
+                if (version := registry.find_version(subject, fingerprint, deleted)) is not None:
+                    return version
+            raise SchemaNotFound(f"Schema not found in subject {subject!r}. Register it first.")
 
         return await self._reader.find(find)
 
@@ -143,7 +150,7 @@ class RegistryWriter:
         self, user: str | None, subject: str, schema: NewSchema, version: SubjectVersion | None
     ) -> list[str]:
         """Returns why a schema is not compatible with a version, or else with those that a registration checks."""
-        return (await self._check(user, schema, subject, checks_defaults=True, only=version)).problems
+        return (await self._check(user, schema, subject, rejects_flaws=True, only=version)).problems
 
     async def change(self, api: Api[Any, ChangeT], request: Any) -> ChangeT:
         """Sends a request to the controller, and waits until this broker has applied its records."""
@@ -160,6 +167,11 @@ class RegistryWriter:
         await self._reader.wait_for(response.index)
         return response
 
+    async def _fingerprints_of(self, user: str | None, schema: NewSchema) -> list[bytes]:
+        """Returns the fingerprints under which a schema can be stored. It may have been stored without `normalize`."""
+        spellings = dict.fromkeys([schema._replace(normalizes=False), schema])
+        return [await self._fingerprint(user, spelling) for spelling in spellings]
+
     async def _fingerprint(self, user: str | None, schema: NewSchema) -> bytes:
         key = hashlib.sha256(msgspec.msgpack.encode(schema)).digest()
         fingerprint = self._fingerprints.pop(key, None) or (await self._check(user, schema)).schema.fingerprint
@@ -173,7 +185,7 @@ class RegistryWriter:
         user: str | None,
         schema: NewSchema,
         subject: str | None = None,
-        checks_defaults: bool = False,
+        rejects_flaws: bool = False,
         only: SubjectVersion | None = None,
     ) -> _Checked:
         """Validates a schema. With a subject, it also compares it with the subject's versions, or with `only` one."""
@@ -185,11 +197,11 @@ class RegistryWriter:
         async with self._checker.turn(user):
             registry = self._reader.registry
             registry.check_references(schema.schema_type, schema.references)
-            request, digest = CheckRequest([], checks_defaults=checks_defaults), b""
+            request, digest = CheckRequest([], rejects_flaws=rejects_flaws, normalizes=schema.normalizes), b""
             if subject is not None:
                 versions = registry.versions_to_check(subject) if only is None else [only]
                 request.versions = [(version.version, version.schema_id) for version in versions]
-                request.level = registry.compatibility(subject)
+                request.level, request.policy = registry.compatibility(subject), registry.policy(subject)
                 digest = registry.digest_of_check(subject, schema.references)
             references = registry.link_references(schema.references)
             request.schemas = registry.link(schema_id for _, schema_id in (*references, *request.versions))
