@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urljoin
 
 import jsonschema_specifications
-from referencing import Specification
+from referencing import Anchor, Specification
 from referencing.exceptions import Unresolvable
 from referencing.jsonschema import DRAFT4, DRAFT6, DRAFT7, DRAFT201909, DRAFT202012
 
@@ -18,14 +18,31 @@ from rayqueue.schema_registry.schemas import ResolvedSchema, parse_json_schema
 
 
 def _tolerant(draft: Specification[Any]) -> Specification[Any]:
-    """Returns a draft that finds subschemas in every form that `json_keywords` accepts, such as those of other drafts."""
+    """Returns a draft that also finds the subschemas and the anchors that are written as in other drafts."""
+
+    def id_of(content: Any) -> str | None:
+        identifier = draft.id_of(content) if _has_valid_identifiers(content) else None
+        return None if identifier is None or identifier.startswith("#") else identifier
+
+    def anchors_in(specification: Specification[Any], content: Any) -> Iterator[Any]:
+        if isinstance(content, dict):
+            yield from draft.anchors_in(content)
+            for keyword in ("id", "$id"):
+                if content.get(keyword, "").startswith("#"):
+                    yield Anchor(content[keyword][1:], specification.create_resource(content))
+
     return Specification(
         name=draft.name,
-        id_of=lambda content: draft.id_of(content) if isinstance(content, dict) else None,
+        id_of=id_of,
         subresources_of=_subschemas,
-        anchors_in=lambda _, content: draft.anchors_in(content) if isinstance(content, dict) else [],
+        anchors_in=anchors_in,
         maybe_in_subresource=draft.maybe_in_subresource,
     )
+
+
+def _has_valid_identifiers(content: Any) -> bool:
+    """Returns False for some objects that only a `$ref` makes schemas, because `json_keywords` has not seen those."""
+    return isinstance(content, dict) and all(isinstance(content.get(key, ""), str) for key in ("id", "$id"))
 
 
 def _subschemas(content: Any) -> list[Any]:

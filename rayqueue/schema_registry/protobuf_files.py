@@ -29,7 +29,7 @@ from rayqueue.errors import InvalidSchema
 from rayqueue.schema_registry.names import check_name_length
 from rayqueue.schema_registry.protobuf_options import candidates, declarations, interpret_options, qualify
 from rayqueue.schema_registry.protobuf_parser import parse_source
-from rayqueue.schema_registry.protobuf_repairs import declared_name, escape_name, repair
+from rayqueue.schema_registry.protobuf_repairs import declared_name, remove_unused_by_readers, repair
 from rayqueue.schema_registry.protobuf_source import to_source
 
 # The name of the file in the pool. The name is fixed, because each reference to a schema can name it differently.
@@ -177,7 +177,11 @@ class ProtobufFiles:
             raise InvalidSchema("The Protobuf schema is invalid: It is nested too deeply.") from error
         except (TypeError, ValueError) as error:  # A descriptor contains a name that is not UTF-8.
             raise InvalidSchema(f"The Protobuf schema is invalid: {error}") from error
-        self._load(file)
+        try:
+            self._load(file)
+        except InvalidSchema:  # The pool also checks extensions and defaults, which Confluent's registry does not.
+            remove_unused_by_readers(file)
+            self._load(file)
         return ProtobufSchema(self._pool.FindFileByName(name), declared, _count_map_entries(declared) > entry_count)
 
     def _resolve_types(self, file: FileDescriptorProto, keeps_names: bool) -> set[str]:
@@ -191,8 +195,6 @@ class ProtobufFiles:
                 setattr(declaration, attribute, f".{full_name}")
                 if attribute == "type_name" and not declaration.HasField("type"):
                     declaration.type = declaration.TYPE_ENUM if found.is_enum else declaration.TYPE_MESSAGE
-                if attribute == "type_name" and declaration.default_value and not keeps_names:
-                    declaration.default_value = escape_name(declaration.default_value)
         return used_files - {file.name}
 
     def _find_type(self, file: FileDescriptorProto, scope: str, name: str) -> _Type:

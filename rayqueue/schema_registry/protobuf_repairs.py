@@ -16,11 +16,11 @@ from rayqueue.schema_registry.protobuf_source import camel_case, is_map_entry
 
 _INVALID_CHARACTER = re.compile(r"-|(?<![^.])[0-9]")
 _ESCAPED_CHARACTER = re.compile(r"__char([0-9]{2})__")
-_ENUM_SCOPE_SUFFIX = "__Values"
-_ZERO_SUFFIX = "__Default"
+_ENUM_SCOPE_SUFFIX = "__EnumScope"
+_ZERO_SUFFIX = "__ImplicitZero"
 
 
-def escape_name(name: str) -> str:
+def _escape_name(name: str) -> str:
     """Replaces the hyphens in a name, and the digits at the start of its parts."""
     return _INVALID_CHARACTER.sub(lambda match: f"__char{ord(match[0])}__", name)
 
@@ -42,17 +42,26 @@ def declared_name(name: str) -> str:
 def repair(file: FileDescriptorProto, taken: set[str]) -> None:
     """Repairs a file in place. `taken` contains the full names in the other files, and receives the new ones."""
     if file.package:
-        file.package = escape_name(file.package)
+        file.package = _escape_name(file.package)
     for _, declaration in declarations(file):
         if declaration is not file and getattr(declaration, "name", ""):
-            declaration.name = escape_name(declaration.name)
+            declaration.name = _escape_name(declaration.name)
     messages = [(scope, found) for scope, found in declarations(file) if isinstance(found, DescriptorProto)]
     _repair_enums(file, file.package, file.message_type, taken, file.syntax)
     for scope, message in messages:
         _repair_enums(message, qualify(scope, message.name), message.nested_type, taken, file.syntax)
-        _repair_fields(message, file.syntax)
+        _repair_fields(message)
         if message.options.map_entry:
             _repair_map_entry(message)
+
+
+def remove_unused_by_readers(file: FileDescriptorProto) -> None:
+    """Removes the extensions and the defaults of a file, which do not affect its columns."""
+    for _, declaration in declarations(file):
+        if isinstance(declaration, FileDescriptorProto | DescriptorProto):
+            declaration.ClearField("extension")
+        elif isinstance(declaration, FieldDescriptorProto):
+            declaration.ClearField("default_value")
 
 
 def _repair_enums(parent: Any, scope: str, messages: Any, taken: set[str], syntax: str) -> None:
@@ -75,16 +84,16 @@ def _repair_enums(parent: Any, scope: str, messages: Any, taken: set[str], synta
         del parent.enum_type[index]
 
 
-def _repair_fields(message: DescriptorProto, syntax: str) -> None:
+def _repair_fields(message: DescriptorProto) -> None:
     owners = {field.name: field.name for field in message.field}
+    for oneof in message.oneof_decl:
+        if oneof.name in owners:
+            oneof.name += "__Oneof"
     for field in message.field:
         if owners.setdefault(field.json_name or camel_case(field.name), field.name) != field.name:
             for other in message.field:
                 other.json_name = other.name
             break
-    for field in message.field:
-        if syntax == "proto3" or field.label == FieldDescriptorProto.LABEL_REPEATED:
-            field.ClearField("default_value")
 
 
 def _repair_map_entry(entry: DescriptorProto) -> None:

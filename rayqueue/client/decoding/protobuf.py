@@ -29,6 +29,7 @@ from rayqueue.client.decoding.columns import JSON_COLUMN, Column, Kind
 from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, Writer, WriterSchema, is_panic
 from rayqueue.errors import InvalidSchema
 from rayqueue.format.schema.column_types import children_of, flatten, with_children
+from rayqueue.schema_registry.protobuf_repairs import declared_name
 
 _SCALAR_TYPES = {
     FieldDescriptor.CPPTYPE_BOOL: pa.bool_(),
@@ -105,7 +106,7 @@ class _Compiler:
             column = replace(column, default=default)
             convert = partial(_convert_with_default, default[0], kind.convert)
         numbers = frozenset([(field.containing_type.full_name, field.number)])
-        return kind._replace(column=replace(column, name=field.name, numbers=numbers), convert=convert)
+        return kind._replace(column=replace(column, name=declared_name(field.name), numbers=numbers), convert=convert)
 
     def _value(self, field: Any, parents: tuple[Any, ...], depth: int) -> _Type:
         message = field.message_type
@@ -113,7 +114,7 @@ class _Compiler:
             raise InvalidSchema(f"The field {field.full_name} is a group, which is not supported.")
         if field.enum_type is not None:
             self._counter.add_texts(field.enum_type.values_by_name)
-            names = {value.number: value.name for value in reversed(field.enum_type.values)}
+            names = {value.number: declared_name(value.name) for value in reversed(field.enum_type.values)}
             return _Type(Column.of_symbols(names.values()), partial(_convert_enum, names), FieldDescriptor.TYPE_INT32)
         if message is None:
             return _Type(Column.leaf(_scalar_type(field)), lambda array: array, field.type)
