@@ -16,6 +16,8 @@ PRIMITIVES = frozenset({"null", "boolean", "int", "long", "float", "double", "by
 NAMED_TYPES = ("record", "error", "enum", "fixed")
 # The key under which each type of container has the type of its elements.
 ELEMENT_KEYS = {"array": "items", "map": "values"}
+# Two definitions of a type may differ in these attributes.
+_REMARKS = {"doc": None, "aliases": None}
 
 
 def inline_references(schema: Any, references: list[Any]) -> Any:
@@ -116,7 +118,7 @@ class _Inliner:
     def _inline_definition(self, node: dict[str, Any], namespace: str) -> Any:
         name, definition = _with_namespace(node, namespace)
         if name in self._defined:
-            if name not in self._referenced and definition != self._defined[name]:
+            if name not in self._referenced and definition | _REMARKS != self._defined[name] | _REMARKS:
                 raise ValueError(f"The type {name!r} has two different definitions.")
             return name if "." in name or not namespace else f".{name}"
         if name in PRIMITIVES:

@@ -172,8 +172,15 @@ class _Comparison:
         for content in _property_schemas(reader, name):
             if self._is_lenient and content is False and name not in reader.keywords.get("properties", {}):
                 continue
-            parts = [self.compare(reader.child(content), writer.child(part), f"{path}.{name or '*'}") for part in written]
-            if all(parts) and name is not None and written == [True] and name not in writer.keywords.get("properties", {}):
+            parts = [
+                self.compare(reader.child(content), writer.child(part), f"{path}.{name or '*'}") for part in written
+            ]
+            if (
+                all(parts)
+                and name is not None
+                and written == [True]
+                and name not in writer.keywords.get("properties", {})
+            ):
                 yield (
                     f"At {path}, only the reader describes the property {name!r}, and the writer allows any value for "
                     'it. To add properties to a schema without "additionalProperties": false, set the '

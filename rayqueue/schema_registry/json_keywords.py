@@ -76,15 +76,15 @@ _KEYWORDS: dict[str, tuple[Check, tuple[str, ...]]] = {
 }
 # Drafts up to 7 do not define these keywords.
 _NEWER_KEYWORDS = frozenset(
-    "prefixItems unevaluatedItems unevaluatedProperties dependentSchemas dependentRequired minContains maxContains".split()
+    ["prefixItems", "unevaluatedItems", "unevaluatedProperties", "dependentSchemas", "dependentRequired", "minContains", "maxContains"]
 )
 
 
-def remove_malformed(document: Any, base: str = "") -> None:
+def remove_malformed(document: Any) -> None:
     """Removes the malformed keywords of a schema and its subschemas. Raises `ValueError` if one of them is an error."""
-    pending = [(document, base, False)]
+    pending = [(document, {"id": "", "$id": ""}, False)]
     while pending:
-        schema, base, is_definition = pending.pop()
+        schema, bases, is_definition = pending.pop()
         if not isinstance(schema, dict):
             continue
         for keyword in [key for key in schema if key in _KEYWORDS and not _KEYWORDS[key][0](schema[key])]:
@@ -93,12 +93,14 @@ def remove_malformed(document: Any, base: str = "") -> None:
                 if not is_definition:
                     raise ValueError(error)
                 schema.setdefault(ERROR, error)
-        if identifier := schema.get("$id", schema.get("id")):
-            base = check_name_length(urljoin(base, identifier))
+        for keyword in bases.keys() & schema.keys():
+            uri = check_name_length(urljoin(bases[keyword], schema[keyword]))
+            # Some drafts ignore an identifier next to a `$ref`, so the longer base counts there.
+            bases = bases | {keyword: max(uri, bases[keyword], key=len) if "$ref" in schema else uri}
         for keyword in DEFINITIONS:
             if keyword in schema:
                 schema[keyword] = {name: part for name, part in schema[keyword].items() if _is_schema(part)}
-        pending += [(part, base, is_definition or key in DEFINITIONS) for key, part in subschemas(schema)]
+        pending += [(part, bases, is_definition or key in DEFINITIONS) for key, part in subschemas(schema)]
 
 
 def subschemas(schema: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:

@@ -29,13 +29,15 @@ from rayqueue.errors import InvalidSchema
 from rayqueue.schema_registry.names import check_name_length
 from rayqueue.schema_registry.protobuf_options import candidates, declarations, interpret_options, qualify
 from rayqueue.schema_registry.protobuf_parser import parse_source
-from rayqueue.schema_registry.protobuf_repairs import declared_name, remove_unused_by_readers, repair
+from rayqueue.schema_registry.protobuf_repairs import declared_name, repair, simplify
 from rayqueue.schema_registry.protobuf_source import to_source
 
 # The name of the file in the pool. The name is fixed, because each reference to a schema can name it differently.
 SCHEMA_FILE_NAME = "registry-schema.proto"
 # A name is looked up in each scope around its use. The parts of a package count as scopes.
 _MAX_SCOPES = 64
+# The pool compares each extension with all ranges of its message.
+_MAX_EXTENSION_RANGES = 1_000
 _BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
 _OPTION_FILES = ("google/protobuf/descriptor.proto", "confluent/meta.proto")
 
@@ -163,7 +165,7 @@ class ProtobufFiles:
         try:
             declared = parse_source(text) if is_source(text) else _parse_descriptor(text)
             declared.name = name
-            _check_names(declared)
+            _check_sizes(declared)
             entry_count = _count_map_entries(declared)
             interpret_options(declared)
             file = FileDescriptorProto.FromString(declared.SerializeToString())
@@ -179,8 +181,8 @@ class ProtobufFiles:
             raise InvalidSchema(f"The Protobuf schema is invalid: {error}") from error
         try:
             self._load(file)
-        except InvalidSchema:  # The pool also checks extensions and defaults, which Confluent's registry does not.
-            remove_unused_by_readers(file)
+        except InvalidSchema:
+            simplify(file)
             self._load(file)
         return ProtobufSchema(self._pool.FindFileByName(name), declared, _count_map_entries(declared) > entry_count)
 
@@ -244,10 +246,12 @@ def _parse_descriptor(text: str) -> FileDescriptorProto:
         ) from error
 
 
-def _check_names(file: FileDescriptorProto) -> None:
+def _check_sizes(file: FileDescriptorProto) -> None:
     for scope, declaration in declarations(file):
         if check_name_length(scope).count(".") >= _MAX_SCOPES:
             raise InvalidSchema(f"The Protobuf schema has more than {_MAX_SCOPES} levels of packages and messages.")
+        if isinstance(declaration, DescriptorProto) and len(declaration.extension_range) > _MAX_EXTENSION_RANGES:
+            raise InvalidSchema(f"A Protobuf message has more than {_MAX_EXTENSION_RANGES} ranges of extensions.")
 
 
 def _count_map_entries(file: FileDescriptorProto) -> int:

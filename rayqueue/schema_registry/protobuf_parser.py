@@ -35,7 +35,9 @@ _WORD = re.compile(r"[A-Za-z0-9_.+-]+")
 _TOKEN = re.compile(
     rf"""//[^\n]*|/\*.*?\*/|(/\*.*|{_WORD.pattern}|"(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|\S)""", re.DOTALL
 )
-_ESCAPE = re.compile(rb"\\(?:([0-7]{1,3})|[xX]([0-9a-fA-F]{1,2})|((?:\\?u[0-9a-fA-F]{4})+|U[0-9a-fA-F]{8})|(.))", re.DOTALL)
+_ESCAPE = re.compile(
+    rb"\\(?:([0-7]{1,3})|[xX]([0-9a-fA-F]{1,2})|((?:\\?u[0-9a-fA-F]{4})+|U[0-9a-fA-F]{8})|(.))", re.DOTALL
+)
 _CONTROL_CHARACTERS = {b"a": b"\a", b"b": b"\b", b"f": b"\f", b"n": b"\n", b"r": b"\r", b"t": b"\t", b"v": b"\v"}
 
 

@@ -55,13 +55,23 @@ def repair(file: FileDescriptorProto, taken: set[str]) -> None:
             _repair_map_entry(message)
 
 
-def remove_unused_by_readers(file: FileDescriptorProto) -> None:
-    """Removes the extensions and the defaults of a file, which do not affect its columns."""
+def simplify(file: FileDescriptorProto) -> None:
+    """Removes what does not affect the columns of a file whose types are resolved, but can keep it from being loaded.
+
+    These are extensions, defaults, and the mark on a map's entry that is also the type of a single field.
+    """
+    single_types = set()
     for _, declaration in declarations(file):
-        if isinstance(declaration, FileDescriptorProto | DescriptorProto):
-            declaration.ClearField("extension")
-        elif isinstance(declaration, FieldDescriptorProto):
+        if isinstance(declaration, FieldDescriptorProto):
             declaration.ClearField("default_value")
+            if declaration.label != FieldDescriptorProto.LABEL_REPEATED:
+                single_types.add(declaration.type_name)
+    file.ClearField("extension")
+    for scope, declaration in declarations(file):
+        if isinstance(declaration, DescriptorProto):
+            declaration.ClearField("extension")
+            if declaration.options.map_entry and f".{qualify(scope, declaration.name)}" in single_types:
+                declaration.options.ClearField("map_entry")
 
 
 def _repair_enums(parent: Any, scope: str, messages: Any, taken: set[str], syntax: str) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 
 class ExternalRegistry:
-    """A registry for Avro schemas.
+    """A registry that checks nothing.
 
     Attributes:
         failure: The status of every response, or None.
@@ -49,11 +49,13 @@ class ExternalRegistry:
         self._server.shutdown()
         self._server.server_close()
 
-    def register(self, subject: str, schema: Any) -> int:
+    def register(self, subject: str, schema: Any, **fields: Any) -> int:
+        """Adds a version. With a `schemaType` among the other fields of its responses, the schema is a text."""
+        text = schema if "schemaType" in fields else json.dumps(schema)
         self._last_id += 1
         versions = self._responses.setdefault(f"/subjects/{subject}/versions", [])
         versions.append(len(versions) + 1)
-        self._responses[f"/schemas/ids/{self._last_id}"] = body = {"schema": json.dumps(schema)}
+        self._responses[f"/schemas/ids/{self._last_id}"] = body = {"schema": text, **fields}
         self._responses[f"/subjects/{subject}/versions/{len(versions)}"] = body | {"id": self._last_id}
         return self._last_id
 

@@ -2,6 +2,8 @@
 
 import base64
 import json
+import subprocess
+import sys
 
 import jsonschema
 import pytest
@@ -10,17 +12,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.errors import InvalidSchema
+from rayqueue.schema_registry import protobuf_files
 from rayqueue.schema_registry.checks import ParsedSchema
 from rayqueue.schema_registry.protobuf_source import to_source
 from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, parse_protobuf
-from rayqueue.schema_registry.subjects import Compatibility
+from rayqueue.schema_registry.subjects import Compatibility, CompatibilityPolicy
 from tests.registry.support import record
 
 
-def directions(old: ParsedSchema, new: ParsedSchema) -> str:
+def directions(old: ParsedSchema, new: ParsedSchema, policy=CompatibilityPolicy.STRICT) -> str:
     """Returns the strictest level at which `new` can follow `old`."""
     levels = (Compatibility.FULL, Compatibility.BACKWARD, Compatibility.FORWARD, Compatibility.NONE)
-    return next(level for level in levels if not new.find_problems(level, 1, old))
+    return next(level for level in levels if not new.find_problems(level, 1, old, policy))
 
 
 # Avro
@@ -41,6 +44,36 @@ def avro(text: str) -> ParsedSchema:
 )
 def test_avro_change(new, level):
     assert directions(avro(record("R", id="int")), avro(new)) == level
+
+
+def named(name: str, *aliases: str, **field):
+    return {"type": "record", "name": name, "aliases": aliases, "fields": [{"name": "id", "type": "int"} | field]}
+
+
+def enum(*symbols: str, **attributes):
+    return {"type": "enum", "name": "E", "symbols": symbols, **attributes}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "level"),
+    [
+        (named("a-b.Old"), named("a-b.New", "Old"), "BACKWARD"),
+        (named("a.Old"), named("b.New", "a.Old"), "BACKWARD"),
+        (named("a.Old"), named("b.New", "Old"), "NONE"),
+        (named("Old"), named("b.New", "not a name", ".Old"), "BACKWARD"),
+        (named("a.Same"), named("b.Same"), "FULL"),
+        (named("A", "Shared"), named("B", "Shared"), "NONE"),
+        (["null", named("a.Old")], ["null", named("a.Other"), named("a.New", "Old")], "BACKWARD"),
+        (named("R"), named("R") | {"fields": [{"name": "key", "type": "int", "aliases": ["a b", "id"]}]}, "BACKWARD"),
+        (enum("A", "B"), enum("A"), "FORWARD"),
+        (enum("A", "B"), enum("A", default="A"), "FULL"),
+        ({"type": "fixed", "name": "F", "size": 1}, {"type": "fixed", "name": "F", "size": 2}, "NONE"),
+        ({"type": "map", "values": "int"}, {"type": "map", "values": ["null", "double"]}, "BACKWARD"),
+        (named("R", type=["null", "R"]), named("R", type=["null", "R", "int"]), "BACKWARD"),
+    ],
+)
+def test_avro_resolution(old, new, level):
+    assert directions(avro(json.dumps(old)), avro(json.dumps(new))) == level
 
 
 def test_avro_spellings_have_one_normal_form():
@@ -86,7 +119,7 @@ def protobuf(text: str, *references) -> ResolvedSchema:
 
 @pytest.mark.parametrize(("syntax", "changes"), [("proto3", PROTO3_CHANGES), ("proto2", PROTO2_CHANGES)])
 def test_protobuf_changes(syntax, changes):
-    """Starting the compiler is slow, so each file has one message for each change."""
+    """Each file has one message for each change."""
     old, new = (
         ParsedSchema(protobuf(f'syntax = "{syntax}"; message M {{}}' + messages))
         for side in (0, 1)
@@ -100,7 +133,6 @@ def test_protobuf_changes(syntax, changes):
     assert found == [level for _, _, level in changes]
 
 
-@pytest.mark.slow
 def test_protobuf_change_in_a_reference_is_found():
     def order(amount_type: str) -> ParsedSchema:
         money = protobuf(f'syntax = "proto3"; message Money {{ {amount_type} amount = 1; }}')
@@ -151,8 +183,54 @@ SOURCES = {
 
 @pytest.mark.parametrize("syntax", SOURCES)
 def test_printed_source_compiles_to_the_same_descriptor(syntax):
-    file = parse_protobuf(protobuf(SOURCES[syntax]))
-    assert parse_protobuf(protobuf(to_source(file))).serialized_pb == file.serialized_pb
+    forms = ParsedSchema(protobuf(SOURCES[syntax])).forms()
+    assert ParsedSchema(protobuf(forms.normal_form)).forms().descriptor == forms.descriptor
+
+
+@pytest.mark.parametrize("syntax", SOURCES)
+def test_source_has_the_normal_form_of_the_descriptor_from_protoc(syntax, tmp_path):
+    """Release 0.2 has stored the hash of that form, and Python's serializer registers such descriptors."""
+    imports = descriptor_pb2.FileDescriptorSet(file=protobuf_files._built_in_files().values())
+    (tmp_path / "imports").write_bytes(imports.SerializeToString())
+    (tmp_path / "s.proto").write_text(SOURCES[syntax])
+    options = [f"-I{tmp_path}", f"--descriptor_set_in={tmp_path}/imports", f"--descriptor_set_out={tmp_path}/out"]
+    subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, "s.proto"], check=True)
+    (compiled,) = descriptor_pb2.FileDescriptorSet.FromString((tmp_path / "out").read_bytes()).file
+
+    printed = to_source(parse_protobuf(protobuf(base64.b64encode(compiled.SerializeToString()).decode())))
+    assert ParsedSchema(protobuf(SOURCES[syntax])).forms().normal_form == printed
+
+
+def test_unknown_options_and_imports_distinguish_schemas():
+    texts = [
+        "message M {}",
+        'import "unknown.proto"; message M {}',
+        "message M { option (a.b).c = 1; }",
+        "message M { option (a.b).c = { d: ['e'] }; }",
+        "message M { option (confluent.message_meta) = { doc: 'a' }; }",
+        "message M { option (confluent.message_meta) = { doc: 'b' }; }",
+    ]
+    forms = [ParsedSchema(protobuf(text)).forms().normal_form for text in texts]
+    assert len(set(forms)) == len(texts)
+    assert [ParsedSchema(protobuf(form)).forms().normal_form for form in forms] == forms
+
+
+def test_descriptor_cannot_take_the_normal_form_of_another_schema():
+    file = descriptor_pb2.FileDescriptorProto(syntax="proto3")
+    option = file.options.uninterpreted_option.add(identifier_value="1;\n\nmessage M {\n}\noption b = 2")
+    option.name.add(name_part="a", is_extension=False)
+
+    forms = ParsedSchema(protobuf(base64.b64encode(file.SerializeToString()).decode())).forms()
+
+    assert forms == ParsedSchema(protobuf(forms.text)).forms()
+
+
+def test_enum_stays_compatible_when_another_one_repeats_its_symbols():
+    old, new = (
+        ParsedSchema(protobuf(f'syntax = "proto3"; message M {{ {other} enum B {{ NONE = 0; }} B b = 1; }}'))
+        for other in ("", "enum A { NONE = 0; }")
+    )
+    assert directions(old, new) == "FULL"
 
 
 @pytest.mark.parametrize("module", [struct_pb2, descriptor_pb2])
@@ -204,6 +282,65 @@ def nullable(schema):
 )
 def test_json_schema_change(old, new, level):
     assert directions(json_schema(old), json_schema(new)) == level
+
+
+def opened(*required: str, **properties):
+    return {"type": "object", "properties": properties, "required": list(required)}
+
+
+def indirect(schema):
+    return {"$ref": "#/definitions/it", "definitions": {"it": schema}}
+
+
+MODERN = {"$schema": "https://json-schema.org/draft/2020-12/schema"}
+DEFAULT = TEXT | {"default": ""}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "strict", "lenient"),
+    [
+        (opened(a=TEXT), opened(a=TEXT, b=TEXT), "FORWARD", "FULL"),
+        (opened(a=TEXT), opened("b", a=TEXT, b=DEFAULT), "FORWARD", "FULL"),
+        (opened(a=TEXT), opened("b", a=TEXT, b=TEXT), "FORWARD", "FORWARD"),
+        (closed(a=TEXT), closed("b", a=TEXT, b=DEFAULT), "BACKWARD", "FULL"),
+        (closed(a=TEXT), closed("a", a=DEFAULT), "FULL", "FULL"),
+        (opened(a=TEXT), closed(a=TEXT), "FORWARD", "FULL"),
+        (opened(a=TEXT), opened(a=INTEGER), "NONE", "NONE"),
+        (indirect(opened(a=TEXT)), indirect(opened(a=INTEGER)), "NONE", "NONE"),
+        (indirect(opened(a=opened(b=TEXT))), indirect(opened(a=opened(b=TEXT, c=TEXT))), "FORWARD", "FULL"),
+        ({"allOf": [opened(a=TEXT), opened(b=TEXT)]}, opened(a=TEXT, b=INTEGER), "NONE", "NONE"),
+        ({"allOf": [opened(a=TEXT), opened(b=TEXT)]}, opened(a=TEXT, b=TEXT), "FULL", "FULL"),
+        (nullable(opened(a=TEXT)), nullable(opened(a=TEXT, b=TEXT)), "FORWARD", "FULL"),
+        (nullable(opened(a=TEXT)), nullable(opened(a=INTEGER)), "NONE", "NONE"),
+        (opened() | {"additionalProperties": TEXT}, closed(a=INTEGER), "NONE", "NONE"),
+        (
+            {"oneOf": [opened("a", a=TEXT)]},
+            {"oneOf": [opened("a", a=TEXT), opened("b", b=TEXT)]},
+            "BACKWARD",
+            "BACKWARD",
+        ),
+        (
+            closed() | {"patternProperties": {"^x": TEXT}},
+            closed(a=TEXT) | {"patternProperties": {"^x": TEXT}},
+            "BACKWARD",
+            "FULL",
+        ),
+        (
+            MODERN | opened() | {"unevaluatedProperties": False},
+            MODERN | opened(a=TEXT) | {"unevaluatedProperties": False},
+            "BACKWARD",
+            "FULL",
+        ),
+        (TEXT, TEXT | {"format": "uri"}, "FORWARD", "FULL"),
+        ({"multipleOf": 0.3}, {"multipleOf": 0.1}, "BACKWARD", "BACKWARD"),
+        ({"items": [TEXT], "additionalItems": False}, {"items": [TEXT, INTEGER]}, "BACKWARD", "BACKWARD"),
+        ({"dependencies": {"a": ["b", "c"]}}, {"dependencies": {"a": ["b"]}}, "BACKWARD", "BACKWARD"),
+        ({"not": {"type": "number"}}, {"not": INTEGER}, "BACKWARD", "BACKWARD"),
+    ],
+)
+def test_json_schema_change_under_each_policy(old, new, strict, lenient):
+    levels = [directions(json_schema(old), json_schema(new), policy) for policy in CompatibilityPolicy]
+    assert levels == [strict, lenient]
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """Malformed HTTP, and schemas that are expensive to check."""
 
-import json
 import re
 import socket
 from contextlib import closing
@@ -11,6 +10,7 @@ import pytest
 from rayqueue.server.network.http import MAX_BODY_BYTES
 from rayqueue.server.schema_registry import checker
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.registry.hostile_schemas import OVERSIZED, doubling_avro, doubling_json_schema, doubling_protobuf
 from tests.registry.support import TIMEOUT_S, Rest, record
 from tests.security.support import TOKEN
 
@@ -71,12 +71,6 @@ def test_abandoned_requests_release_their_memory(rest, cluster):
     wait_until(lambda: server.memory.request_bytes == 0)
 
 
-def doubling_json_schema(levels: int) -> str:
-    """Returns a small schema in which 2 ** `levels` paths lead to the last definition."""
-    definitions = {str(n): {"allOf": [{"$ref": f"#/definitions/{n + 1}"}] * 2} for n in range(levels)}
-    return json.dumps({"$ref": "#/definitions/0", "definitions": definitions | {str(levels): {"type": "string"}}})
-
-
 def workers() -> set[psutil.Process]:
     children = psutil.Process().children()
     return {
@@ -86,15 +80,37 @@ def workers() -> set[psutil.Process]:
     }
 
 
+@pytest.mark.parametrize("case", OVERSIZED)
+def test_schema_beyond_a_limit_is_rejected(rest, subject, case):
+    schema_type, text = OVERSIZED[case]
+    assert rest.try_register(subject, text, schemaType=schema_type).error_code == 42201
+
+
+@pytest.mark.parametrize(("schema_type", "doubling"), [("AVRO", doubling_avro), ("PROTOBUF", doubling_protobuf)])
+def test_type_that_is_used_exponentially_often_is_compared_once(rest, subject, schema_type, doubling):
+    rest.register(subject, doubling(60, "string"), schemaType=schema_type)
+    assert rest.try_register(subject, doubling(60, "double"), schemaType=schema_type).status == 409
+    rest.register(subject, doubling(60, "bytes"), schemaType=schema_type)
+
+
 @pytest.mark.slow
-def test_endless_check_is_rejected_and_its_process_is_replaced(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        pytest.param(doubling_json_schema(60), '{"type": "string"}', id="references"),
+        pytest.param(
+            '{"patternProperties": {"(a+)+$": false}}', f'{{"properties": {{"{"a" * 60}b": {{}}}}}}', id="regex"
+        ),
+    ],
+)
+def test_endless_check_is_rejected_and_its_process_is_replaced(tmp_path, monkeypatch, first, second):
     monkeypatch.setattr(checker, "MAX_CPU_S", 1.0)
     others = workers()
     with InProcessCluster(tmp_path) as cluster:
         rest = Rest(cluster.schema_registry_url)
-        rest.register("orders-value", doubling_json_schema(60), schemaType="JSON")
+        rest.register("orders-value", first, schemaType="JSON")
 
-        reply = rest.try_register("orders-value", '{"type": "string"}', schemaType="JSON")
+        reply = rest.try_register("orders-value", second, schemaType="JSON")
 
         assert reply.error_code == 42201
         rest.register("others-value", record("Other"))

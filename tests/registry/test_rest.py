@@ -90,6 +90,97 @@ def test_transitive_level_checks_every_version(rest, name, subject):
     assert rest.try_register(subject, body["schema"]).body["version"] == 3
 
 
+def test_lenient_policy_lets_an_open_json_schema_evolve(rest, env, subject):
+    def register(*names: str) -> int:
+        schema = {"type": "object", "properties": {name: {"type": "string"} for name in names}}
+        return rest.try_register(subject, json.dumps(schema), schemaType="JSON").status
+
+    path, lenient = f"/config/{subject}", {"compatibilityPolicy": "LENIENT"}
+    assert [register("a"), register("a", "b")] == [200, 409]
+
+    assert rest.ok("PUT", path, {"compatibilityPolicy": "lenient"}) == lenient
+    assert rest.get(path) == lenient | {"compatibilityLevel": "BACKWARD"}
+    rest.ok("PUT", path, {"compatibility": "FULL"})
+    assert rest.get(path) == lenient | {"compatibilityLevel": "FULL"}
+    assert env.admin.describe_subject(subject).compatibility_policy == "LENIENT"
+    assert register("a", "b") == 200
+
+    rest.ok("PUT", path, {"compatibilityPolicy": None})
+    assert rest.get(path) == {"compatibilityLevel": "FULL"}
+    assert register("a", "b", "c") == 409
+
+    rest.ok("PUT", path, lenient)
+    assert rest.ok("DELETE", path) == lenient | {"compatibilityLevel": "FULL"}
+    assert rest.call("GET", path).error_code == 40408
+
+
+def test_subject_can_override_the_default_policy(rest, subject, request):
+    request.addfinalizer(lambda: rest.ok("DELETE", "/config"))
+    rest.ok("PUT", "/config", {"compatibilityPolicy": "LENIENT"})
+    rest.ok("PUT", f"/config/{subject}", {"compatibility": "FULL"})
+    rest.register(subject, '{"type": "object"}', schemaType="JSON")
+    body = {"schema": '{"type": "object", "properties": {"a": {"type": "null"}}}', "schemaType": "JSON"}
+    test = f"/compatibility/subjects/{subject}/versions"
+
+    assert rest.ok("POST", test, body) == {"is_compatible": True}
+    rest.ok("PUT", f"/config/{subject}", {"compatibilityPolicy": "STRICT"})
+    assert rest.ok("POST", test, body) == {"is_compatible": False}
+
+
+def test_unsupported_option_is_rejected_unless_it_requests_nothing(rest, name, subject):
+    config, versions = f"/config/{subject}", f"/subjects/{subject}/versions"
+    level, schema = {"compatibility": "NONE"}, {"schema": record(name)}
+    for method, path, body in [
+        ("PUT", config, level | {"compatibilityGroup": "major"}),
+        ("PUT", config, level | {"alias": "other"}),
+        ("PUT", config, level | {"normalize": True}),
+        ("PUT", config, level | {"validateNewSchemas": False}),
+        ("PUT", config, level | {"compatibilityPolicy": "LOGICAL"}),
+        ("PUT", config, level | {"defaultMetadata": {"properties": {"owner": "me"}}}),
+        ("PUT", f"/mode/{subject}", {"mode": "READONLY", "until": 5}),
+        ("POST", versions, schema | {"schemaTagsToAdd": [{"tags": ["PII"]}]}),
+        ("POST", versions, schema | {"version": 2}),
+        ("POST", f"{versions}?dryRun=true", schema),
+        ("GET", "/schemas?ruleType=ENCRYPT", None),
+        ("GET", "/schemas?format=ignore_extensions", None),
+    ]:
+        assert rest.call(method, path, body).status == 422, (path, body)
+    assert [rest.call("GET", path).status for path in (config, f"/mode/{subject}", versions)] == [404] * 3
+
+    rest.ok("PUT", config, level | {"alias": None, "normalize": False, "defaultRuleSet": {"domainRules": []}})
+    unused = {"metadata": {"tags": {}, "properties": None}, "ruleSet": None, "id": -1, "version": 1, "subject": subject}
+    schema_id = rest.ok("POST", f"{versions}?normalize=True", schema | unused)["id"]
+    rest.get(f"/schemas/ids/{schema_id}?fetchMaxId=false&subject={subject}&format=")
+
+
+def test_successor_of_an_imported_schema_can_keep_its_invalid_default(rest, name, subject):
+    def schema(*names: str) -> str:
+        fields = [{"name": field, "type": "string", "default": None} for field in names]
+        return json.dumps({"type": "record", "name": name, "fields": fields})
+
+    schema_id = rest.register(name, record(name)) + 1
+    rest.ok("PUT", f"/mode/{subject}", {"mode": "IMPORT"})
+    rest.register(subject, schema("a", "b"), id=schema_id)
+    rest.ok("DELETE", f"/mode/{subject}")
+
+    assert rest.register(subject, schema("a", "b")) == schema_id
+    assert [rest.try_register(subject, schema(field)).status for field in "ca"] == [422, 200]
+
+
+def test_explicit_map_entry_is_a_spelling_only_with_normalization(rest, name, subject):
+    entry = "message TagsEntry { option map_entry = true; string key = 1; int32 value = 2; }"
+    short, explicit = (
+        {"schema": f'syntax = "proto3"; message {name} {{ {body} }}', "schemaType": "PROTOBUF"}
+        for body in ("map<string, int32> tags = 1;", f"repeated TagsEntry tags = 1; {entry}")
+    )
+    first = rest.ok("POST", f"/subjects/{subject}/versions", short)
+    assert rest.ok("POST", f"/subjects/{subject}?normalize=true", explicit) == first
+
+    second = rest.ok("POST", f"/subjects/{subject}/versions", explicit)
+    assert (second["version"], second["schema"]) == (2, explicit["schema"])
+    assert rest.ok("POST", f"/subjects/{subject}?normalize=true", explicit) == second
+
+
 def test_only_one_of_several_conflicting_versions_is_accepted(rest, name, subject):
     rest.register(subject, record(name))
     defaults = {"int": 0, "string": "", "boolean": False}

@@ -311,7 +311,8 @@ class _Map(_Type):
 
 
 class _Record(_Type):
-    def __init__(self, fields: list[tuple[dict[str, Any], _Type]], name: str) -> None:
+    def __init__(self, fields: list[tuple[dict[str, Any], _Type]], name: str, counter: FieldCounter) -> None:
+        self._counter = counter
         self._fields = {field["name"]: kind for field, kind in fields}
         self._defaults = {field["name"]: field.get("default") for field, _ in fields}
         self.read_type = pa.struct([(name, kind.read_type) for name, kind in self._fields.items()])
@@ -327,6 +328,8 @@ class _Record(_Type):
         return {name: kind.read(data) for name, kind in self._fields.items()}
 
     def from_default(self, value: Any) -> Any:
+        # The defaults of nested records can multiply each other.
+        self._counter.add_texts(default for name, default in self._defaults.items() if name not in value)
         return {name: kind.from_default(value.get(name, self._defaults[name])) for name, kind in self._fields.items()}
 
     def convert(self, array: pa.Array) -> pa.Array:
@@ -501,12 +504,14 @@ class _Compiler:
         if schema["type"] == "enum":
             return _Enum(schema["symbols"], name)
         if schema["type"] == "fixed":
+            self._counter.add_size(schema["size"])  # Even a null takes that much memory.
             return _Fixed(schema, name)
         if full_name in self._open_records:
             return _Recursion(partial(self._open_records[full_name].__getitem__, 0), name)
         self._counter.add_texts(one.get(key) for one in schema["fields"] for key in ("name", "aliases", "default"))
         self._open_records[full_name] = []
-        record = _Record([(one, self.compile(one["type"], depth + 1)) for one in schema["fields"]], name)
+        fields = [(field, self.compile(field["type"], depth + 1)) for field in schema["fields"]]
+        record = _Record(fields, name, self._counter)
         self._open_records.pop(full_name).append(record)
         return record
 
@@ -525,7 +530,7 @@ class AvroWriter(BinaryWriter):
         compiler = _Compiler()
         root = compiler.compile(avro_names.normalize(schema), -1)
         # A record is encoded like the sequence of its fields.
-        self._root = root if isinstance(root, _Record) else _Record([({"name": VALUE}, root)], "")
+        self._root = root if isinstance(root, _Record) else _Record([({"name": VALUE}, root)], "", FieldCounter())
         super().__init__(self._root.column)
         self.extra_items = _MAX_EMPTY_ITEMS if compiler.has_empty_items else 0
         self._max_empty_fields = self.row.field_count + _MAX_EMPTY_ITEMS

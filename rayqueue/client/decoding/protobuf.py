@@ -25,7 +25,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, empty_pb2, json_for
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError
 
-from rayqueue.client.decoding.columns import JSON_COLUMN, Column, Kind
+from rayqueue.client.decoding.columns import JSON_COLUMN, MAX_FIELDS, Column, Kind
 from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, Writer, WriterSchema, is_panic
 from rayqueue.errors import InvalidSchema
 from rayqueue.format.schema.column_types import children_of, flatten, with_children
@@ -47,6 +47,8 @@ _WRAPPERS_FILE, _JSON_FILE = "google/protobuf/wrappers.proto", "google/protobuf/
 _LENGTH_DELIMITED = 2
 # The limit for the number of nested messages that a frame can name.
 _MAX_INDEXES = 32
+# Each of the many small messages of a file can expand to `MAX_FIELDS` fields.
+_MAX_FILE_FIELDS = 10 * MAX_FIELDS
 
 Convert = Callable[[pa.Array], pa.Array]
 
@@ -235,6 +237,7 @@ class ProtobufSchema(WriterSchema):
         self._file = file
         self._definition = descriptor_pb2.FileDescriptorProto.FromString(file.serialized_pb)
         self._writers: dict[str, Writer | str] = {}
+        self._field_count = 0
 
     def split(self, rows: list[int], payloads: list[bytes]) -> Iterator[tuple[Writer | str, list[int], list[bytes]]]:
         groups: dict[bytes, tuple[list[int], list[bytes]]] = {}
@@ -265,8 +268,11 @@ class ProtobufSchema(WriterSchema):
                 descriptor = self._file.pool.FindMessageTypeByName(name)
             except KeyError:
                 return f"The schema has no message {name}"
+            if self._field_count > _MAX_FILE_FIELDS:
+                return f"The messages in use of the value's schema have more than {_MAX_FILE_FIELDS} fields"
             try:
-                self._writers[name] = ProtobufWriter(descriptor)
+                self._writers[name] = writer = ProtobufWriter(descriptor)
+                self._field_count += writer.row.field_count
             except InvalidSchema as error:
                 self._writers[name] = f"The message {name} cannot be converted to columns. {error}"
         return self._writers[name]

@@ -96,9 +96,13 @@ class FieldCounter:
 
     def add_texts(self, texts: Iterable[object]) -> None:
         """Counts the characters of names, symbols or defaults, or raises `InvalidSchema`."""
-        self._characters += sum(len(str(text)) + 1 for text in texts)
+        self.add_size(sum(len(str(text)) + 1 for text in texts))
+
+    def add_size(self, size: int) -> None:
+        """Counts characters, or the bytes of a type with a fixed size, or raises `InvalidSchema`."""
+        self._characters += size
         if self._characters > MAX_SCHEMA_CHARACTERS:
-            raise InvalidSchema(f"Its names, symbols and defaults have more than {MAX_SCHEMA_CHARACTERS} characters.")
+            raise InvalidSchema(f"Its names, symbols, defaults and fixed types exceed {MAX_SCHEMA_CHARACTERS} bytes.")
 
 
 def is_panic(error: BaseException) -> bool:

@@ -75,8 +75,7 @@ _NUMBER = re.compile(r"[0-9]{1,10}")
 _MAX_QUERY_FIELDS = 100
 # Any other parameter must be empty or false. There are no aliases or contexts, so some of these have no effect.
 _PARAMETERS = frozenset(
-    "aliases defaultToGlobal deleted deletedOnly deleted_only force format latestOnly limit lookupDeletedSchema "
-    "normalize offset permanent referenceFormat reference_format subject subjectPrefix verbose".split()
+    ["aliases", "defaultToGlobal", "deleted", "deletedOnly", "deleted_only", "force", "format", "latestOnly", "limit", "lookupDeletedSchema", "normalize", "offset", "permanent", "referenceFormat", "reference_format", "subject", "subjectPrefix", "verbose"]
 )
 # The JSON that clients send for an option that is not in use: null, false, "", [], or objects with only such values.
 _UNUSED = re.compile(rb'(?:[\s{},]|"\w+"\s*:|null|false|""|\[\s*\])*+')

@@ -59,7 +59,7 @@ from rayqueue.protocol.controller import (
     TopicsResponse,
 )
 from rayqueue.schema_registry.schemas import SchemaType
-from rayqueue.schema_registry.subjects import Compatibility, StoredSchema
+from rayqueue.schema_registry.subjects import Compatibility, CompatibilityPolicy, StoredSchema
 from rayqueue.security.acls import Acl, AclFilter
 from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.server.controller.brokers import RetireCoordinators, SessionTimeouts
@@ -431,7 +431,8 @@ def change_topics(harness: Harness, request: object) -> None:
 
 def change_registry(harness: Harness, subject: str, number: int) -> None:
     schema = StoredSchema(SchemaType.AVRO, f"text{number % 5}", "", (), b"%d" % (number % 5), "guid")
-    harness.send(registry.SetCompatibilityRequest(subject, Compatibility.FULL if number % 3 else None))
+    level, policy = Compatibility.FULL if number % 3 else None, CompatibilityPolicy.LENIENT if number % 2 else None
+    harness.send(registry.SetCompatibilityRequest(subject, level, policy, sets_policy=True))
     harness.send(registry.RegisterSchemaRequest(subject, schema, harness.state.registry.digest_of_check(subject, ())))
     for is_permanent in (True, False):
         harness.send(registry.DeleteVersionsRequest(subject, [1, 3], is_permanent))

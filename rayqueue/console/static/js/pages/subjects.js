@@ -62,6 +62,7 @@ export function subjectPage(id, signal) {
       stat("Type", TYPES[subject.schema_type]),
       stat("Versions", format.number(subject.version_count)),
       stat("Compatibility", badge(subject.compatibility)),
+      subject.schema_type === "JSON" && stat("Policy", badge(subject.compatibility_policy)),
       stat("Mode", badge(subject.mode, subject.mode === "READWRITE" ? "neutral" : "warning")),
     );
     const text = selected.schema_type === "PROTOBUF" ? selected.text : indented(selected.text);
