@@ -102,9 +102,10 @@ class _Comparison:
         reader, group, name = constraint
         if _types(writer).isdisjoint(_GROUPS[group]):
             return []
-        if group is not _PROPERTIES and _is_same(reader, _select(reader, group), writer, _select(writer, group)):
-            if not any(keyword.startswith("unevaluated") for keyword in _select(writer, group)):
-                return []
+        written = _select(writer, group)
+        is_self_contained = group is not _PROPERTIES and "unevaluatedItems" not in written
+        if is_self_contained and _is_same(reader, _select(reader, group), writer, written):
+            return []
         alternatives = [[conjunct] for conjunct in writer.conjuncts()]
         alternatives += filter(None, map(writer.branches, ("anyOf", "oneOf")))
         skips_silent = self._is_lenient and group is _PROPERTIES
@@ -118,7 +119,7 @@ class _Comparison:
         if skips_silent and _property_schemas(writer, name) == [True]:
             return failures[0] if failures else []
         problems = list(self._apply_rule(constraint, writer, path))
-        return failures[0] if problems and failures and not _select(writer, group) else problems
+        return failures[0] if problems and failures and not written else problems
 
     def _apply_rule(self, constraint: _Constraint, writer: JsonSchema, path: str) -> Iterator[str]:
         reader, group, name = constraint

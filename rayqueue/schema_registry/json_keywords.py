@@ -76,7 +76,8 @@ _KEYWORDS: dict[str, tuple[Check, tuple[str, ...]]] = {
 }
 # Drafts up to 7 do not define these keywords.
 _NEWER_KEYWORDS = frozenset(
-    ["prefixItems", "unevaluatedItems", "unevaluatedProperties", "dependentSchemas", "dependentRequired", "minContains", "maxContains"]
+    {"prefixItems", "unevaluatedItems", "minContains", "maxContains"}
+    | {"unevaluatedProperties", "dependentSchemas", "dependentRequired"}
 )
 
 
@@ -87,6 +88,8 @@ def remove_malformed(document: Any) -> None:
         schema, bases, is_definition = pending.pop()
         if not isinstance(schema, dict):
             continue
+        if schema is not document:
+            schema.pop("$schema", None)  # Only a whole document can select a draft.
         for keyword in [key for key in schema if key in _KEYWORDS and not _KEYWORDS[key][0](schema[key])]:
             error = f"The keyword {keyword!r} cannot have the value {str(schema.pop(keyword))[:100]}."
             if _takes_effect(keyword, schema):

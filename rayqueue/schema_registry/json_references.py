@@ -46,10 +46,7 @@ def _has_valid_identifiers(content: Any) -> bool:
 
 
 def _subschemas(content: Any) -> list[Any]:
-    parts = [part for _, part in json_keywords.subschemas(content)] if isinstance(content, dict) else []
-    for part in parts:
-        part.pop("$schema", None)  # Only a whole document can select a draft.
-    return parts
+    return [part for _, part in json_keywords.subschemas(content)] if isinstance(content, dict) else []
 
 
 _DRAFTS = {

@@ -1,7 +1,7 @@
 """Parses `.proto` source into a `FileDescriptorProto`, in time that is proportional to its length.
 
-Like Confluent's registry, the parser checks only the grammar. It leaves the names of types as they were written, and all
-options uninterpreted. For source that `protoc` accepts, `protobuf_files` completes the result to the same descriptor.
+Like Confluent's registry, the parser checks only the grammar. It leaves the names of types as they were written, and
+all options uninterpreted. `protobuf_files` completes the result to the descriptor that `protoc` would create.
 
 Source: the language specifications for proto2, proto3 and editions in the Protobuf documentation.
 """

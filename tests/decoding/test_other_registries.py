@@ -139,7 +139,10 @@ def fixed(size: int) -> dict[str, Any]:
 TOO_LARGE = OVERSIZED | {
     "avro doubling": ("AVRO", doubling_avro(60)),
     "avro fixed": ("AVRO", json.dumps(record(a=["null", fixed(2**31 - 1)]))),
-    "avro many fixed": ("AVRO", json.dumps(record(a=["null", fixed(10**6)], **dict.fromkeys("bcdef", ["null", "F"])))),
+    "avro many fixed": (
+        "AVRO",
+        json.dumps(record(a=["null", fixed(10**6)], **{key: ["null", "F"] for key in "bcdef"})),
+    ),
     "protobuf doubling": ("PROTOBUF", doubling_protobuf(60)),
     "json doubling": ("JSON", doubling_json_schema(60)),
 }

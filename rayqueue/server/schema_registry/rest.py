@@ -75,7 +75,9 @@ _NUMBER = re.compile(r"[0-9]{1,10}")
 _MAX_QUERY_FIELDS = 100
 # Any other parameter must be empty or false. There are no aliases or contexts, so some of these have no effect.
 _PARAMETERS = frozenset(
-    ["aliases", "defaultToGlobal", "deleted", "deletedOnly", "deleted_only", "force", "format", "latestOnly", "limit", "lookupDeletedSchema", "normalize", "offset", "permanent", "referenceFormat", "reference_format", "subject", "subjectPrefix", "verbose"]
+    {"deleted", "deletedOnly", "deleted_only", "lookupDeletedSchema", "latestOnly", "subjectPrefix", "offset", "limit"}
+    | {"defaultToGlobal", "force", "format", "normalize", "permanent", "verbose"}
+    | {"aliases", "referenceFormat", "reference_format", "subject"}
 )
 # The JSON that clients send for an option that is not in use: null, false, "", [], or objects with only such values.
 _UNUSED = re.compile(rb'(?:[\s{},]|"\w+"\s*:|null|false|""|\[\s*\])*+')
