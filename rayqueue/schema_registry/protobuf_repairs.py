@@ -20,7 +20,7 @@ _ENUM_SCOPE_SUFFIX = "__EnumScope"
 _ZERO_SUFFIX = "__ImplicitZero"
 
 
-def _escape_name(name: str) -> str:
+def escape_name(name: str) -> str:
     """Replaces the hyphens in a name, and the digits at the start of its parts."""
     return _INVALID_CHARACTER.sub(lambda match: f"__char{ord(match[0])}__", name)
 
@@ -42,10 +42,10 @@ def declared_name(name: str) -> str:
 def repair(file: FileDescriptorProto, taken: set[str]) -> None:
     """Repairs a file in place. `taken` contains the full names in the other files, and receives the new ones."""
     if file.package:
-        file.package = _escape_name(file.package)
+        file.package = escape_name(file.package)
     for _, declaration in declarations(file):
         if declaration is not file and getattr(declaration, "name", ""):
-            declaration.name = _escape_name(declaration.name)
+            declaration.name = escape_name(declaration.name)
     messages = [(scope, found) for scope, found in declarations(file) if isinstance(found, DescriptorProto)]
     _repair_enums(file, file.package, file.message_type, taken, file.syntax)
     for scope, message in messages:

@@ -29,7 +29,7 @@ from rayqueue.client.decoding.columns import JSON_COLUMN, MAX_FIELDS, Column, Ki
 from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, Writer, WriterSchema, is_panic
 from rayqueue.errors import InvalidSchema
 from rayqueue.format.schema.column_types import children_of, flatten, with_children
-from rayqueue.schema_registry.protobuf_repairs import declared_name
+from rayqueue.schema_registry.protobuf_repairs import declared_name, escape_name
 
 _SCALAR_TYPES = {
     FieldDescriptor.CPPTYPE_BOOL: pa.bool_(),
@@ -183,7 +183,7 @@ class ProtobufWriter(BinaryWriter):
         self._descriptor = descriptor
         self._compiler = _Compiler()
         self._root = self._compiler.message(descriptor, (), -1)
-        super().__init__(self._root.column, descriptor.full_name)
+        super().__init__(self._root.column, declared_name(descriptor.full_name))
 
     @cached_property
     def _handler(self) -> Any:
@@ -260,12 +260,12 @@ class ProtobufSchema(WriterSchema):
                 return "The value does not name a message of its schema"
             names.append(messages[index].name)
             messages = messages[index].nested_type
-        return self._writer_named(".".join(filter(None, names)))
+        return self._writer_named(declared_name(".".join(filter(None, names))))
 
     def _writer_named(self, name: str) -> Writer | str:
         if name not in self._writers:
             try:
-                descriptor = self._file.pool.FindMessageTypeByName(name)
+                descriptor = self._file.pool.FindMessageTypeByName(escape_name(name))
             except KeyError:
                 return f"The schema has no message {name}"
             if self._field_count > _MAX_FILE_FIELDS:
