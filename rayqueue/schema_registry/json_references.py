@@ -29,9 +29,9 @@ def _tolerant(draft: Specification[Any]) -> Specification[Any]:
             yield from draft.anchors_in(content)
             for keyword in ("id", "$id"):
                 if content.get(keyword, "").startswith("#"):
-                    yield Anchor(content[keyword][1:], specification.create_resource(content))
+                    yield Anchor(content[keyword][1:], specification.create_resource(content))  # type: ignore[call-arg]
 
-    return Specification(
+    return Specification(  # type: ignore[call-arg]
         name=draft.name,
         id_of=id_of,
         subresources_of=_subschemas,

@@ -44,7 +44,7 @@ def repair(file: FileDescriptorProto, taken: set[str]) -> None:
     if file.package:
         file.package = escape_name(file.package)
     for _, declaration in declarations(file):
-        if declaration is not file and getattr(declaration, "name", ""):
+        if declaration is not file and hasattr(declaration, "name"):
             declaration.name = escape_name(declaration.name)
     messages = [(scope, found) for scope, found in declarations(file) if isinstance(found, DescriptorProto)]
     _repair_enums(file, file.package, file.message_type, taken, file.syntax)

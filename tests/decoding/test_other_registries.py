@@ -136,6 +136,15 @@ def fixed(size: int) -> dict[str, Any]:
     return {"type": "fixed", "name": "F", "size": size}
 
 
+def choice_with_a_shared_enum(size: int) -> dict[str, Any]:
+    properties = {f"p{number}": {"$ref": "#/$defs/enum"} for number in range(size)}
+    return {
+        "$schema": "https://json-schema.org/draft/2020-12/schema",
+        "oneOf": [{"$ref": "#/$defs/base", "properties": properties}],
+        "$defs": {"base": {"properties": {"a": TEXT}}, "enum": {"enum": list(range(size))}},
+    }
+
+
 TOO_LARGE = OVERSIZED | {
     "avro doubling": ("AVRO", doubling_avro(60)),
     "avro fixed": ("AVRO", json.dumps(record(a=["null", fixed(2**31 - 1)]))),
@@ -145,6 +154,7 @@ TOO_LARGE = OVERSIZED | {
     ),
     "protobuf doubling": ("PROTOBUF", doubling_protobuf(60)),
     "json doubling": ("JSON", doubling_json_schema(60)),
+    "json next to a reference": ("JSON", json.dumps(choice_with_a_shared_enum(2000))),
 }
 
 

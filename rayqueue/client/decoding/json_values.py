@@ -17,7 +17,6 @@ from typing import Any
 
 import msgspec
 import pyarrow as pa
-from referencing.exceptions import Unresolvable
 
 from rayqueue.client.conversion.schema_inference import observed_type
 from rayqueue.client.decoding.columns import (
@@ -237,14 +236,16 @@ class _Compiler:
         def nested(content: Any) -> Column:
             return self.column(node.child(content), parents, depth + 1)
 
-        if isinstance(reference := schema.get("$ref"), str):
-            try:
-                return self.column(node.target(reference), parents, depth)
-            except Unresolvable:  # An external registry may accept a URL, which a reader does not open.
-                return JSON_COLUMN
+        target = node.find_target(schema.get("$ref"))
+        # From draft 2019-09 on, the keywords next to a `$ref` also apply.
+        if isinstance(schema.get("$ref"), str) and node.keywords.keys().isdisjoint({"properties", "allOf"}):
+            # An external registry may accept a URL, which a reader does not open.
+            return JSON_COLUMN if target is None else self.column(target, parents, depth)
         types = schema.get("type", [])
         types = {types} if isinstance(types, str) else set(types)
         parts = [part for key in ("allOf", "anyOf", "oneOf") for part in node.branches(key)]
+        if target is not None:
+            parts.append(target)
         options = [self.column(part, parents, depth) for part in parts]
         if depth < 0 and (schema.get("properties") or "allOf" in schema):
             # A part that only adds a rule, such as `required`, must not hide the columns that the others declare.
