@@ -18,6 +18,7 @@ from fractions import Fraction
 from itertools import combinations
 from typing import Any, NamedTuple
 
+from rayqueue.schema_registry.json_keywords import NEWER_KEYWORDS
 from rayqueue.schema_registry.json_references import JsonSchema
 
 _NUMBERS = frozenset({"integer", "fraction"})
@@ -238,26 +239,28 @@ def _is_same(first: JsonSchema, first_part: Any, second: JsonSchema, second_part
     pending, visited = [(first, first_part, second, second_part)], set()
     while pending:
         first, first_part, second, second_part = pending.pop()
-        if (
-            type(first_part) is not type(second_part)
-            or first_part != second_part
-            or first.dialect is not second.dialect
-        ):
+        if type(first_part) is not type(second_part) or first_part != second_part:
             return False
         if isinstance(first_part, dict):
+            if first.is_modern != second.is_modern and _depends_on_draft(first_part):
+                return False
             first_target, second_target = (side.find_target(first_part.get("$ref")) for side in (first, second))
             if first_target is None or second_target is None:
                 if first_target is not second_target:
                     return False
-            else:
-                if (pair := (id(first_target.content), id(second_target.content))) not in visited:
-                    visited.add(pair)
-                    pending.append((first_target, first_target.content, second_target, second_target.content))
+            elif (pair := (id(first_target.content), id(second_target.content))) not in visited:
+                visited.add(pair)
+                pending.append((first_target, first_target.content, second_target, second_target.content))
             nested: Iterable[tuple[Any, Any]] = ((value, second_part[key]) for key, value in first_part.items())
         else:
             nested = zip(first_part, second_part, strict=True) if isinstance(first_part, list) else ()
         pending += [(_enter(first, one), one, _enter(second, other), other) for one, other in nested]
     return True
+
+
+def _depends_on_draft(keywords: dict[str, Any]) -> bool:
+    has_siblings = "$ref" in keywords and len(keywords) > 1
+    return has_siblings or "dependencies" in keywords or not NEWER_KEYWORDS.isdisjoint(keywords)
 
 
 def _enter(schema: JsonSchema, part: Any) -> JsonSchema:

@@ -75,7 +75,7 @@ _KEYWORDS: dict[str, tuple[Check, tuple[str, ...]]] = {
     "dependentRequired": (_object_of(_is_names), _OBJECTS),
 }
 # Drafts up to 7 do not define these keywords.
-_NEWER_KEYWORDS = frozenset(
+NEWER_KEYWORDS = frozenset(
     {"prefixItems", "unevaluatedItems", "minContains", "maxContains"}
     | {"unevaluatedProperties", "dependentSchemas", "dependentRequired"}
 )
@@ -118,7 +118,7 @@ def subschemas(schema: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def _takes_effect(keyword: str, schema: dict[str, Any]) -> bool:
-    if keyword in _NEWER_KEYWORDS or "$ref" in schema:
+    if keyword in NEWER_KEYWORDS or "$ref" in schema:
         return False
     types = schema.get("type", list(_TYPES))
     return any(kind in (types if isinstance(types, list) else [types]) for kind in _KEYWORDS[keyword][1])

@@ -331,6 +331,7 @@ DEFAULT = TEXT | {"default": ""}
             "BACKWARD",
             "FULL",
         ),
+        (TEXT | {"pattern": "a"}, MODERN | TEXT | {"pattern": "a"}, "FULL", "FULL"),
         (TEXT, TEXT | {"format": "uri"}, "FORWARD", "FULL"),
         ({"multipleOf": 0.3}, {"multipleOf": 0.1}, "BACKWARD", "BACKWARD"),
         ({"items": [TEXT], "additionalItems": False}, {"items": [TEXT, INTEGER]}, "BACKWARD", "BACKWARD"),
