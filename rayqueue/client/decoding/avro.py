@@ -312,7 +312,10 @@ class _Map(_Type):
 
 
 class _Record(_Type):
-    def __init__(self, fields: list[tuple[dict[str, Any], _Type]], name: str, fingerprint: str) -> None:
+    def __init__(
+        self, fields: list[tuple[dict[str, Any], _Type]], name: str, fingerprint: str, counter: FieldCounter
+    ) -> None:
+        self._counter = counter
         self._fields = {field["name"]: kind for field, kind in fields}
         self._defaults = {field["name"]: field.get("default") for field, _ in fields}
         self.read_type = pa.struct([(name, kind.read_type) for name, kind in self._fields.items()])
@@ -329,6 +332,8 @@ class _Record(_Type):
         return {name: kind.read(data) for name, kind in self._fields.items()}
 
     def from_default(self, value: Any) -> Any:
+        # The defaults of nested records can multiply each other.
+        self._counter.add_texts(default for name, default in self._defaults.items() if name not in value)
         return {name: kind.from_default(value.get(name, self._defaults[name])) for name, kind in self._fields.items()}
 
     def convert(self, array: pa.Array) -> pa.Array:
@@ -516,13 +521,14 @@ class _Compiler:
         if schema["type"] == "enum":
             return _Enum(schema["symbols"], name)
         if schema["type"] == "fixed":
+            self._counter.add_size(schema["size"])  # Even a null takes that much memory.
             return _Fixed(schema, name)
         if full_name in self._open_records:
             return _Recursion(partial(self._open_records[full_name].__getitem__, 0), name)
         self._counter.add_texts(one.get(key) for one in schema["fields"] for key in ("name", "aliases", "default"))
         self._open_records[full_name] = []
         fields = [(field, self.compile(field["type"], depth + 1)) for field in schema["fields"]]
-        record = _Record(fields, name, self._fingerprint)
+        record = _Record(fields, name, self._fingerprint, self._counter)
         self._open_records.pop(full_name).append(record)
         return record
 
@@ -559,7 +565,8 @@ class AvroWriter(BinaryWriter):
             namespace = self.name.rpartition(".")[0]
             self.former_names = [avro_names.qualify(alias, namespace) for alias in _aliases(schema)]
         else:
-            self._root = _Record([({"name": VALUE}, root)], "", fingerprint)  # A record is encoded like its fields.
+            # A record is encoded like its fields.
+            self._root = _Record([({"name": VALUE}, root)], "", fingerprint, FieldCounter())
             super().__init__(replace(self._root.column, is_wrapper=True))
         # A union of records is how one schema describes a topic with several event types.
         self._branch_names = list(map(_type_name, schema)) if isinstance(schema, list) else []

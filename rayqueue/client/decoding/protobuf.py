@@ -25,10 +25,11 @@ from google.protobuf import descriptor_pb2, descriptor_pool, empty_pb2, json_for
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError
 
-from rayqueue.client.decoding.columns import JSON_COLUMN, Column, Kind
+from rayqueue.client.decoding.columns import JSON_COLUMN, MAX_FIELDS, Column, Kind
 from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, Writer, WriterSchema, is_panic
 from rayqueue.errors import InvalidSchema
 from rayqueue.format.schema.column_types import children_of, flatten, with_children
+from rayqueue.schema_registry.protobuf_repairs import declared_name, escape_name
 
 _SCALAR_TYPES = {
     FieldDescriptor.CPPTYPE_BOOL: pa.bool_(),
@@ -46,6 +47,8 @@ _WRAPPERS_FILE, _JSON_FILE = "google/protobuf/wrappers.proto", "google/protobuf/
 _LENGTH_DELIMITED = 2
 # The limit for the number of nested messages that a frame can name.
 _MAX_INDEXES = 32
+# Each of the many small messages of a file can expand to `MAX_FIELDS` fields.
+_MAX_FILE_FIELDS = 10 * MAX_FIELDS
 
 Convert = Callable[[pa.Array], pa.Array]
 
@@ -105,7 +108,7 @@ class _Compiler:
             column = replace(column, default=default)
             convert = partial(_convert_with_default, default[0], kind.convert)
         numbers = frozenset([(field.containing_type.full_name, field.number)])
-        return kind._replace(column=replace(column, name=field.name, numbers=numbers), convert=convert)
+        return kind._replace(column=replace(column, name=declared_name(field.name), numbers=numbers), convert=convert)
 
     def _value(self, field: Any, parents: tuple[Any, ...], depth: int) -> _Type:
         message = field.message_type
@@ -113,7 +116,7 @@ class _Compiler:
             raise InvalidSchema(f"The field {field.full_name} is a group, which is not supported.")
         if field.enum_type is not None:
             self._counter.add_texts(field.enum_type.values_by_name)
-            names = {value.number: value.name for value in reversed(field.enum_type.values)}
+            names = {value.number: declared_name(value.name) for value in reversed(field.enum_type.values)}
             return _Type(Column.of_symbols(names.values()), partial(_convert_enum, names), FieldDescriptor.TYPE_INT32)
         if message is None:
             return _Type(Column.leaf(_scalar_type(field)), lambda array: array, field.type)
@@ -180,7 +183,7 @@ class ProtobufWriter(BinaryWriter):
         self._descriptor = descriptor
         self._compiler = _Compiler()
         self._root = self._compiler.message(descriptor, (), -1)
-        super().__init__(self._root.column, descriptor.full_name)
+        super().__init__(self._root.column, declared_name(descriptor.full_name))
 
     @cached_property
     def _handler(self) -> Any:
@@ -234,6 +237,7 @@ class ProtobufSchema(WriterSchema):
         self._file = file
         self._definition = descriptor_pb2.FileDescriptorProto.FromString(file.serialized_pb)
         self._writers: dict[str, Writer | str] = {}
+        self._field_count = 0
 
     def split(self, rows: list[int], payloads: list[bytes]) -> Iterator[tuple[Writer | str, list[int], list[bytes]]]:
         groups: dict[bytes, tuple[list[int], list[bytes]]] = {}
@@ -256,16 +260,19 @@ class ProtobufSchema(WriterSchema):
                 return "The value does not name a message of its schema"
             names.append(messages[index].name)
             messages = messages[index].nested_type
-        return self._writer_named(".".join(filter(None, names)))
+        return self._writer_named(declared_name(".".join(filter(None, names))))
 
     def _writer_named(self, name: str) -> Writer | str:
         if name not in self._writers:
             try:
-                descriptor = self._file.pool.FindMessageTypeByName(name)
+                descriptor = self._file.pool.FindMessageTypeByName(escape_name(name))
             except KeyError:
                 return f"The schema has no message {name}"
+            if self._field_count > _MAX_FILE_FIELDS:
+                return f"The messages in use of the value's schema have more than {_MAX_FILE_FIELDS} fields"
             try:
-                self._writers[name] = ProtobufWriter(descriptor)
+                self._writers[name] = writer = ProtobufWriter(descriptor)
+                self._field_count += writer.row.field_count
             except InvalidSchema as error:
                 self._writers[name] = f"The message {name} cannot be converted to columns. {error}"
         return self._writers[name]
