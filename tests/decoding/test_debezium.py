@@ -42,7 +42,7 @@ def target(env: Env) -> Iterator[str]:
 
 
 def test_table_has_each_change_once_through_schema_changes_and_deployments(env: Env, recipe, target: str) -> None:
-    source = f"shop.public.{target.replace('-', '_')}"
+    source = f"my-shop.public.{target}"
     env.admin.create_topic(source, partitions=2)
     connector = recipe.Connector(
         env.default_producer, SchemaRegistryClient({"url": env.cluster.schema_registry_url}), source
