@@ -140,7 +140,7 @@ def load_table(admin: rayqueue.AdminClient, target: str) -> Table:
 
 def current_rows(table: Table) -> duckdb.DuckDBPyRelation:
     """Returns the latest version of each row that has not been deleted. The primary key is `id`."""
-    latest_first = "row_number() OVER (PARTITION BY id ORDER BY _source_offset DESC)"
+    latest_first = "row_number() OVER (PARTITION BY id ORDER BY _lsn DESC, _source_offset DESC)"
     query = f"SELECT * FROM changes QUALIFY {latest_first} = 1 AND _op != 'd' ORDER BY id"
     return duckdb.from_arrow(table.scan().to_arrow()).query("changes", query)
 
