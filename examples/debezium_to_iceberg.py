@@ -98,20 +98,30 @@ class FlattenChanges:
         return result
 
 
+# Iceberg has neither infinite times nor the time 24:00, so such values become the nearest ones in these ranges.
+DAY_US = 86_400_000_000
+DAYS = range(-719_162, 2_932_897)  # The years 1 to 9999.
+MOMENTS_US = range(DAYS.start * DAY_US, DAYS.stop * DAY_US)
+
+
+def clamp(numbers: pa.ChunkedArray, limits: range, factor: int = 1) -> pa.ChunkedArray:
+    """Returns the numbers in a unit that is `factor` times smaller, as `int64` within the limits."""
+    numbers = pc.max_element_wise(numbers.cast(pa.int64()), limits[0] // factor, skip_nulls=False)
+    return pc.multiply(pc.min_element_wise(numbers, limits[-1] // factor, skip_nulls=False), factor)
+
+
 def parse_zoned(texts: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Parses `timestamptz`. Iceberg has no infinite times, so they become the limits of the years 1 to 9999."""
     texts = pc.replace_substring(texts, "-infinity", "0001-01-01T00:00:00Z")
     return pc.replace_substring(texts, "infinity", "9999-12-31T23:59:59Z").cast(pa.timestamp("us", "UTC"))
 
 
-# A column is decoded as `int64` if any version of the schema has a `long` in it.
 CONVERSIONS: dict[str, Callable[[pa.ChunkedArray], pa.ChunkedArray]] = {
     "int16": lambda numbers: numbers.cast(pa.int16()),
-    "io.debezium.time.Date": lambda days: days.cast(pa.int32()).cast(pa.date32()),
-    "io.debezium.time.Time": lambda millis: millis.cast(pa.int32()).cast(pa.time32("ms")).cast(pa.time64("us")),
-    "io.debezium.time.MicroTime": lambda micros: micros.cast(pa.time64("us")),
-    "io.debezium.time.Timestamp": lambda millis: millis.cast(pa.timestamp("ms")).cast(pa.timestamp("us")),
-    "io.debezium.time.MicroTimestamp": lambda micros: micros.cast(pa.timestamp("us")),
+    "io.debezium.time.Date": lambda days: clamp(days, DAYS).cast(pa.int32()).cast(pa.date32()),
+    "io.debezium.time.Time": lambda millis: clamp(millis, range(DAY_US), 1000).cast(pa.time64("us")),
+    "io.debezium.time.MicroTime": lambda micros: clamp(micros, range(DAY_US)).cast(pa.time64("us")),
+    "io.debezium.time.Timestamp": lambda millis: clamp(millis, MOMENTS_US, 1000).cast(pa.timestamp("us")),
+    "io.debezium.time.MicroTimestamp": lambda micros: clamp(micros, MOMENTS_US).cast(pa.timestamp("us")),
     "io.debezium.time.ZonedTimestamp": parse_zoned,
 }
 

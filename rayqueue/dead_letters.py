@@ -291,6 +291,7 @@ class _TopicTarget:
         for index, letter in letters.items():
             sources[letter.source_topic or ""][letter.source_partition][index] = letter
         futures: list[Any] = []
+        single: dict[int, Any] = {}  # The future of each letter of an untyped topic.
         obstacles: dict[int, str] = {}
         for name, partitions in sources.items():
             topic = self._find_topic(name)
@@ -304,13 +305,25 @@ class _TopicTarget:
                     tables = _typed_tables(topic, batch, obstacles)
                     futures += [self._producer.produce_batch(name, table, partition=partition) for table in tables]
                 else:
-                    futures += [
-                        self._producer.produce(name, one.value, one.key, partition, one.headers or None)
-                        for one in batch.values()
-                    ]
+                    for index, letter in batch.items():
+                        with _noting_size(index, letter, obstacles):
+                            headers = letter.headers or None
+                            single[index] = self._producer.produce(name, letter.value, letter.key, partition, headers)
         for future in futures:
             future.result()
+        for index, future in single.items():
+            with _noting_size(index, letters[index], obstacles):
+                future.result()
         return obstacles
+
+
+@contextmanager
+def _noting_size(index: int, letter: DeadLetter, obstacles: dict[int, str]) -> Iterator[None]:
+    """Adds an obstacle for a letter that is too large. Its source may have accepted it in a compressed batch."""
+    try:
+        yield
+    except RecordTooLarge as error:
+        obstacles[index] = f"The record does not fit topic {letter.source_topic!r}. {error}"
 
 
 def _typed_tables(topic: TopicInfo, letters: Mapping[int, DeadLetter], obstacles: dict[int, str]) -> list[pa.Table]:

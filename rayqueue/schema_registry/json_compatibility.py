@@ -64,8 +64,9 @@ class _Constraint(NamedTuple):
 class _Comparison:
     """Compares two schemas. A pair of their parts counts as compatible while its own comparison is in progress."""
 
-    def __init__(self, is_lenient: bool) -> None:
+    def __init__(self, is_lenient: bool, applies_defaults: bool = True) -> None:
         self._is_lenient = is_lenient
+        self._applies_defaults = applies_defaults
         self._assumed: dict[tuple[int, int], None] = {}
 
     def compare(self, reader: JsonSchema, writer: JsonSchema, path: str) -> list[str]:
@@ -135,7 +136,8 @@ class _Comparison:
                 yield from self._compare_branches(reader.branches(keyword), writer, path)
             case "required":
                 for name in sorted(set(read[keyword]) - set(written.get(keyword, ()))):
-                    if not _has_default(reader.child(read.get("properties", {}).get(name, True))):
+                    declared = reader.child(read.get("properties", {}).get(name, True))
+                    if not (self._applies_defaults and _has_default(declared)):
                         yield (
                             f"At {path}, the reader requires the property {name!r}, which has no default, and which "
                             "the writer can omit."
@@ -382,7 +384,8 @@ def _are_connect_bytes(reader: JsonSchema, writer: JsonSchema) -> bool:
 
 
 def _excludes_less(reader: JsonSchema, writer: JsonSchema) -> bool:
-    return not find_problems(writer.child(writer.keywords["not"]), reader.child(reader.keywords["not"]))
+    comparison = _Comparison(is_lenient=False, applies_defaults=False)  # An allowance would have the opposite effect.
+    return not comparison.compare(writer.child(writer.keywords["not"]), reader.child(reader.keywords["not"]), "$")
 
 
 def _are_distinct(branches: list[JsonSchema]) -> bool:

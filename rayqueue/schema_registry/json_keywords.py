@@ -83,6 +83,8 @@ NEWER_KEYWORDS = frozenset(
 
 def remove_malformed(document: Any) -> None:
     """Removes the malformed keywords of a schema and its subschemas. Raises `ValueError` if one of them is an error."""
+    # In draft 3, keywords such as `required` and `type` have other forms. They are removed without an error.
+    is_draft_3 = isinstance(document, dict) and "/draft-03/" in str(document.get("$schema"))
     pending = [(document, {"id": "", "$id": ""}, False)]
     while pending:
         schema, bases, is_definition = pending.pop()
@@ -92,7 +94,7 @@ def remove_malformed(document: Any) -> None:
             schema.pop("$schema", None)  # Only a whole document can select a draft.
         for keyword in [key for key in schema if key in _KEYWORDS and not _KEYWORDS[key][0](schema[key])]:
             error = f"The keyword {keyword!r} cannot have the value {str(schema.pop(keyword))[:100]}."
-            if _takes_effect(keyword, schema):
+            if not is_draft_3 and _takes_effect(keyword, schema):
                 if not is_definition:
                     raise ValueError(error)
                 schema.setdefault(ERROR, error)

@@ -145,7 +145,7 @@ class _Parser:
                 message.oneof_decl.add(name=name)
 
     def _field(self, field: FieldDescriptorProto, messages: Any) -> None:
-        label = self._take() if self._peek() in _LABELS else ""
+        label = self._label()
         field.label = _LABELS.get(label, _Field.LABEL_OPTIONAL)
         if label == "optional" and self._file.syntax == "proto3" and not field.HasField("oneof_index"):
             field.proto3_optional = True
@@ -174,6 +174,17 @@ class _Parser:
             self._message(nested)
         else:
             self._expect(";")
+
+    def _label(self) -> str:
+        """Returns a field's label, or "". A fully qualified type can follow it without a space."""
+        label, dot, kind = self._peek().partition(".")
+        if label not in _LABELS:
+            return ""
+        if dot:
+            self._tokens[self._position] = dot + kind
+        else:
+            self._take()
+        return label
 
     def _map_entry(self, messages: Any) -> DescriptorProto:
         entry: DescriptorProto = messages.add(options={"map_entry": True})

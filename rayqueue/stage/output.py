@@ -130,6 +130,7 @@ class ResultBuilder:
             if error.has_wrong_columns:
                 raise InvalidResult(str(error)) from error
             raise
+        _check_values(result)
         if result.num_rows:
             # Arrow may share the memory of a NumPy array that the function fills again in its next call.
             self._results.append(pa.concat_batches([result]))
@@ -143,6 +144,15 @@ class ResultBuilder:
                 f"for {len(self._batch)} records. Omit that option, and return the key and the headers as columns."
             )
         return self._results
+
+
+def _check_values(result: pa.RecordBatch) -> None:
+    """Raises `SchemaMismatch` for a value such as the time 24:00, for which the leader would fail the transaction."""
+    for name, column in zip(result.column_names, result.columns, strict=True):
+        try:
+            column.validate(full=True)
+        except pa.ArrowInvalid as error:
+            raise SchemaMismatch(f"Column {name!r} has a value that its type does not allow: {error}") from error
 
 
 def _is_empty(part: Any) -> bool:

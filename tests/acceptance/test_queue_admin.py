@@ -136,6 +136,18 @@ def test_groups_that_share_a_dead_letter_topic_resend_only_their_own_records(env
     assert (result.resent, list(result.skipped.values())) == (0, [2])
 
 
+def test_letter_that_is_too_large_for_its_source_does_not_stop_the_others(env):
+    topic, letters = env.topic(), env.topic(config={"errors.deadletterqueue.group.enable": True})
+    group = share_group(env, letters)
+    for value in (b"a", bytes(20_000), b"b"):
+        env.default_producer.produce(topic, value).result(TIMEOUT)
+    give_up_all(env, group, topic, 3)
+    env.admin.alter_topic_config(topic, {"max.message.bytes": 10_000})
+    result = env.admin.resend_dead_letters(group)
+    assert (result.resent, list(result.skipped.values())) == (2, [1])
+    assert [message.value for message in env.read(topic)[3:]] == [b"a", b"b"]
+
+
 def test_letters_that_are_not_resent_stay_in_a_dead_letter_queue(env, queue):
     topic, group = env.topic(), share_group(env, queue.dead_letters.name)
     env.admin.alter_group_config(group, {"errors.deadletterqueue.copy.record.enable": False})

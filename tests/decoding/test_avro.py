@@ -356,3 +356,16 @@ def test_branch_of_a_union_is_renamed_by_the_alias_of_its_type() -> None:
     assert decode(list(map(avro, versions)), [frame(0, b"\2\2")]).to_pylist() == [
         {"u": {"string": None, "New": {"n": 1, "city": "Oslo"}}}
     ]
+
+
+@pytest.mark.parametrize(
+    ("old", "value", "expected"),
+    [("double", 0.25, Decimal("0.25")), ("double", 0.125, None), ("bytes", b"12", None)],
+)
+def test_newer_decimal_keeps_its_digits_and_holds_only_equal_values(old: str, value: Any, expected: Any) -> None:
+    versions = [record(a=old), record(a={"type": "bytes", "logicalType": "decimal", "precision": 20, "scale": 2})]
+    exact = Decimal("123456789012345678.91")
+    values = [frame(0, encode_avro(versions[0], {"a": value})), frame(1, encode_avro(versions[1], {"a": exact}))]
+    table = decode(list(map(avro, versions)), values, on_bad_value="rescue")
+    assert table["a"].to_pylist() == [expected, exact]
+    assert table["rescued_error"].is_valid().to_pylist() == [expected is None, False]

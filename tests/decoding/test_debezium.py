@@ -76,7 +76,8 @@ def test_table_has_each_change_once_through_schema_changes_and_deployments(env: 
 
     # This deployment has fixed its input, and must still receive a further column.
     connector.columns.append(recipe.optional("until", recipe.debezium_type("string", "time.ZonedTimestamp")))
-    connector.send("c", None, {"id": 7, "item": "cup", "until": "infinity"})
+    extremes = {"until": "infinity", "opens": 86_400_000, "due": -(2**31), "packed_at": 2**63 - 1}
+    connector.send("c", None, {"id": 7, "item": "cup", **extremes})
     assert stage.wait(TIMEOUT_S, until_caught_up=True).records_in == 12  # This includes one tombstone.
 
     wait_until(lambda: recipe.count_changes(env.admin, target) >= 11, TIMEOUT_S)
@@ -102,6 +103,8 @@ def test_table_has_each_change_once_through_schema_changes_and_deployments(env: 
     assert [change["_lsn"] for change in changes] == list(range(24_000_100, connector.lsn + 1, 100))
     assert changes[0]["_source_time"] == datetime(2026, 3, 2, 9, 0, 1, tzinfo=UTC)
     kettle = {"id": 1, "item": "kettle", "quantity": 1, "price": Decimal("30.00"), "due": date(2026, 3, 5)}
+    nearest = {"until": datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC), "opens": time(23, 59, 59, 999_000)}
+    nearest |= {"due": date.min, "packed_at": datetime.max}
     assert [(change["_op"], row_of(change)) for change in changes] == [
         ("r", {"id": 4, "item": "mug", "packed_at": NOON.replace(microsecond=5)}),
         ("r", kettle),
@@ -113,7 +116,7 @@ def test_table_has_each_change_once_through_schema_changes_and_deployments(env: 
         ("c", {"id": 6, "item": "pot", "timestamp": NOON}),
         ("u", {"id": 5, "item": "pan", "quantity": 3, "coupon": "OLD"}),
         ("u", {"id": 6, "item": "pot", "quantity": 2**40, "opens": time(0, 0, 1, 500_000)}),
-        ("c", {"id": 7, "item": "cup", "until": datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)}),
+        ("c", {"id": 7, "item": "cup", **nearest}),
     ]
     current = recipe.current_rows(table).select("id, _op").fetchall()
     assert current == [(1, "u"), (3, "c"), (4, "r"), (5, "u"), (6, "u"), (7, "c")]

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rayqueue.client.decoding import event_types
 from rayqueue.client.decoding.columns import Column
 from rayqueue.client.decoding.event_types import create_simplifier, with_alternatives
 from rayqueue.schema_registry.schemas import ResolvedSchema
@@ -91,6 +92,21 @@ def test_json_schemas_without_titles_are_different_types_in_different_subjects()
         "n": [{"as_float": None, "as_int": 2**53 + 1}, {"as_float": 0.5, "as_int": None}],
         "m": [{"as_int": 7, "as_string": None}, {"as_int": None, "as_string": "007"}],
     }
+
+
+@pytest.mark.parametrize("titles", [("Order v1", "Order v2"), ("", "Order"), ("OrderV1", "")])
+def test_json_version_can_change_the_number_in_its_title(titles: tuple[str, str]) -> None:
+    versions = [json_schema(_object(titles[0], n="integer")), json_schema(_object(titles[1], n="number"))]
+    assert decode(versions, [frame(0, b'{"n": 1}'), frame(1, b'{"n": 0.5}')]).to_pydict() == {"n": [1, 0.5]}
+
+
+def test_many_json_types_add_their_fields_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls, combine = [], event_types.combine
+    monkeypatch.setattr(event_types, "combine", lambda first, second: calls.append(1) or combine(first, second))
+    schemas = [json_schema(_object(f"T{number}", n="integer")) for number in range(50)]
+    table = decode(schemas, [frame(number, b'{"undeclared": 1}') for number in range(50)])
+    assert table["undeclared"].to_pylist() == [1] * 50
+    assert 0 < len(calls) < 50 * 10
 
 
 def test_type_of_an_avro_union_is_its_branch() -> None:

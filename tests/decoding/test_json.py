@@ -74,7 +74,6 @@ def test_objects_with_too_many_fields_are_undecodable() -> None:
     [
         {"$ref": "#/unchecked", "unchecked": {"type": 5}},
         {"$ref": "#/unchecked", "unchecked": {"properties": [1]}},
-        {"$schema": "http://json-schema.org/draft-03/schema#", "type": [{"type": "string"}]},
         {"properties": {"\ud800": {"type": "string"}}},
     ],
 )
@@ -141,11 +140,11 @@ def test_nested_integers_widen_and_stay_wide_in_a_new_version() -> None:
     assert [table["n"][0].as_py() for table in tables] == [[("a", [2**63])], [("a", [2**63 + 1])]]
 
 
-@pytest.mark.parametrize(("number", "text"), [(7, "007"), (7, "7"), (0.5, "NaN")])
-def test_string_is_a_number_only_in_columns_that_the_user_has_chosen(number: float, text: str) -> None:
+@pytest.mark.parametrize(("number", "text"), [(7, "007"), (7, "7"), (2**64, "7")])
+def test_string_is_a_number_only_in_columns_that_the_user_has_chosen(number: int, text: str) -> None:
     values = [value[5:] for value in _objects(*[[number]] * 8192, [text])]
     assert bad_rows([], values) == [8192]
-    columns = pa.schema({"n": pa.list_(pa.scalar(number).type)})
+    columns = pa.schema({"n": pa.list_(pa.decimal128(20, 0))})
     assert decode([], values, value_schema=columns).num_rows == 8193
 
 
@@ -153,3 +152,29 @@ def test_alternatives_with_one_conflicting_field_keep_their_other_columns() -> N
     branches = [{"properties": {"id": {"type": kind}, "n": {"type": "integer"}}} for kind in ("string", "integer")]
     values = [frame(0, b'{"id": "007", "n": 1}'), frame(0, b'{"id": 7, "n": 2}')]
     assert decode([json_schema({"oneOf": branches})], values).to_pydict() == {"id": ['"007"', "7"], "n": [1, 2]}
+
+
+def test_special_floats_are_read_from_their_names() -> None:
+    schema = json_schema({"properties": {"n": {"type": "number"}}})
+    assert decode([schema], _objects("-Infinity"))["n"].to_pylist() == [float("-inf")]
+
+
+def test_first_plain_values_can_exceed_an_int64() -> None:
+    table = decode([], [value[5:] for value in _objects(5, 2**63 + 1)])
+    assert table == pa.table({"n": pa.array([5, 2**63 + 1], pa.uint64())})
+
+
+@pytest.mark.parametrize("typed", [{"$ref": "#/$defs/i"}, {"allOf": [{"$ref": "#/$defs/i"}]}])
+def test_bounds_apply_to_a_type_that_is_defined_elsewhere(typed: dict) -> None:
+    document = {
+        "$schema": "https://json-schema.org/draft/2020-12/schema",
+        "$defs": {"i": {"type": "integer"}},
+        "properties": {"n": typed | {"minimum": 0, "maximum": 2**64 - 1}},
+    }
+    assert decode([json_schema(document)], _objects(1)).schema.types == [pa.uint64()]
+
+
+def test_schema_of_draft_3_is_read() -> None:
+    properties = {"n": {"type": "object", "required": True, "properties": {"any": {"type": "any"}}}}
+    schema = json_schema({"$schema": "http://json-schema.org/draft-03/schema#", "properties": properties})
+    assert decode([schema], _objects({"any": 1})).to_pylist() == [{"n": {"any": "1"}}]

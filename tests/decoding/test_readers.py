@@ -365,6 +365,18 @@ def test_range_has_one_schema_and_reports_a_field_that_the_sample_lacks(env: Env
     assert batch["rare"].drop_null().to_pylist() == [1]
 
 
+def test_range_reads_a_field_that_the_sample_has_only_in_another_event_type(
+    env: Env, external: ExternalRegistry
+) -> None:
+    topic = env.topic()
+    first, second = (external.register(name, json.dumps({"title": name}), schemaType="JSON") for name in "AB")
+    common = [frame(first, b'{"note": "a"}'), frame(second, b"{}")] * 300
+    env.write_table(topic, pa.table({"value": [*common, frame(second, b'{"note": "b"}'), *common]}))
+    settings = {"value_format": "registry", "schema_registry_url": external.url, "bootstrap_servers": env.servers}
+    (table,) = rayqueue.train_iterator(topic, 2000, **settings)
+    assert table["note"][600].as_py() == "b"
+
+
 def test_history_in_the_object_store_is_decoded(env: Env, external: ExternalRegistry) -> None:
     orders = Orders(env, external, config=TIERED).write(0, BAD, {"n": 2, "city": "Rome"})
     wait_until_only_remote(env, orders.topic)

@@ -337,6 +337,12 @@ DEFAULT = TEXT | {"default": ""}
         ({"items": [TEXT], "additionalItems": False}, {"items": [TEXT, INTEGER]}, "BACKWARD", "BACKWARD"),
         ({"dependencies": {"a": ["b", "c"]}}, {"dependencies": {"a": ["b"]}}, "BACKWARD", "BACKWARD"),
         ({"not": {"type": "number"}}, {"not": INTEGER}, "BACKWARD", "BACKWARD"),
+        (
+            {"not": {"properties": {"b": {"default": 1}}, "required": ["b"]}},
+            {"not": {"properties": {"b": {"default": 1}}}},
+            "FORWARD",
+            "FORWARD",
+        ),
     ],
 )
 def test_json_schema_change_under_each_policy(old, new, strict, lenient):

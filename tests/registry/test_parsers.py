@@ -83,3 +83,9 @@ def test_json_schema_is_returned_with_its_indirect_references():
 def test_invalid_json_schema_is_rejected(text):
     with pytest.raises(InvalidSchema):
         parse_json_schema(ResolvedSchema(SchemaType.JSON, text))
+
+
+def test_protobuf_label_needs_no_space_before_a_qualified_type():
+    file = parse_protobuf(ResolvedSchema(SchemaType.PROTOBUF, "message M { repeated.M items = 1; }"))
+    (field,) = file.message_types_by_name["M"].fields
+    assert (field.is_repeated, field.message_type.name) == (True, "M")

@@ -93,7 +93,8 @@ def propose_fields(root: SchemaField, samples: Sequence[bytes]) -> list[Proposed
 def observed_type(samples: Sequence[bytes]) -> pa.DataType:
     """Returns a struct with the fields of those samples that are JSON objects.
 
-    Unlike in a proposal, a field or an item that no sample has a value for has the null type.
+    Unlike in a proposal, a field or an item that no sample has a value for has the null type. Integers that a decimal
+    can hold have the type int64, which the caller widens.
     """
     fields = _survey_objects(samples).root.fields
     return pa.struct([(name, values.choose_type(name, [], keeps_null=True)) for name, values in fields.items()])
@@ -160,11 +161,14 @@ class _Values:
         """Returns the type for the values, and appends the notes for this position and the nested ones.
 
         With `keeps_null`, a position without values has the null type instead of JSON, so that it can get a type later.
+        Integers are then as `observed_type` describes them.
         """
         if keeps_null and not self.classes:
             return pa.null()
         if keeps_null and self.classes == {list} and self.items is None and not self.is_too_deep:
             return pa.list_(pa.null())
+        if keeps_null and self.classes == {int} and max(-self.lowest_integer, self.highest_integer) < 10**38:
+            return pa.int64()
         if reason := self._reason_for_json():
             notes.append(f"{path} is json, because {reason}.")
             return pa.json_()

@@ -285,6 +285,8 @@ def _promote(older: Column, newer: Column) -> Column:
     for column, other in ((older, newer), (newer, older)):
         if column.type_name == UNSIGNED_JSON_COLUMN.type_name and other.type in (pa.int64(), pa.uint64()):
             return column
+        if pa.types.is_decimal(column.type) and pa.types.is_floating(other.type):
+            return newer  # Arrow would choose the float.
     try:
         return replace(newer, leaf_type=common_type(older.type, newer.type))
     except (pa.ArrowTypeError, pa.ArrowInvalid):
@@ -357,7 +359,9 @@ def _cast(array: pa.Array, writer: Column, target: pa.DataType, is_chosen: bool)
     source, types = array.type, pa.types
     if source == target:
         return array
-    rounds = is_chosen and writer.type_name in _AVRO_INTEGERS and types.is_floating(target)
+    if not is_chosen:
+        return _cast_exactly(array, target)
+    rounds = writer.type_name in _AVRO_INTEGERS and types.is_floating(target)
     result = array.cast(target, safe=not rounds)
     # Arrow regards these casts as safe, although they can lose most of a value.
     if types.is_floating(source) and types.is_floating(target):
@@ -366,11 +370,20 @@ def _cast(array: pa.Array, writer: Column, target: pa.DataType, is_chosen: bool)
         is_changed = pc.not_equal(result.cast(source), array)
     elif types.is_timestamp(source) and types.is_date(target):
         is_changed = pc.not_equal(result.cast(pa.timestamp(source.unit)), array.view(pa.timestamp(source.unit)))
-    elif is_text_or_bytes(source) and not is_text_or_bytes(target) and not is_chosen:
-        is_changed = pc.not_equal(result.cast(pa.string()).cast(source), array)  # For example, "007" is not 7.
     else:
         return result
     if pc.any(is_changed).as_py():
+        raise ValueError("That would change its value")
+    return result
+
+
+def _cast_exactly(array: pa.Array, target: pa.DataType) -> pa.Array:
+    """Casts values, and raises an error unless the opposite cast restores them. For example, "007" is not 7."""
+    source, result = array.type, array.cast(target)
+    if pa.types.is_floating(source) and pa.types.is_floating(target) and source.bit_width < target.bit_width:
+        return result  # NaN does not equal itself.
+    parses_bytes = is_text_or_bytes(source) and not pa.types.is_string(source) and not is_text_or_bytes(target)
+    if parses_bytes or not result.cast(source).equals(array):
         raise ValueError("That would change its value")
     return result
 

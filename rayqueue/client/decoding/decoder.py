@@ -254,6 +254,8 @@ class TopicDecoder:
         advice = "Pass on_bad_value='rescue' to receive such records with their bytes and the reason."
         if decoder is self._values and not decoder.grows and decoder.chosen_row is None:
             advice += " If the record has other fields than the sampled ones, you can also pass value_schema."
+        if decoder is self._keys and not decoder.grows:
+            advice += " If the key has another type than the sampled ones, omit key_format to receive its bytes."
         place = f"{self._topic.name}-{partition} at offset {offset}"
         message = f"Cannot decode the {decoder.part} in {place}. {_sentence(decoder.part, reason)} {advice}"
         return UndecodableValue(message, topic=self._topic.name, partition=partition, offset=offset)

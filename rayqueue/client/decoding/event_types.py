@@ -38,6 +38,8 @@ from rayqueue.format.schema.schemas import nulls
 # The event type of plain JSON, and of those versions of the topic's subject that have no name.
 UNNAMED = ""
 
+Simplify = Callable[[Any], Any]
+
 
 class Version(NamedTuple):
     """A writer with the id of its schema."""
@@ -76,13 +78,13 @@ class EventTypes:
     def name_of(self, version: Version) -> str:
         """Returns the name of a writer's event type, which may be unknown."""
         name = version.writer.name
-        if name:
-            return self.renames.get(name, name)
-        return version.anonymous_name if version.anonymous_name in self.columns else UNNAMED
+        if name == UNNAMED and version.anonymous_name in self.columns:
+            return version.anonymous_name
+        return self.renames.get(name, name)
 
-    def with_columns(self, name: str, columns: Column) -> EventTypes:
-        """Returns the event types with other columns for one of them."""
-        return replace(self, columns={**self.columns, name: columns})
+    def with_columns(self, columns: Mapping[str, Column]) -> EventTypes:
+        """Returns the event types with other columns for some of them."""
+        return replace(self, columns={**self.columns, **columns})
 
     def with_versions(self, others: Sequence[Version], subject: Sequence[Version], ids: Collection[int]) -> EventTypes:
         """Returns the event types with the columns of some writers. A name or a type of a newer version prevails.
@@ -96,10 +98,9 @@ class EventTypes:
         declared: dict[str, Column] = {}
         for version in (*others, *subject):
             name, row = version.writer.name, version.writer.row
-            if name:
-                name = renames.get(name, name)
-            elif version.schema_id not in ids:
+            if name == UNNAMED and version.schema_id not in ids:
                 name = version.anonymous_name
+            name = renames.get(name, name)
             if name not in declared:
                 declared[name] = row
             elif declared[name].field_count <= MAX_FIELDS:
@@ -244,12 +245,17 @@ def with_alternatives(column: Column) -> Column:
     return replace(column, kind=kind, children=children)
 
 
+def has_alternatives(column: Column) -> bool:
+    """Returns whether a column has alternatives at any depth."""
+    return any(nested.kind is Kind.ALTERNATIVES for nested in column.walk())
+
+
 def keep_alternatives(values: pa.ChunkedArray, known: pa.DataType) -> pa.ChunkedArray:
     """Gives a column the alternatives of a type that another reader has found. Both have their declared types."""
     if values.type == known:
         return values
     other = with_alternatives(Column.from_type(known))
-    if not any(nested.kind is Kind.ALTERNATIVES for nested in other.walk()):
+    if not has_alternatives(other):
         return values
     own = with_alternatives(Column.from_type(values.type))
     shared = combine(other, own)
@@ -277,7 +283,7 @@ def select_alternatives(shared: Column, writer: Column) -> Column:
 # Python values
 
 
-def create_simplifier(column: Column) -> Callable[[Any], Any] | None:
+def create_simplifier(column: Column) -> Simplify | None:
     """Returns a function that replaces the alternatives in a Python value by the one that is set, or None without any.
 
     A message has one event type, so it needs no alternatives.
@@ -295,20 +301,28 @@ def create_simplifier(column: Column) -> Callable[[Any], Any] | None:
     return partial(_simplify_items, nested[0]) if column.kind is Kind.LIST else partial(_simplify_entries, nested[1])
 
 
-def _simplify_alternatives(nested: Mapping[Any, Callable[[Any], Any]], value: dict[str, Any] | None) -> Any:
-    alternatives = _simplify_fields(nested, value) or {}
-    return next((chosen for chosen in alternatives.values() if chosen is not None), None)
+def _simplify_alternatives(nested: Mapping[Any, Simplify], value: dict[str, Any] | None) -> Any:
+    if value is None:
+        return None
+    for name, chosen in value.items():
+        if chosen is not None:
+            return nested[name](chosen) if name in nested else chosen
+    return None
 
 
-def _simplify_fields(nested: Mapping[Any, Callable[[Any], Any]], value: dict[str, Any] | None) -> dict[str, Any] | None:
-    return value and value | {name: simplify(value[name]) for name, simplify in nested.items()}
+def _simplify_fields(nested: Mapping[Any, Simplify], value: dict[str, Any] | None) -> dict[str, Any] | None:
+    if value is None:
+        return None
+    return value | {name: simplify(value[name]) for name, simplify in nested.items()}
 
 
-def _simplify_items(simplify: Callable[[Any], Any], items: list[Any] | None) -> list[Any] | None:
-    return items and list(map(simplify, items))
+def _simplify_items(simplify: Simplify, items: list[Any] | None) -> list[Any] | None:
+    return None if items is None else list(map(simplify, items))
 
 
-def _simplify_entries(simplify: Callable[[Any], Any], entries: Any) -> Any:
+def _simplify_entries(simplify: Simplify, entries: Any) -> Any:
+    if entries is None:
+        return None
     if isinstance(entries, dict):
         return {key: simplify(value) for key, value in entries.items()}
-    return entries and [(key, simplify(value)) for key, value in entries]
+    return [(key, simplify(value)) for key, value in entries]

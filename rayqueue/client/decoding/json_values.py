@@ -7,6 +7,7 @@ JSON names its fields, so `JsonReader` converts each value directly to the colum
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -38,7 +39,9 @@ from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.schema_registry.json_references import JsonSchema
 from rayqueue.schema_registry.schemas import ResolvedSchema
 
-_SCALAR_TYPES = {"boolean": pa.bool_(), "number": pa.float64(), "string": pa.string()}
+_SCALAR_TYPES = {"boolean": pa.bool_(), "integer": pa.int64(), "number": pa.float64(), "string": pa.string()}
+_VERSION_SUFFIX = re.compile(r"[ ._-]?[vV][\d.]{1,16}$")
+_BOUNDS = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "format")
 _NULL_COLUMN = Column.leaf(pa.null())
 # The columns for integers in the order in which they widen, each with the values that it holds.
 _INTEGER_COLUMNS = (
@@ -172,6 +175,15 @@ def _bound(schema: dict[str, Any], inclusive: str, exclusive: str, step: int, de
     return default
 
 
+class _JsonWriter(Writer):
+    """The writer for a whole JSON Schema."""
+
+    def succeeds(self, previous: Writer) -> bool:
+        # JSON Schema has no aliases. A version can gain or lose its title, or state its number in it.
+        names = {_VERSION_SUFFIX.sub("", writer.name) for writer in (self, previous)}
+        return isinstance(previous, _JsonWriter) and len(names - {""}) <= 1
+
+
 class JsonWriterSchema(WriterSchema):
     """The columns that a JSON Schema declares. A schema that is a choice between named objects has a writer for each.
 
@@ -194,7 +206,7 @@ class JsonWriterSchema(WriterSchema):
         # If the schema does not determine a type, the values are objects whose fields the reader has to find.
         self._is_object = column.kind in (Kind.STRUCT, Kind.MAP) or column.is_json
         row = as_row(column) if column.kind is Kind.STRUCT or not self._is_object else NO_COLUMNS
-        self._writer = Writer(row, title_of(root))
+        self._writer: Writer = _JsonWriter(row, title_of(root))
         self._branches = list(map(Writer, columns, branches))
 
     def split(self, rows: list[int], payloads: list[bytes]) -> Iterator[tuple[Writer | str, list[int], list[bytes]]]:
@@ -224,6 +236,13 @@ class _Compiler:
 
         The depth is -1 for a whole value.
         """
+        column = self._column_without_bounds(node, parents, depth)
+        # The type can come from a `$ref` or from `allOf`, and the bounds from the keywords next to that.
+        if column.type == pa.int64() and not node.keywords.keys().isdisjoint(_BOUNDS):
+            return _declared_integers(node.keywords)
+        return column
+
+    def _column_without_bounds(self, node: JsonSchema, parents: tuple[int, ...], depth: int) -> Column:
         self._counter.add(depth)
         schema = node.content
         if not isinstance(schema, dict) or id(schema) in parents:
@@ -263,8 +282,6 @@ class _Compiler:
         constants = [schema["const"]] if "const" in schema else schema.get("enum")
         if not types and constants and all(isinstance(value, str | None) for value in constants):
             types = {"string"}
-        if "integer" in types:
-            options.append(_declared_integers(schema))
         options += [Column.leaf(_SCALAR_TYPES[name]) for name in sorted(types & _SCALAR_TYPES.keys())]
         if options:
             return _common_column(options)

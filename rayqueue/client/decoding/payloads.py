@@ -17,7 +17,14 @@ import pyarrow as pa
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.decoding.catalog import SchemaCatalog
 from rayqueue.client.decoding.columns import MAX_FIELDS, NO_COLUMNS, VALUE, Column, Kind, conform
-from rayqueue.client.decoding.event_types import UNNAMED, EventTypes, Version, embed, select_alternatives
+from rayqueue.client.decoding.event_types import (
+    UNNAMED,
+    EventTypes,
+    Version,
+    embed,
+    has_alternatives,
+    select_alternatives,
+)
 from rayqueue.client.decoding.json_values import JsonReader, as_object, grow_columns
 from rayqueue.client.decoding.writers import MAX_DECODED_BYTES, BinaryWriter, Writer, WriterSchema
 from rayqueue.errors import SchemaMismatch
@@ -156,7 +163,8 @@ class PayloadDecoder:
         self._subject = f"{topic}-{part}" if self._is_framed and self.grows else None
         self._used_versions: set[Version] = set()
         self._has_added_schemas = False
-        self._chosen_columns: dict[Version, Column] = {}
+        self._has_alternatives = has_alternatives(self.row)
+        self._fixed_columns: dict[Version, Column] = {}
         self._json_readers: dict[object, JsonReader] = {}
 
     # The columns
@@ -206,12 +214,14 @@ class PayloadDecoder:
 
     def _own_columns(self, version: Version) -> Column:
         """Returns the columns to which the values of a writer are resolved, before `embed` places them in `row`."""
-        if self.chosen_row is None:
-            return self.event_types.columns.get(self.event_types.name_of(version), version.writer.row)
-        if version not in self._chosen_columns:
-            own = select_alternatives(self.chosen_row, version.writer.row)
-            self._chosen_columns[version] = self.chosen_row if own == self.chosen_row else own
-        return self._chosen_columns[version]
+        if version in self._fixed_columns:
+            return self._fixed_columns[version]
+        own = self.event_types.columns.get(self.event_types.name_of(version), version.writer.row)
+        if self.grows or (self.chosen_row is None and isinstance(version.writer, BinaryWriter)):
+            return own
+        # A JSON object can have an undeclared field that the sample has shown only in another event type.
+        self._fixed_columns[version] = select_alternatives(self.row, own) if self._has_alternatives else self.row
+        return self._fixed_columns[version]
 
     # Decoding
 
@@ -299,8 +309,15 @@ class PayloadDecoder:
 
     def _read_json(self, groups: list[_Group], step: Step) -> None:
         """Reads the JSON of each event type. All of them add their columns before any value is embedded in those."""
-        attempts = [(group, self._try_json(group, step)) for group in self._join_json(groups)]
-        for whole_group, values in attempts:
+        groups = self._join_json(groups)
+        attempts = [self._try_json(group, step) for group in groups]
+        misfits = [position for position, values in enumerate(attempts) if values is None]
+        if misfits and self.grows:
+            self._grow_for_json([groups[position].before(step.count) for position in misfits])
+            self._limit_memory(step)
+            for position in misfits:
+                attempts[position] = self._try_json(groups[position], step)
+        for whole_group, values in zip(groups, attempts, strict=True):
             group = whole_group.before(step.count)
             if not group.rows:
                 continue
@@ -329,8 +346,8 @@ class PayloadDecoder:
 
     def _json_key(self, version: Version) -> object:
         """Returns a value that is equal for the writers that have the same `_own_columns`, even as those grow."""
-        if self.chosen_row is not None:
-            return UNNAMED if self._own_columns(version) is self.chosen_row else version
+        if not self.grows:
+            return version if self._has_alternatives else UNNAMED
         name = self.event_types.name_of(version)
         return name if name in self.event_types.columns or not self._is_framed else version
 
@@ -341,18 +358,19 @@ class PayloadDecoder:
         return self._json_readers[key]
 
     def _try_json(self, group: _Group, step: Step) -> pa.Array | None:
-        """Returns the values in their own columns, which grow if they have to, or None if a value does not fit."""
-        version, _, payloads = group.before(step.count)
-        if not payloads:
-            return None
-        values = self._json_reader(version).read(payloads)
-        name = self.event_types.name_of(version)
-        if values is not None or not self.grows or (self._is_framed and name not in self.event_types.columns):
-            return values
-        self._grow(self.event_types.with_columns(name, grow_columns(self._own_columns(version), payloads)))
-        self._limit_memory(step)
+        """Returns the values in their own columns, or None if a value does not fit."""
         payloads = group.before(step.count).payloads
-        return self._json_reader(version).read(payloads) if payloads else None
+        return self._json_reader(group.version).read(payloads) if payloads else None
+
+    def _grow_for_json(self, groups: list[_Group]) -> None:
+        """Adds the fields of some values. It combines the event types only once, because that takes long for many."""
+        grown = {}
+        for version, _, payloads in groups:
+            name = self.event_types.name_of(version)
+            if payloads and (name in self.event_types.columns or not self._is_framed):
+                grown[name] = grow_columns(self._own_columns(version), payloads)
+        if grown:
+            self._grow(self.event_types.with_columns(grown))
 
     def _read_json_leniently(self, group: _Group, step: Step) -> None:
         reader = self._json_reader(group.version)

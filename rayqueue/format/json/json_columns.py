@@ -141,7 +141,7 @@ class JsonRows:
 
     Args:
         columns: The declared types of the columns.
-        parses_text: Whether a numeric column also accepts a string. A reader that has inferred the column does not.
+        parses_text: Whether an integer or a decimal column also accepts a string. An inferred column must not.
     """
 
     def __init__(self, columns: Sequence[ColumnType], parses_text: bool = True) -> None:
@@ -569,7 +569,7 @@ def _form(column: ColumnType, parses_text: bool = True) -> _Form:
         return _Map(column, parses_text)
     if is_list(kind):
         return _List(column, parses_text)
-    if not parses_text and (types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind)):
+    if not parses_text and (types.is_integer(kind) or types.is_decimal(kind)):
         return _NumberWithoutText(_form(column))
     forms: list[tuple[Callable[[pa.DataType], bool], Callable[[ColumnType], _Form]]] = [
         (types.is_null, _Null),
@@ -748,7 +748,7 @@ class _Decimal(_Form):
 
 
 class _NumberWithoutText(_Form):
-    """A numeric type that rejects the strings which its usual form accepts."""
+    """An integer or a decimal type that rejects the strings which its usual form accepts."""
 
     def __init__(self, number: _Form) -> None:
         super().__init__(number.column)

@@ -249,7 +249,7 @@ class HttpConnection(ServerConnection):
             raise HttpError(
                 401,
                 "The credentials are missing or wrong. Use HTTP Basic authentication with a user's name and password, "
-                "or with any name and the cluster's token.",
+                "or with any name and the cluster's token. If the cluster has no token, you can omit the credentials.",
             ) from error
         except RayQueueError as error:
             raise HttpError(503, str(error)) from error

@@ -581,7 +581,9 @@ async def _set_compatibility(call: RestCall) -> Any:
     body = call.decode(_ConfigBody, 42203)
     if body.validate_new_schemas is False:
         raise _unsupported("validateNewSchemas=false", 42203)
-    level_name = body.compatibility or body.compatibility_level or body.compatibility
+    level_name = body.compatibility  # It is None to remove the level, and UNSET to keep it.
+    if not level_name and body.compatibility_level:
+        level_name = body.compatibility_level
     level = _choice(Compatibility, level_name, 42203) if isinstance(level_name, str) else None
     policy_name = body.compatibility_policy
     policy = _choice(CompatibilityPolicy, policy_name, 42203) if isinstance(policy_name, str) else None

@@ -500,6 +500,18 @@ def test_results_inherit_keys_and_headers(env: Env, is_typed: bool) -> None:
     assert [(result.key, result.headers) for result in env.read(target)] == expected
 
 
+def test_value_that_its_type_does_not_allow_fails_only_its_record(env: Env) -> None:
+    def function(batch: pa.Table) -> pa.Table:
+        microseconds = [86_400_000_000 if number == 1 else 0 for number in batch["n"].to_pylist()]
+        return pa.table({"n": batch["n"], "at": pa.array(microseconds).cast(pa.time64("us"))})
+
+    target = env.topic(schema=pa.schema({"n": pa.int64(), "at": pa.time64("us")}))
+    spec = new_spec(env, function, count=3, target=target, dead_letter_topic=env.topic())
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 3) == [0, 2]
+    assert len(env.read(spec.dead_letter_topic)) == 1
+
+
 def test_results_cannot_inherit_keys_if_rows_are_missing(env: Env) -> None:
     spec = new_spec(env, lambda batch: batch.slice(1), keep_key_and_headers=True, dead_letter_topic=env.topic())
     with running(spec) as run:
