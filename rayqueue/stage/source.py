@@ -16,13 +16,13 @@ import pyarrow as pa
 from rayqueue.client.admin.queues import DeadLetter
 from rayqueue.client.conversion.record_layout import KEY, key_column_of
 from rayqueue.client.conversion.tables import LEADING_COLUMNS, Decoding, TopicLayout, select_fields
-from rayqueue.client.decoding.event_types import keep_alternatives
+from rayqueue.client.decoding.event_types import adds_alternatives, keep_alternatives
 from rayqueue.config.clients import ConsumerConfig, DeserializingConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient
 from rayqueue.data.reader import RangeReader
 from rayqueue.data.record_consumer import RecordConsumer
 from rayqueue.data.topic_range import resolve_range
-from rayqueue.errors import OffsetOutOfRange, RequestTimeout
+from rayqueue.errors import OffsetOutOfRange, RequestTimeout, SchemaMismatch
 from rayqueue.format.json.json_columns import encode_json
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.dead_letters import RecordContent
@@ -143,12 +143,25 @@ class StageInput:
             for field in self._decoded:
                 if field.name not in table.column_names:
                     table = table.append_column(field, pa.nulls(table.num_rows, field.type))
-                elif (kept := keep_alternatives(table[field.name], field.type)).type != table.field(field.name).type:
-                    table = table.set_column(table.column_names.index(field.name), field.name, kept)
+                elif self._spec.columns is None or field.name in self._spec.columns:
+                    table = self._with_deployed_alternatives(table, field)
         if self._spec.columns is not None:
             names = list(self._spec.columns)
             select_fields(list(table.schema), names, f"The decoded topic {self._spec.source!r}")
         return table.select(names)
+
+    def _with_deployed_alternatives(self, table: pa.Table, deployed: pa.Field) -> pa.Table:
+        """Gives a column the form for several event types if and only if it had that form at the deployment."""
+        name, column = deployed.name, table[deployed.name]
+        if adds_alternatives(column.type, deployed.type):
+            raise SchemaMismatch(
+                f"Topic {self._spec.source!r} has a new event type, in which the field {name!r} has another type. The "
+                f"column was {deployed.type} at the deployment, and is now {column.type}. Change the function to "
+                "accept that, and deploy it with the new type in value_schema. If it does not need the column, omit "
+                "the column from `columns`."
+            )
+        kept = keep_alternatives(column, deployed.type)
+        return table if kept is column else table.set_column(table.column_names.index(name), name, kept)
 
     def _fixed_names(self, current: list[str], deployed: list[str]) -> list[str]:
         end = len(current) - self._rescued_count

@@ -68,6 +68,16 @@ def test_value_schema_can_declare_alternatives(schemas: list[ResolvedSchema], va
     assert table["id"].to_pylist() == [{"as_int": None, "as_string": "007"}, {"as_int": 7, "as_string": None}]
 
 
+def test_json_value_without_a_declared_type_selects_its_alternative() -> None:
+    kinds = {"as_bool": pa.bool_(), "as_int": pa.int64(), "as_string": pa.string(), "as_uint64": pa.uint64()}
+    columns = pa.schema({"ids": pa.list_(pa.struct(kinds | {"as_struct": pa.struct({"n": pa.int8()})}))})
+    values = [True, 7, "007", 2**63, {"n": 1, "dropped": 2}, None]
+    (ids,) = decode([], [json.dumps({"ids": values}).encode()], value_schema=columns)["ids"].to_pylist()
+    assert _without_nulls(ids) == _without_nulls(
+        [*({name: value} for name, value in zip(kinds, values, strict=False)), {"as_struct": {"n": 1}}, None]
+    )
+
+
 def test_column_gets_alternatives_when_another_type_appears() -> None:
     schemas, (deposit, withdrawal) = FORMATS["Avro"]
     first, second = decode_steps(schemas, [deposit] * 8192 + [withdrawal, deposit], other_subjects=True)

@@ -142,7 +142,10 @@ def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, s
         return "stopped" if is_silent or report.state in FINAL_STATES else "stopping", ""
     if is_silent and report.state not in FINAL_STATES:
         if stage.entry.deployment.name:
-            return "not running", "Its supervisor sends no reports. Ray was probably restarted."
+            return (
+                "not running",
+                "Its supervisor sends no reports. Ray was probably restarted, or its login has failed.",
+            )
         return "not running", "Its supervisor sends no reports. The process that started it has probably exited."
     if report.state == "running" and not group.members:
         return "starting", report.reason

@@ -250,6 +250,22 @@ def has_alternatives(column: Column) -> bool:
     return any(nested.kind is Kind.ALTERNATIVES for nested in column.walk())
 
 
+def adds_alternatives(current: pa.DataType, known: pa.DataType) -> bool:
+    """Returns whether a type has alternatives for a field that has a single type in `known`."""
+    if current == known:
+        return False
+    return _adds_alternatives(with_alternatives(Column.from_type(current)), with_alternatives(Column.from_type(known)))
+
+
+def _adds_alternatives(current: Column, known: Column) -> bool:
+    if current.kind is not known.kind:
+        return current.kind is Kind.ALTERNATIVES and not pa.types.is_null(known.type)
+    fields = {column.name: column for column in known.children}
+    if not current.has_fields:
+        return any(map(_adds_alternatives, current.children, known.children))
+    return any(_adds_alternatives(column, fields[column.name]) for column in current.children if column.name in fields)
+
+
 def keep_alternatives(values: pa.ChunkedArray, known: pa.DataType) -> pa.ChunkedArray:
     """Gives a column the alternatives of a type that another reader has found. Both have their declared types."""
     if values.type == known:

@@ -31,6 +31,7 @@ from rayqueue.client.decoding.columns import (
     merge,
     struct_array,
 )
+from rayqueue.client.decoding.event_types import has_alternatives
 from rayqueue.client.decoding.json_branches import BranchSelector, named_branches, title_of
 from rayqueue.client.decoding.writers import MAX_DECODED_BYTES, FieldCounter, Writer, WriterSchema
 from rayqueue.errors import InvalidSchema, RecordTooLarge
@@ -49,6 +50,17 @@ _INTEGER_COLUMNS = (
     (UNSIGNED_JSON_COLUMN, range(2**64)),
     (Column.leaf(pa.decimal128(38, 0)), range(1 - 10**38, 10**38)),
 )
+# The alternatives that can hold a parsed value, the best one first. `event_types` gives them their names.
+_ALTERNATIVES = {
+    type(None): (),
+    bool: ("as_bool", "as_json"),
+    int: ("as_int", "as_uint64", "as_decimal128_38_0", "as_float", "as_json"),
+    float: ("as_float", "as_json"),
+    Decimal: ("as_float", "as_json"),
+    str: ("as_string", "as_json"),
+    list: ("as_list", "as_json"),
+    dict: ("as_struct", "as_map_of_string", "as_json"),
+}
 
 
 class JsonReader:
@@ -63,7 +75,7 @@ class JsonReader:
     def __init__(self, row: Column, is_chosen: bool) -> None:
         self.row = row
         self._rows = JsonRows([ColumnType(field) for field in row.type], parses_text=is_chosen)
-        self._hook = partial(_drop_unknown_fields, row) if is_chosen else None
+        self._hook = partial(_prepare, row, is_chosen) if is_chosen or has_alternatives(row) else None
 
     def read(self, texts: list[bytes]) -> pa.Array | None:
         """Returns the values as a struct array, or None if one of them does not fit."""
@@ -86,16 +98,23 @@ class JsonReader:
         return struct_array(self.row, len(texts), columns), reasons
 
 
-def _drop_unknown_fields(column: Column, index: int, value: Any) -> Any:
-    if column.kind is Kind.STRUCT and type(value) is dict:
-        for name in value.keys() - column.storage.names:
+def _prepare(column: Column, drops_unknown: bool, index: int, value: Any) -> Any:
+    """Drops the unknown fields of a parsed value in place, and selects the alternatives that no schema declares."""
+    if column.kind is Kind.ALTERNATIVES:
+        alternatives = {child.name: child for child in column.children}
+        is_large = type(value) is int and value >= 2**63
+        for name in _ALTERNATIVES[type(value)][1 if is_large else 0 :]:
+            if name in alternatives:
+                return {name: _prepare(alternatives[name], drops_unknown, index, value)}
+    elif column.kind is Kind.STRUCT and type(value) is dict:
+        for name in value.keys() - column.storage.names if drops_unknown else ():
             del value[name]
         for child in column.children:
-            if child.children:
-                _drop_unknown_fields(child, index, value.get(child.name))
+            if child.children and child.name in value:
+                value[child.name] = _prepare(child, drops_unknown, index, value[child.name])
     elif (column.kind, type(value)) in ((Kind.LIST, list), (Kind.MAP, dict)) and column.children[-1].children:
-        for item in value.values() if type(value) is dict else value:
-            _drop_unknown_fields(column.children[-1], index, item)
+        for position in value if type(value) is dict else range(len(value)):
+            value[position] = _prepare(column.children[-1], drops_unknown, index, value[position])
     return value
 
 

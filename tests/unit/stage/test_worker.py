@@ -18,6 +18,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
+import requests
 
 from rayqueue import errors
 from rayqueue.client.admin.stages import StageProgress
@@ -30,6 +31,7 @@ from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker import StageWorker
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env, unique_name
+from tests.decoding.support import frame as framed
 
 pytestmark = pytest.mark.slow
 
@@ -478,6 +480,33 @@ def test_worker_that_has_seen_one_event_type_passes_the_alternatives_of_the_depl
     spec = new_spec(env, function, count=0, source=source, **options)
     with running(spec) as run:
         assert wait_for_records(env, spec, run, 1) == [7]
+
+
+@pytest.mark.parametrize("columns", [None, ("n",)])
+def test_new_event_type_that_changes_a_column_stops_the_stage_without_dead_letters(env: Env, columns: Any) -> None:
+    source = env.topic()
+
+    def send(title: str, value: dict[str, Any]) -> None:
+        body = {"schema": json.dumps({"title": title}), "schemaType": "JSON"}
+        url = f"{env.cluster.schema_registry_url}/subjects/{source}-{title}/versions"
+        schema_id = requests.post(url, json=body, timeout=TIMEOUT).json()["id"]
+        env.default_producer.produce(source, framed(schema_id, json.dumps(value).encode())).result(TIMEOUT)
+
+    send("Placed", {"n": 0, "id": "007"})
+    options = {"consumer_settings": {"value_format": "registry"}, "dead_letter_topic": env.topic(), "columns": columns}
+    spec = new_spec(env, lambda batch: batch.select(["n"]), count=0, source=source, **options)
+    with connect(spec.connection) as (client, connection):
+        spec = replace(spec, decoded_schema=find_decoded_schema(spec, client, connection))
+    send("Paid", {"n": 1, "id": 7})
+    if columns is None:
+        with running(spec) as run:
+            assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
+        value_schema = pa.schema({"n": pa.int64(), "id": pa.struct({"as_int": pa.int64(), "as_string": pa.string()})})
+        settings = {"value_format": "registry", "value_schema": value_schema}
+        spec = replace(spec, consumer_settings={**spec.consumer_settings, **settings}, decoded_schema=None)
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 2) == [0, 1]
+    assert env.read(spec.dead_letter_topic) == []
 
 
 @pytest.mark.parametrize("is_typed", [True, False])
