@@ -60,7 +60,7 @@ class AvroSchema:
         """Yields the names that Java rejects, and the defaults on which a reader would fail when it needs them."""
         for full_name, definition in self._definitions.items():
             symbols = definition["symbols"] if definition["type"] == "enum" else []
-            for name in (full_name.rpartition(".")[2], *symbols):
+            for name in (avro_names.short_name(full_name), *symbols):
                 if not name.replace("_", "x").isalnum() or name[0].isdigit():
                     yield f"The name {name!r} must consist of letters, digits and underscores, and start with no digit."
             if symbols and isinstance(definition.get("default"), str) and definition["default"] not in symbols:
@@ -133,7 +133,7 @@ class _Resolution:
             written_types = {field["name"]: field["type"] for field in written["fields"]}
             for field in read["fields"]:
                 place = f"{name}.{field['name']}"
-                sources = [source for source in (field["name"], *_aliases(field)) if source in written_types]
+                sources = [source for source in (field["name"], *avro_names.aliases(field)) if source in written_types]
                 if sources:
                     yield from self.compare(field["type"], written_types[sources[0]], place)
                 elif "default" not in field:
@@ -147,14 +147,9 @@ def _matches(read_kind: str, read: Any, written_kind: str, written: Any) -> bool
     if read_kind not in avro_names.NAMED_TYPES:
         return True
     namespace, _, short_name = read["name"].rpartition(".")
-    if short_name == written["name"].rpartition(".")[2]:
+    if short_name == avro_names.short_name(written["name"]):
         return True
-    return any(avro_names.qualify(alias, namespace) == written["name"] for alias in _aliases(read))
-
-
-def _aliases(declaration: dict[str, Any]) -> list[str]:
-    aliases = declaration.get("aliases")
-    return [alias for alias in aliases if isinstance(alias, str)] if isinstance(aliases, list) else []
+    return any(avro_names.qualify(alias, namespace) == written["name"] for alias in avro_names.aliases(read))
 
 
 def _describe(kind: str, definition: Any) -> str:

@@ -172,8 +172,8 @@ def _collect_definitions(node: Any, namespace: str, found: dict[str, dict[str, A
 
 def _with_namespace(definition: dict[str, Any], namespace: str) -> tuple[str, dict[str, Any]]:
     name = _full_name(definition, namespace)
-    namespace, _, short_name = name.rpartition(".")
-    return name, {**definition, "name": short_name, "namespace": namespace}
+    namespace, _, own_name = name.rpartition(".")
+    return name, {**definition, "name": own_name, "namespace": namespace}
 
 
 def _full_name(definition: dict[str, Any], namespace: str) -> str:
@@ -186,3 +186,14 @@ def _full_name(definition: dict[str, Any], namespace: str) -> str:
 def qualify(name: str, namespace: str) -> str:
     """Returns the full name for a name or an alias. One that starts with a dot has no namespace."""
     return name.removeprefix(".") if "." in name or not namespace else f"{namespace}.{name}"
+
+
+def short_name(full_name: str) -> str:
+    """Returns a name without its namespace."""
+    return full_name.rpartition(".")[2]
+
+
+def aliases(declaration: dict[str, Any]) -> list[str]:
+    """Returns the aliases of a named type or of a field. A malformed one is ignored."""
+    declared = declaration.get("aliases")
+    return [alias for alias in declared if isinstance(alias, str)] if isinstance(declared, list) else []

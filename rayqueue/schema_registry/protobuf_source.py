@@ -89,8 +89,8 @@ class _Printer:
     def _message_body(self, message: DescriptorProto) -> Iterator[str]:
         yield from self._option_statements(message)
         yield from self._reserved(message, end_offset=-1)
-        for one in message.extension_range:
-            yield f"extensions {_range(one.start, min(one.end - 1, MAX_FIELD_NUMBER))}{self._option_list(one)};"
+        for span in message.extension_range:
+            yield f"extensions {_range(span.start, min(span.end - 1, MAX_FIELD_NUMBER))}{self._option_list(span)};"
         for part in self._messages_and_fields(
             message.nested_type, message.field, message.extension, message.oneof_decl
         ):
@@ -175,8 +175,8 @@ class _Printer:
         return _block(f"service {service.name}", lines)
 
     def _reserved(self, declaration: Any, end_offset: int) -> Iterator[str]:
-        for one in declaration.reserved_range:
-            yield f"reserved {_range(one.start, one.end + end_offset)};"
+        for span in declaration.reserved_range:
+            yield f"reserved {_range(span.start, span.end + end_offset)};"
         for name in declaration.reserved_name:
             yield f"reserved {name if self._syntax == 'editions' else quote(name)};"
 

@@ -82,7 +82,7 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @property
     def value_type(self) -> str | None:
-        """The type of a value that `value.format=registry` has decoded, which tells the event types of a topic apart.
+        """The type of a value that `value.format=registry` has decoded, which distinguishes the event types of a topic.
 
         It is the full name of the Avro record or the Protobuf message, or the title of the JSON Schema. It is `None` if
         the schema has no name, and for a tombstone.

@@ -345,11 +345,6 @@ def _wire_record(fields: list[Any], names: Names) -> Any:
     return {"type": "record", "name": next(names), "fields": [{"name": next(names), "type": one} for one in fields]}
 
 
-def _aliases(definition: dict[str, Any]) -> list[str]:
-    aliases = definition.get("aliases")
-    return list(map(str, aliases)) if isinstance(aliases, list) else []
-
-
 def _field_column(field: dict[str, Any], kind: _Type, identity: tuple[str, int]) -> Column:
     default = None
     size = kind.column.width + kind.column.item_width * len(str(field.get("default")))
@@ -359,7 +354,7 @@ def _field_column(field: dict[str, Any], kind: _Type, identity: tuple[str, int])
         except (ArithmeticError, AttributeError, TypeError, ValueError, pa.ArrowException):
             default = None  # Registries accept invalid defaults, which do not keep the records from being read.
     column = kind.column.named(field["name"])
-    return replace(column, numbers=frozenset([identity]), aliases=frozenset(_aliases(field)), default=default)
+    return replace(column, numbers=frozenset([identity]), aliases=frozenset(avro_names.aliases(field)), default=default)
 
 
 class _Optional(_Type):
@@ -499,7 +494,7 @@ class _Compiler:
                 return _Map(self.compile(schema["values"], depth + 1))
             case "record" | "error" | "enum" | "fixed":
                 named = self._named(schema, depth)
-                short_names = frozenset(map(_short_name, _aliases(schema)))
+                short_names = frozenset(map(avro_names.short_name, avro_names.aliases(schema)))
                 named.column = replace(named.column, type_aliases=short_names)
                 return named
             case _:
@@ -516,7 +511,7 @@ class _Compiler:
 
     def _named(self, schema: dict[str, Any], depth: int) -> _Type:
         full_name = schema["name"]
-        name = _short_name(full_name)
+        name = avro_names.short_name(full_name)
         self._definitions[full_name] = schema
         if schema["type"] == "enum":
             return _Enum(schema["symbols"], name)
@@ -533,15 +528,11 @@ class _Compiler:
         return record
 
 
-def _short_name(full_name: str) -> str:
-    return full_name.rpartition(".")[2]
-
-
 def _type_name(schema: Any) -> str:
     """Returns the full name of a named type, and the kind of any other type that is not a union."""
     if isinstance(schema, str):
         return schema
-    return str(schema["name"] if schema["type"] in ("record", "error", "enum", "fixed") else schema["type"])
+    return str(schema["name"] if schema["type"] in avro_names.NAMED_TYPES else schema["type"])
 
 
 class AvroWriter(BinaryWriter):
@@ -563,7 +554,7 @@ class AvroWriter(BinaryWriter):
             self._root = root
             super().__init__(root.column, schema["name"])
             namespace = self.name.rpartition(".")[0]
-            self.former_names = [avro_names.qualify(alias, namespace) for alias in _aliases(schema)]
+            self.former_names = [avro_names.qualify(alias, namespace) for alias in avro_names.aliases(schema)]
         else:
             # A record is encoded like its fields.
             self._root = _Record([({"name": VALUE}, root)], "", fingerprint, FieldCounter())
@@ -595,7 +586,9 @@ class AvroWriter(BinaryWriter):
 
     def succeeds(self, previous: Writer) -> bool:
         # Schema resolution compares the names of records without their namespaces.
-        return isinstance(previous, AvroWriter) and _short_name(previous.name) == _short_name(self.name)
+        return isinstance(previous, AvroWriter) and avro_names.short_name(previous.name) == avro_names.short_name(
+            self.name
+        )
 
     def read(self, payloads: list[bytes], max_items: int) -> pa.Array:
         # With a wire schema, each item takes at least one byte.
