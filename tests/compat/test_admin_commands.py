@@ -87,7 +87,8 @@ def test_kafka_configs(cluster: Cluster, topic: str) -> None:
     configs("--alter", "--delete-config", "retention.ms")
     description = cluster.admin.describe_topic(topic)
     assert (description.overrides, description.configs["segment.bytes"]) == (["segment.bytes"], "2097152")
-    assert described("--all") == description.configs
+    # The native description omits this setting, which the clients of release 0.2 do not know.
+    assert described("--all") == description.configs | {"queue.format": "pickle"}
 
     invalid = command(cluster, CONFIGS, "--topic", topic, "--alter", "--add-config", "retention.ms=soon")
     assert "InvalidConfigurationException" in run(invalid, check=False).stderr
