@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.errors import RecordTooLarge, SchemaMismatch
-from rayqueue.format.schema.schemas import MAX_COLUMNS
+from rayqueue.format.schema.schemas import MAX_COLUMNS, leaf_types
 from rayqueue.producer import InternalProducer
 from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
 from rayqueue.stage.batch import Batch
@@ -148,11 +148,17 @@ class ResultBuilder:
 
 def _check_values(result: pa.RecordBatch) -> None:
     """Raises `SchemaMismatch` for a value such as the time 24:00, for which the leader would fail the transaction."""
-    for name, column in zip(result.column_names, result.columns, strict=True):
+    for name, kind in zip(result.schema.names, result.schema.types, strict=True):
+        if not any(map(_has_range, leaf_types(kind))):
+            continue  # Checking all strings would slow the stage down.
         try:
-            column.validate(full=True)
+            result.column(name).validate(full=True)
         except pa.ArrowInvalid as error:
             raise SchemaMismatch(f"Column {name!r} has a value that its type does not allow: {error}") from error
+
+
+def _has_range(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_time(kind) or pa.types.is_decimal(kind) or pa.types.is_date64(kind))
 
 
 def _is_empty(part: Any) -> bool:
