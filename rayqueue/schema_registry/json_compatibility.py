@@ -4,9 +4,9 @@ The *reader* is a conjunction of keywords, and the *writer* must imply each of t
 keyword that has no rule here must be the same in both schemas, and any other change of it is reported as one that
 cannot be checked.
 
-As in Confluent's registry, a default stands in for a required property, and the objects in a `oneOf` are taken to be
-distinct types. The lenient policy also assumes that a writer sends only the properties that it describes, and that a
-reader ignores the others.
+The check shares two assumptions with Confluent's registry. A writer may omit a required property that has a default.
+No document matches more than one of the objects in a `oneOf`. The lenient policy also assumes that a writer sends only
+the properties that it describes, and that a reader ignores the others.
 """
 
 from __future__ import annotations

@@ -215,6 +215,16 @@ def _merge_fields(older: Sequence[Column], newer: Sequence[Column]) -> tuple[Col
     return (*fields, *(field for index, field in enumerate(newer) if index not in matched))
 
 
+def join_fields(
+    first: Sequence[Column], second: Sequence[Column], join: Callable[[Column, Column], Column]
+) -> tuple[Column, ...]:
+    """Returns the fields of two structs. It calls `join` for each name that both of them contain."""
+    fields = {field.name: field for field in first}
+    for field in second:
+        fields[field.name] = join(fields[field.name], field) if field.name in fields else field
+    return tuple(fields.values())
+
+
 def _numbers_with_name(field: Column) -> Iterable[object]:
     return [(number, field.name) for number in field.numbers]
 

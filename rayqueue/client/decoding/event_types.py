@@ -1,8 +1,8 @@
 """The columns of a topic whose records have several event types.
 
-An *event type* is an Avro record, a Protobuf message or a JSON Schema with all of its versions. A value is first
-resolved to the columns of its own event type, by the rules for versions in `columns`. `embed` then places it in the
-columns of the topic, which never changes it.
+An *event type* is an Avro record, a Protobuf message or a JSON Schema with all of its versions. `columns.conform`
+converts a value to the latest version of its event type. `embed` then places the result in the columns of the topic,
+and does not change it.
 
 Fields of different event types share a column if they have the same name and the same type. Integers or floats that
 differ only in their width count as one type. Otherwise the column is a struct of *alternatives*, with one field for
@@ -27,6 +27,7 @@ from rayqueue.client.decoding.columns import (
     Kind,
     common_type,
     convert_items,
+    join_fields,
     merge,
     type_conflict,
     unknown_field,
@@ -141,24 +142,17 @@ def combine(first: Column, second: Column) -> Column:
     if pa.types.is_null(second.type):
         return first
     if Kind.ALTERNATIVES in (first.kind, second.kind) or _alternative_name(first) != _alternative_name(second):
-        alternatives = _combine_fields(_alternatives(first), _alternatives(second))
+        alternatives = join_fields(_alternatives(first), _alternatives(second), combine)
         children = tuple(sorted(alternatives, key=lambda column: column.name))
         return Column(Kind.ALTERNATIVES, children=children, name=first.name)
     if first.kind is Kind.LEAF:
         kind = first.type if first.type == second.type else common_type(first.type, second.type)
         return Column(Kind.LEAF, kind, name=first.name, symbol_bytes=max(first.symbol_bytes, second.symbol_bytes))
     if first.has_fields:
-        children = _combine_fields(first.children, second.children)
+        children = join_fields(first.children, second.children, combine)
         is_wrapper = first.is_wrapper and (second.is_wrapper or not second.children)
         return Column(Kind.STRUCT, children=children, name=first.name, is_wrapper=is_wrapper)
     return Column(first.kind, children=tuple(map(combine, first.children, second.children)), name=first.name)
-
-
-def _combine_fields(first: Sequence[Column], second: Sequence[Column]) -> tuple[Column, ...]:
-    fields = {column.name: column for column in first}
-    for column in second:
-        fields[column.name] = combine(fields[column.name], column) if column.name in fields else column
-    return tuple(fields.values())
 
 
 def _alternatives(column: Column) -> Sequence[Column]:

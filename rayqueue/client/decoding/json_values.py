@@ -28,6 +28,7 @@ from rayqueue.client.decoding.columns import (
     Column,
     Kind,
     as_row,
+    join_fields,
     merge,
     struct_array,
 )
@@ -181,7 +182,7 @@ def _declared_integers(schema: dict[str, Any]) -> Column:
 
 
 def _is_rounded(bound: Any, power_of_two: int) -> bool:
-    """Returns whether a bound is the limit of a 64-bit type as a program prints it that stores numbers as doubles."""
+    """Returns whether a bound is the limit of a 64-bit type, rounded by a program that stores numbers as doubles."""
     nearest = float(power_of_two)
     return bool(bound == nearest if type(bound) is float else bound == int(Decimal(repr(nearest))))
 
@@ -318,10 +319,7 @@ def _common_column(options: list[Column]) -> Column:
 def _either(first: Column, second: Column) -> Column:
     """Returns a column for the values of two alternatives. It is JSON wherever their types conflict."""
     if first.kind is second.kind is Kind.STRUCT:
-        fields = {field.name: field for field in first.children}
-        for field in second.children:
-            fields[field.name] = _either(fields[field.name], field) if field.name in fields else field
-        return replace(first, children=tuple(fields.values()))
+        return replace(first, children=join_fields(first.children, second.children, _either))
     if first.kind is second.kind and first.kind is not Kind.LEAF:
         return replace(first, children=tuple(map(_either, first.children, second.children)))
     merged = merge(first, second)
