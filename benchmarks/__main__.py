@@ -75,7 +75,7 @@ def list_workloads() -> None:
     "--data-dir",
     type=click.Path(file_okay=False, resolve_path=True, path_type=Path),
     default=tempfile.gettempdir(),
-    help="Directory on each node for the brokers' temporary data. It should be on a disk with 5 GB free.",
+    help="Directory on each node for the brokers' temporary data. It should be on a disk of 20 GiB, with 8 GB free.",
 )
 @click.option(
     "--cache-dir",
@@ -103,7 +103,7 @@ def run(
 ) -> None:
     """Run the workloads with the given NAMES, or all of them, and print the report.
 
-    A name may be a pattern, such as 'latency-*'. A full run takes about 40 minutes. If a workload fails, the run
+    A name may be a pattern, such as 'latency-*'. A full run takes about 50 minutes. If a workload fails, the run
     continues and exits with status 1. A missed target does not affect the exit status.
     """
     selected = _select(names)

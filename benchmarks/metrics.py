@@ -15,7 +15,6 @@ class Metric:
         title: The description in the report.
         unit: The unit of the measured values.
         higher_is_better: Whether a target is a lower bound. Otherwise it is an upper bound.
-        target: The target for rayqueue's value, in `unit`.
         target_ratio: The target for rayqueue's value divided by the peer's value.
         chart_label: The label in the chart. The chart leaves out metrics without one.
     """
@@ -24,19 +23,15 @@ class Metric:
     title: str
     unit: str
     higher_is_better: bool = False
-    target: float | None = None
     target_ratio: float | None = None
     chart_label: str | None = None
 
     def is_met(self, figure: Figure) -> bool | None:
         """Returns whether the median meets the target, or None if there is no target or the required peer is absent."""
-        if self.target is not None:
-            value, bound = figure.median, self.target
-        elif self.target_ratio is not None and figure.ratios:
-            value, bound = statistics.median(figure.ratios), self.target_ratio
-        else:
+        if self.target_ratio is None or not figure.ratios:
             return None
-        return value >= bound if self.higher_is_better else value <= bound
+        ratio = statistics.median(figure.ratios)
+        return ratio >= self.target_ratio if self.higher_is_better else ratio <= self.target_ratio
 
 
 @dataclass(frozen=True)

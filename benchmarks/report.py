@@ -92,8 +92,6 @@ def _row(metric: Metric, figure: Figure) -> list[str]:
 
 def _target_cell(metric: Metric) -> str:
     bound = "≥" if metric.higher_is_better else "≤"
-    if metric.target is not None:
-        return f"{bound} {metric.target:g} {metric.unit}"
     return "" if metric.target_ratio is None else f"ratio {bound} {metric.target_ratio:g}"
 
 

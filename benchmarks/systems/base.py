@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 RAYQUEUE = "rayqueue"
 KAFKA = "Kafka"
 
+SEGMENT_BYTES = 128 << 20
+"""The segment size of both systems, unless a workload sets another one. It is rayqueue's size with default settings."""
+
 Settings: TypeAlias = Mapping[str, Any]
 """Client or topic settings by their dotted names."""
 

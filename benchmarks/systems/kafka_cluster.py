@@ -18,7 +18,7 @@ from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec  # type: ign
 from benchmarks import host
 from benchmarks.nodes import Node, one_per_host
 from benchmarks.systems import kafka_install
-from benchmarks.systems.base import KAFKA, Processes, Settings, System, wait_until
+from benchmarks.systems.base import KAFKA, SEGMENT_BYTES, Processes, Settings, System, wait_until
 from benchmarks.systems.kafka_clients import MAX_MESSAGE_BYTES, KafkaClients
 
 if TYPE_CHECKING:
@@ -51,6 +51,7 @@ _BROKER_SETTINGS = {
     "share.coordinator.append.linger.ms": 0,
     "group.initial.rebalance.delay.ms": 0,
     "message.max.bytes": MAX_MESSAGE_BYTES,
+    "log.segment.bytes": SEGMENT_BYTES,
     # Followers fetch large batches faster with larger requests and socket buffers that the kernel sizes.
     "replica.fetch.max.bytes": 8 << 20,
     "replica.socket.receive.buffer.bytes": -1,

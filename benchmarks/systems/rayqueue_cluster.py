@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ import rayqueue
 from benchmarks.nodes import Node, one_per_host
 from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
 from benchmarks.systems.kafka_clients import KafkaClients
+from rayqueue._internal.files import MAX_RESERVE_SHARE
 from rayqueue.cli.perf.clients import RayqueueReader, RayqueueWriter
 from rayqueue.format.schema.type_text import parse_schema
 
@@ -63,6 +65,24 @@ class RayqueueSystem(System):
         self._cluster = cluster
         self._admin = admin
         self._nodes = {node.id: node for node in nodes}
+
+    @contextlib.contextmanager
+    def allowing_segments_of(self, size: int) -> Iterator[None]:
+        """Sets the disk's reserve to twice `size` in the block, because a segment ends at half of the reserve.
+
+        Raises:
+            RuntimeError: A disk is too small for that reserve, so rayqueue's segments would be smaller than Kafka's.
+        """
+        reserve = 2 * size
+        for node in self._nodes.values():
+            if node.run(shutil.disk_usage, node.directory).total * MAX_RESERVE_SHARE < reserve:
+                required_gib = reserve / MAX_RESERVE_SHARE / 2**30
+                raise RuntimeError(f"This workload needs a disk of {required_gib:g} GiB. Choose one with --data-dir.")
+        self._admin.alter_cluster_config({"log.disk.reserved.bytes": reserve})
+        try:
+            yield
+        finally:
+            self._admin.alter_cluster_config({"log.disk.reserved.bytes": None})
 
     def create_topic(self, topic: str, partitions: int, config: Settings) -> None:
         """Creates a topic. As in Kafka's protocol, the setting `schema` makes it a typed topic."""

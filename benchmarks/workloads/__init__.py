@@ -20,6 +20,7 @@ from benchmarks.workloads import (
     records,
     security,
     share_groups,
+    start,
     tiering,
     transactions,
 )
@@ -28,8 +29,11 @@ from benchmarks.workloads.base import Workload
 WORKLOADS: list[Workload] = [
     calls.WORKLOAD,
     # One broker
+    start.WORKLOAD,
     idle.WORKLOAD,
     kafka_services.EVENTS,
+    kafka_services.LZ4,
+    kafka_services.ZSTD,
     kafka_services.TYPED,
     kafka_services.TINY_BATCHES,
     kafka_java.WORKLOAD,
@@ -37,7 +41,8 @@ WORKLOADS: list[Workload] = [
     kafka_services.IDLE_CONSUMER,
     records.PRODUCE,
     records.CONSUME,
-    batches.PRODUCE_RF1,
+    batches.BURST_RF1,
+    batches.SUSTAINED_RF1,
     batches.PRODUCE_FSYNC,
     batches.CONSUME,
     batches.CPU,
@@ -62,7 +67,8 @@ WORKLOADS: list[Workload] = [
     tiering.READ,
     tiering.PRODUCE,
     # Three brokers
-    batches.PRODUCE_RF3,
+    batches.BURST_RF3,
+    batches.SUSTAINED_RF3,
     latency.RF3,
     latency.RF3_12_PARTITIONS,
     failover.WORKLOAD,

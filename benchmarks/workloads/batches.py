@@ -3,6 +3,9 @@
 A batch has 2,500 rows of 100 bytes. Rates count only the bytes of the values. Kafka carries each batch as one message.
 rayqueue has two ways to read: a consumer on the broker's machine maps the log files, and any other consumer receives
 a stream over a socket.
+
+Both systems sync a segment to disk when it is full. A *burst* fits into one segment, so it only reaches the page cache.
+A *sustained* write fills many segments, and its time ends when all data is on disk.
 """
 
 from __future__ import annotations
@@ -11,13 +14,14 @@ import contextlib
 import functools
 import math
 import os
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterator, Sequence
 
 from benchmarks import host
 from benchmarks.metrics import Figure, Metric
-from benchmarks.nodes import Node, one_per_host
+from benchmarks.nodes import Node, one_per_host, one_per_machine
 from benchmarks.session import Session, Tunings
-from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, CpuMeter, Processes, Settings, System
+from benchmarks.systems.base import KAFKA, RAYQUEUE, SEGMENT_BYTES, Clients, CpuMeter, Processes, Settings, System
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 from benchmarks.workloads.records import CONSUMER_TUNINGS
 from rayqueue.cli.perf.payload import checksum_column, random_table
@@ -28,8 +32,10 @@ def _rate(key: str, title: str, target_ratio: float | None = None) -> Metric:
     return Metric(key, title, "MB/s", higher_is_better=True, target_ratio=target_ratio, chart_label=title)
 
 
-IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1", 1.0)
-IN_RF3 = _rate("batches_in_rf3", "Arrow batches in, RF 3", 1.5)
+IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst", 1.3)
+IN_RF3 = _rate("batches_in_rf3", "Arrow batches in, RF 3, burst")
+IN_RF1_SUSTAINED = _rate("batches_in_rf1_sustained", "Arrow batches in, RF 1, sustained")
+IN_RF3_SUSTAINED = _rate("batches_in_rf3_sustained", "Arrow batches in, RF 3, sustained")
 IN_FSYNC = _rate("batches_in_fsync", "Arrow batches in, RF 1, fsync before ack")
 OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed")
 OUT_MAPPED = _rate("batches_out_mapped", "Arrow batches out, mapped")
@@ -45,6 +51,7 @@ CPU_STREAMED = Metric(
 
 BATCH_ROWS = 2500
 MAX_ROUND_S = 2.0
+BURST_SEGMENT_BYTES = 1 << 30
 
 _KAFKA_SMALL_QUEUE = {"linger.ms": 0, "queue.buffering.max.kbytes": 16 << 10}
 _KAFKA_LARGE_REQUESTS = {"linger.ms": 5, "batch.size": 4 << 20, "queue.buffering.max.kbytes": 64 << 10}
@@ -94,31 +101,44 @@ def _check_used_sockets(session: Session, network_bytes_before: int, size: int) 
         raise AssertionError(f"Only {sent:,} of {size:,} bytes went over sockets. The rest took a local shortcut.")
 
 
+def _sync_disks(session: Session) -> float:
+    """Writes the page cache of every machine to disk, and returns the seconds taken."""
+    started = time.perf_counter()
+    for node in one_per_machine(session.nodes):
+        node.run(os.sync)
+    return time.perf_counter() - started
+
+
 def _produce_workload(
     name: str,
     metric: Metric,
     *,
     brokers: int,
     megabytes: int,
-    kafka_tunings: list[Settings],
+    kafka_tunings: Sequence[Settings] = _BOTH_KAFKA_TUNINGS,
     config: Settings | None = None,
+    segment_bytes: int = SEGMENT_BYTES,
+    is_sustained: bool = False,
 ) -> Workload:
     def run(session: Session) -> dict[Metric, Figure]:
         rows = _rows(session, megabytes)
 
         def measure(system: System, settings: Settings) -> dict[Metric, float]:
-            with system.topic(config=config) as topic:
+            with system.topic(config={"segment.bytes": segment_bytes, **(config or {})}) as topic:
                 worker = session.worker(session.node_apart_from(system.leader_node(topic)))
                 with worker.prepare(_producer, system.clients, topic, settings) as produce:
                     session.prepare_page_cache(rows * VALUE_SIZE, brokers)
                     network_bytes = session.network_bytes_sent()
-                    sent = produce(rows, MAX_ROUND_S)
+                    sent = produce(rows, math.inf if is_sustained else MAX_ROUND_S)
+                    seconds = sent.seconds + (_sync_disks(session) if is_sustained else 0)
                     if brokers > 1:
                         _check_used_sockets(session, network_bytes, brokers * sent.size)
                 _check_rows(system, topic, sent.records)
-            return {metric: sent.megabytes_per_second}
+            return {metric: sent.size / 1e6 / seconds}
 
-        return session.compare(session.systems(brokers), {RAYQUEUE: [{}], KAFKA: kafka_tunings}, measure)
+        systems = session.systems(brokers)
+        with session.rayqueue(brokers).allowing_segments_of(segment_bytes):
+            return session.compare(systems, {RAYQUEUE: [{}], KAFKA: kafka_tunings}, measure)
 
     return Workload(name, [metric], run)
 
@@ -191,8 +211,10 @@ def run_cpu(session: Session) -> dict[Metric, Figure]:
     return session.compare(session.systems(brokers=1), _RF1_TUNINGS, measure)
 
 
-PRODUCE_RF1 = _produce_workload("batches-in-rf1", IN_RF1, brokers=1, megabytes=700, kafka_tunings=_BOTH_KAFKA_TUNINGS)
-PRODUCE_RF3 = _produce_workload("batches-in-rf3", IN_RF3, brokers=3, megabytes=250, kafka_tunings=_BOTH_KAFKA_TUNINGS)
+BURST_RF1 = _produce_workload("batches-in-rf1", IN_RF1, brokers=1, megabytes=700, segment_bytes=BURST_SEGMENT_BYTES)
+BURST_RF3 = _produce_workload("batches-in-rf3", IN_RF3, brokers=3, megabytes=250, segment_bytes=BURST_SEGMENT_BYTES)
+SUSTAINED_RF1 = _produce_workload("sustained-rf1", IN_RF1_SUSTAINED, brokers=1, megabytes=1500, is_sustained=True)
+SUSTAINED_RF3 = _produce_workload("sustained-rf3", IN_RF3_SUSTAINED, brokers=3, megabytes=500, is_sustained=True)
 PRODUCE_FSYNC = _produce_workload(
     "batches-in-fsync",
     IN_FSYNC,

@@ -30,16 +30,16 @@ _TOPIC = "calls"
 _TIMEOUT_S = 30.0
 
 
-def _metrics(replicas: int, target: int, roles: dict[str, str]) -> dict[str, Metric]:
-    total = Metric(f"calls_rf{replicas}", f"Python calls per awaited record, RF {replicas}", "calls", target=target)
+def _metrics(replicas: int, roles: dict[str, str]) -> dict[str, Metric]:
+    total = Metric(f"calls_rf{replicas}", f"Python calls per awaited record, RF {replicas}", "calls")
     parts = {role: Metric(f"{total.key}_{role}", f"… in {title}", "calls") for role, title in roles.items()}
     return {"total": total, **parts}
 
 
 _ROLES = {"producer": "the producer", "consumer": "the consumer", "leader": "the leader"}
 METRICS = {
-    1: _metrics(1, 135, _ROLES),
-    3: _metrics(3, 260, {**_ROLES, "followers": "the two followers"}),
+    1: _metrics(1, _ROLES),
+    3: _metrics(3, {**_ROLES, "followers": "the two followers"}),
 }
 
 

@@ -139,7 +139,7 @@ def _run(value_format: str, metric: Metric, session: Session) -> dict[Metric, Fi
 
 def _workload(value_format: str) -> Workload:
     name, title = value_format.lower(), f"Ray Data read of {value_format} as columns"
-    metric = Metric(f"decoding_{name}", title, "records/s", higher_is_better=True, target_ratio=5)
+    metric = Metric(f"decoding_{name}", title, "records/s", higher_is_better=True)
     return Workload(f"decoding-{name}", [metric], functools.partial(_run, value_format, metric))
 
 

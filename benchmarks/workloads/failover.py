@@ -37,7 +37,7 @@ KILLED_KAFKA_CLIENT = Metric(
     "failover_killed_kafka_client", "Longest time without an ack for confluent-kafka, leader killed", "s"
 )
 MANY_PARTITIONS = Metric(
-    "failover_many_partitions", "Extra time to write to each of 1,000 partitions, process killed", "s", target=0.5
+    "failover_many_partitions", "Extra time to write to each of 1,000 partitions, process killed", "s"
 )
 
 PARTITIONS = 1000

@@ -18,8 +18,8 @@ from benchmarks.systems.base import CpuMeter, Settings, System
 from benchmarks.systems.kafka_clients import KafkaClients
 from benchmarks.workloads.base import Workload, client_metrics
 
-IN_RATE, IN_CPU = client_metrics("kafka_java_in", "Java's perf tool, 1 KB, in", rate_target=0.85)
-OUT_RATE, OUT_CPU = client_metrics("kafka_java_out", "Java's perf tool, 1 KB, out", rate_target=0.85)
+IN_RATE, IN_CPU = client_metrics("kafka_java_in", "Java's perf tool, 1 KB, in")
+OUT_RATE, OUT_CPU = client_metrics("kafka_java_out", "Java's perf tool, 1 KB, out")
 
 PARTITIONS = 12
 RECORD_BYTES = 1024

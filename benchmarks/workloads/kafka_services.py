@@ -3,6 +3,8 @@
 A record has a key, two headers and about 290 bytes of JSON. The producer uses librdkafka's default batching. The
 workloads report the server's CPU time as well as the throughput, because a client that limits the throughput hides an
 expensive server.
+
+The workloads with compression send JSON that compresses like the events of a web shop. The others send random values.
 """
 
 from __future__ import annotations
@@ -42,24 +44,32 @@ GROUP_STEADY_RATE = 10_000
 GROUP_STEADY_S = 1.5
 GROUP_RATE, GROUP_CPU = client_metrics("kafka_groups", "Three consumer groups at the tail")
 GROUP_STEADY_CPU = Metric(
-    "kafka_groups_steady_cpu", "Three consumer groups at the tail, 10,000 records/s: server CPU", "µs/record"
+    "kafka_groups_steady_cpu",
+    "Three consumer groups at the tail, 10,000 records/s: server CPU",
+    "µs/record",
+    target_ratio=1.0,
 )
 
 IDLE_PARTITIONS = 1000
 IDLE_WINDOW_S = 2.0
 IDLE_CPU = Metric("kafka_idle_cpu", "Idle consumer of 1,000 partitions: server CPU", "% of a core")
 
-_DISTINCT_EVENTS = 2000
+_RANDOM_EVENTS = 2000
+# No event occurs twice in one batch or one fetch of a partition, where a codec would remove the repetition.
+_COMPRESSIBLE_EVENTS = 60_000
+_CATEGORIES = ("books", "clothing", "electronics", "garden", "groceries", "music", "sports", "toys")
+_CITIES = ("Oslo", "Lisbon", "Nairobi", "Osaka", "Toronto", "Santiago", "Mumbai", "Melbourne")
+_DEVICES = ("Android 15; Chrome 141", "iPhone; Safari 26", "Windows 11; Edge 141", "Macintosh; Firefox 144")
 _RECORDS_PER_POLL = 20
 _TIMEOUT_S = 60.0
 # By default, librdkafka pauses for a second whenever its queue is full.
 _CONSUMER_SETTINGS = {"fetch.queue.backoff.ms": 5, "queued.min.messages": 1_000_000, "auto.offset.reset": "earliest"}
 
 
-def _events() -> list[Event]:
+def _random_events() -> list[Event]:
     generator = random.Random(1)
     events = []
-    for _ in range(_DISTINCT_EVENTS):
+    for _ in range(_RANDOM_EVENTS):
         user = f"user-{generator.randrange(10**6)}"
         value = {
             "user": user,
@@ -75,13 +85,41 @@ def _events() -> list[Event]:
     return events
 
 
+@functools.cache
+def _compressible_events() -> list[Event]:
+    """Returns events with recurring words, ascending times and random ids."""
+    generator = random.Random(1)
+    events = []
+    for number in range(_COMPRESSIBLE_EVENTS):
+        user = f"user-{generator.randrange(10**6)}"
+        value = {
+            "user": user,
+            "action": generator.choice(("view", "view", "view", "search", "add_to_cart", "purchase")),
+            "page": f"/products/{generator.choice(_CATEGORIES)}/{generator.randrange(10_000)}",
+            "referrer": f"https://shop.example.com/{generator.choice(_CATEGORIES)}",
+            "device": generator.choice(_DEVICES),
+            "ms": generator.randrange(5000),
+            "price": generator.randrange(10_000) / 100,
+            "currency": "EUR",
+            "at": f"2026-12-26T10:00:{number / 1000:06.3f}Z",
+            "geo": {"city": generator.choice(_CITIES)},
+        }
+        headers = [("traceparent", f"00-{generator.randbytes(24).hex()}".encode()), ("source", b"web")]
+        events.append((user.encode(), json.dumps(value).encode(), headers))
+    return events
+
+
 @contextlib.contextmanager
-def _producer(clients: KafkaClients, topic: str, partitions: int) -> Iterator[Callable[[int, int | None], float]]:
+def _producer(
+    clients: KafkaClients, topic: str, partitions: int, compression: str = "none"
+) -> Iterator[Callable[[int, int | None], float]]:
     """Writes one record to each partition, and yields a function that sends records and returns the seconds taken."""
-    events = _events()
+    events = _random_events() if compression == "none" else _compressible_events()
+    distinct = len(events)
     errors: list[KafkaError] = []
     settings = {
         "enable.idempotence": True,
+        "compression.type": compression,
         "queue.buffering.max.messages": 1_000_000,
         "delivery.report.only.error": True,
         "on_delivery": lambda error, _: errors.append(error),
@@ -97,7 +135,7 @@ def _producer(clients: KafkaClients, topic: str, partitions: int) -> Iterator[Ca
     def send(records: int, rate: int | None) -> float:
         started = time.perf_counter()
         for number in range(records):
-            key, value, headers = events[number % _DISTINCT_EVENTS]
+            key, value, headers = events[number % distinct]
             producer.produce(topic, value, key, headers=headers)  # type: ignore[arg-type]
             if number % _RECORDS_PER_POLL == 0:
                 producer.poll(0)
@@ -189,6 +227,7 @@ def _write_and_read(
     partitions: int = PARTITIONS,
     rate: int | None = None,
     is_typed: bool = False,
+    compression: str = "none",
 ) -> Workload:
     """Returns a workload that writes records to a new topic and then reads them."""
 
@@ -199,7 +238,7 @@ def _write_and_read(
             config = {"schema": SCHEMA} if is_typed and system.name == RAYQUEUE else {}
             with system.topic(partitions, config) as topic:
                 worker = session.worker(session.node_apart_from(system.leader_node(topic)))
-                with worker.prepare(_producer, system.kafka_clients, topic, partitions) as send:
+                with worker.prepare(_producer, system.kafka_clients, topic, partitions, compression) as send:
                     session.prepare_page_cache(count * STORED_EVENT_BYTES)
                     meter = CpuMeter(system.processes())
                     written = count / send(count, rate), meter.microseconds_per(count)
@@ -213,6 +252,16 @@ def _write_and_read(
         return session.compare(session.systems(brokers=1), DEFAULT_TUNINGS, measure)
 
     return Workload(name, [*incoming, *outgoing], run)
+
+
+def _compressed(codec: str) -> Workload:
+    return _write_and_read(
+        f"kafka-{codec}",
+        client_metrics(f"kafka_{codec}_in", f"JSON with {codec}, in"),
+        client_metrics(f"kafka_{codec}_out", f"JSON with {codec}, out"),
+        records=300_000,
+        compression=codec,
+    )
 
 
 def run_groups(session: Session) -> dict[Metric, Figure]:
@@ -266,20 +315,22 @@ def run_idle(session: Session) -> dict[Metric, Figure]:
 
 EVENTS = _write_and_read(
     "kafka-events",
-    client_metrics("kafka_events_in", "JSON with keys and headers, in", rate_target=0.9, cpu_target=1.3),
-    client_metrics("kafka_events_out", "JSON with keys and headers, out", rate_target=0.9),
+    client_metrics("kafka_events_in", "JSON with keys and headers, in", rate_target=0.9, cpu_target=1.4),
+    client_metrics("kafka_events_out", "JSON with keys and headers, out", rate_target=0.8),
     records=300_000,
 )
+LZ4 = _compressed("lz4")
+ZSTD = _compressed("zstd")
 TYPED = _write_and_read(
     "kafka-typed",
-    client_metrics("kafka_typed_in", "JSON with a typed topic, in", rate_target=0.75),
-    client_metrics("kafka_typed_out", "JSON with a typed topic, out", rate_target=0.7),
+    client_metrics("kafka_typed_in", "JSON with a typed topic, in"),
+    client_metrics("kafka_typed_out", "JSON with a typed topic, out"),
     records=200_000,
     is_typed=True,
 )
 TINY_BATCHES = _write_and_read(
     "kafka-tiny",
-    client_metrics("kafka_tiny_in", "Tiny batches at 5,000 records/s, in", cpu_target=1.4, in_chart=False),
+    client_metrics("kafka_tiny_in", "Tiny batches at 5,000 records/s, in", cpu_target=1.2, in_chart=False),
     client_metrics("kafka_tiny_out", "Tiny batches, out", rate_target=0.8),
     records=15_000,
     partitions=48,

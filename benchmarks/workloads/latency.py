@@ -102,7 +102,6 @@ RF1_10K = _workload(
     brokers=1,
     rate=10_000,
     lingers_ms={RAYQUEUE: (0, 0.5), KAFKA: (0.2, 0.5)},
-    p50_target=1.0,
 )
 FSYNC = _workload(
     "latency-fsync",

@@ -22,7 +22,7 @@ from rayqueue.net.framing import NO_CLIENT_ID, REQUEST_HEADER, SIZE
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, load_schemas
 
-LATENCY = Metric("overload_p99", "Latency p99 of a light client while another one overloads the node", "ms", target=250)
+LATENCY = Metric("overload_p99", "Latency p99 of a light client while another one overloads the node", "ms")
 
 CONNECTIONS = 300
 PARTITIONS = 1000

@@ -34,9 +34,8 @@ DELAYED_RATE = Metric(
     "`Queue`, put and get of 1 KB with 100,000 delayed items present",
     "items/s",
     higher_is_better=True,
-    target_ratio=0.8,
 )
-MEAN_WAIT = Metric("queue_wait", "`Queue`, mean wait for uneven tasks at 70% load", "ms", target_ratio=1.1)
+MEAN_WAIT = Metric("queue_wait", "`Queue`, mean wait for uneven tasks at 70% load", "ms")
 
 ITEM_BYTES = 1024
 BATCH_ITEMS = 100

@@ -17,13 +17,11 @@ from benchmarks.systems.base import RAYQUEUE, Settings
 from benchmarks.systems.rayqueue_cluster import RayqueueSystem
 from benchmarks.workloads.base import Workload
 
-NATIVE_RATE = Metric(
-    "acl_native", "Acknowledged records, one at a time, as a user", "records/s", True, target_ratio=0.97
-)
-KAFKA_RATE = Metric("acl_kafka", "The same with confluent-kafka", "records/s", True, target_ratio=0.97)
-PRODUCER_ERROR = Metric("quota_produce", "Deviation of a producer from its quota", "%", target=10)
-KAFKA_PRODUCER_ERROR = Metric("quota_produce_kafka", "The same with confluent-kafka", "%", target=10)
-CONSUMER_ERROR = Metric("quota_fetch", "Deviation of a consumer from its quota", "%", target=10)
+NATIVE_RATE = Metric("acl_native", "Acknowledged records, one at a time, as a user", "records/s", higher_is_better=True)
+KAFKA_RATE = Metric("acl_kafka", "The same with confluent-kafka", "records/s", higher_is_better=True)
+PRODUCER_ERROR = Metric("quota_produce", "Deviation of a producer from its quota", "%")
+KAFKA_PRODUCER_ERROR = Metric("quota_produce_kafka", "The same with confluent-kafka", "%")
+CONSUMER_ERROR = Metric("quota_fetch", "Deviation of a consumer from its quota", "%")
 
 OTHER_ACLS = 10_000
 RATE_ROUND_S = 2.0

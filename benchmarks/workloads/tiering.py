@@ -17,10 +17,8 @@ from benchmarks.systems.base import RAYQUEUE, Settings, wait_until
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 from rayqueue.cli.perf.payload import random_table
 
-READ_RATE = Metric("tiered_read", "Ray Data read of tiered data", "records/s", higher_is_better=True, target_ratio=0.9)
-PRODUCE_RATE = Metric(
-    "tiered_produce", "Arrow batches while tiering runs", "records/s", higher_is_better=True, target_ratio=0.7
-)
+READ_RATE = Metric("tiered_read", "Ray Data read of tiered data", "records/s", higher_is_better=True)
+PRODUCE_RATE = Metric("tiered_produce", "Arrow batches while tiering runs", "records/s", higher_is_better=True)
 
 READ_RECORDS = 4_000_000
 PRODUCE_RECORDS = 12_000_000

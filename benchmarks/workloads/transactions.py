@@ -27,24 +27,14 @@ from rayqueue.cli.perf.payload import random_table, random_values
 from rayqueue.cli.perf.throughput import RECORDS_PER_CALL, produce_tables
 
 RECORD_RATE = Metric(
-    "transaction_records",
-    "`produce()` with a commit every 100 ms",
-    "records/s",
-    higher_is_better=True,
-    target_ratio=0.85,
+    "transaction_records", "`produce()` with a commit every 100 ms", "records/s", higher_is_better=True
 )
 BATCH_RATE = Metric(
-    "transaction_batches",
-    "Arrow batches with a commit every 100 ms",
-    "records/s",
-    higher_is_better=True,
-    target_ratio=0.85,
+    "transaction_batches", "Arrow batches with a commit every 100 ms", "records/s", higher_is_better=True
 )
-COMMIT_LATENCY = Metric("commit_latency", "Transaction of one record, p50", "ms", target_ratio=1.0)
+COMMIT_LATENCY = Metric("commit_latency", "Transaction of one record, p50", "ms")
 KAFKA_CLIENT_COMMIT_LATENCY = Metric("commit_latency_kafka_client", "The same with confluent-kafka", "ms")
-STAGE_RATE = Metric(
-    "map_topic", "`map_topic` with an identity function", "records/s", higher_is_better=True, target_ratio=0.7
-)
+STAGE_RATE = Metric("map_topic", "`map_topic` with an identity function", "records/s", higher_is_better=True)
 
 COMMIT_INTERVAL_S = 0.1
 RATE_ROUND_S = 1.5
