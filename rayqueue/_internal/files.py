@@ -7,7 +7,6 @@ or lose unsynced data. Paths are strings, and every error is an `OSError`.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import fcntl
 import os
@@ -27,15 +26,11 @@ NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 RESOURCE_ERRORS = NO_SPACE | {errno.EMFILE, errno.ENFILE}
 # The suffix of a file that will replace another one. Recovery removes such files.
 TEMPORARY_SUFFIX = ".tmp"
-# The largest share of a disk that `log.disk.reserved.bytes` can reserve. Preallocation never takes from this share.
+# The largest share of a disk that `log.disk.reserved.bytes` can reserve.
 MAX_RESERVE_SHARE = 0.1
 
 _UNLIMITED_BYTES = 1 << 62
 _IOV_MAX = 1024
-_FALLOC_FL_KEEP_SIZE = 1
-_fallocate = getattr(ctypes.CDLL(None), "fallocate", None)  # Only Linux has it.
-if _fallocate is not None:
-    _fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
 
 
 class Space(NamedTuple):
@@ -50,17 +45,13 @@ class AppendFile:
 
     The descriptor is closed when the last reference is dropped. A thread that is syncing a file can therefore finish
     while another thread rolls or deletes it.
-
-    Attributes:
-        reserved: The position up to which disk space has been preallocated.
     """
 
-    __slots__ = ("fd", "path", "reserved")
+    __slots__ = ("fd", "path")
 
     def __init__(self, fd: int, path: str) -> None:
         self.fd = fd
         self.path = path
-        self.reserved = 0
 
     def __del__(self) -> None:
         if self.fd >= 0:  # A simulated file has no descriptor.
@@ -76,11 +67,8 @@ class FileSystem(Protocol):
     def append(self, file: AppendFile, pieces: Sequence[Piece], total: int) -> None:
         """Appends the pieces, which have `total` bytes. After an error, the file may contain a part of them."""
 
-    def reserve(self, file: AppendFile, end: int) -> None:
-        """Preallocates space up to `end` without changing the file's size. This is a hint and never fails."""
-
     def truncate(self, file: AppendFile, size: int) -> None:
-        """Sets the file's size and releases the space that was preallocated beyond it."""
+        """Sets the file's size. Even if the size is unchanged, this can wait for an fsync of any file on the disk."""
 
     def overwrite(self, path: str, position: int, data: bytes) -> None:
         """Writes `data` at a position of an existing file."""
@@ -145,17 +133,8 @@ class OsFiles:
         """Makes one write system call and returns the number of bytes written. Tests override it to inject faults."""
         return os.writev(file.fd, pieces)
 
-    def reserve(self, file: AppendFile, end: int) -> None:
-        if _fallocate is not None and end > file.reserved:
-            space, length = _space(os.fstatvfs(file.fd)), end - file.reserved
-            if space.free - length >= space.total * MAX_RESERVE_SHARE:
-                # This fails on some file systems. The writes then allocate their space themselves.
-                _fallocate(file.fd, _FALLOC_FL_KEEP_SIZE, file.reserved, length)
-            file.reserved = end
-
     def truncate(self, file: AppendFile, size: int) -> None:
         os.ftruncate(file.fd, size)
-        file.reserved = 0
 
     def overwrite(self, path: str, position: int, data: bytes) -> None:
         fd = os.open(path, os.O_WRONLY)
@@ -210,7 +189,10 @@ class OsFiles:
             return None
 
     def space(self, path: str) -> Space:
-        return _space(os.statvfs(path))
+        status = os.statvfs(path)
+        if not status.f_blocks:  # Some file systems have no fixed size.
+            return Space(_UNLIMITED_BYTES, _UNLIMITED_BYTES)
+        return Space(status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize)
 
     def modified_ms(self, path: str) -> int:
         return os.stat(path).st_mtime_ns // 1_000_000
@@ -221,12 +203,6 @@ class OsFiles:
             return read_at(fd, position, max(0, os.fstat(fd).st_size - position) if length < 0 else length)
         finally:
             os.close(fd)
-
-
-def _space(status: os.statvfs_result) -> Space:
-    if not status.f_blocks:  # Some file systems have no fixed size.
-        return Space(_UNLIMITED_BYTES, _UNLIMITED_BYTES)
-    return Space(status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize)
 
 
 def read_at(fd: int, position: int, length: int) -> bytes:

@@ -315,7 +315,7 @@ class TopicConfig(Config, kind="topic"):
     index_interval_bytes: int = _without_effect(4096, byte_size(0, INT32_MAX), _FULL_INDEX)
     segment_index_bytes: int = _without_effect(10 << 20, byte_size(4, INT32_MAX), _FULL_INDEX)
     segment_jitter_ms: int = _without_effect(0, milliseconds(0), "only `segment.ms` limits the age of a segment")
-    preallocate: bool = _without_effect(False, boolean, "a segment reserves disk space as it grows")
+    preallocate: bool = _without_effect(False, boolean, "a segment takes disk space as it grows")
 
     @property
     def compacted(self) -> bool:

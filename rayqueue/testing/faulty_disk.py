@@ -45,7 +45,10 @@ class FaultyDisk(OsFiles):
 
     @contextmanager
     def hanging(self, only_fsync: bool = False) -> Iterator[None]:
-        """Blocks writes and fsyncs, or only the latter. They complete normally after the block."""
+        """Blocks writes and fsyncs, or only the latter. They complete normally after the block.
+
+        A truncation also blocks, because a real file system makes it wait for a running fsync.
+        """
         self._writes_hang = not only_fsync
         self._responsive.clear()
         try:
@@ -60,6 +63,10 @@ class FaultyDisk(OsFiles):
         if code and not (code == errno.ENOSPC and self._may_use_reserve(file.path, pieces)):
             raise OSError(code, os.strerror(code), file.path)
         return super().write(file, pieces)
+
+    def truncate(self, file: AppendFile, size: int) -> None:
+        self._responsive.wait()
+        super().truncate(file, size)
 
     def sync(self, file: AppendFile) -> None:
         self._responsive.wait()

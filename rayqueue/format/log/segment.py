@@ -39,9 +39,6 @@ DATA_SUFFIX = ".arrow"
 INDEX_SUFFIX = ".index"
 NEVER_MS = 1 << 62
 
-# Large writes are faster into preallocated space. A segment preallocates a quarter of its size, up to a limit.
-_RESERVE_MIN_WRITE = 128 * 1024
-_RESERVE_MAX = 16 << 20
 _SEARCH_BLOCK_ENTRIES = 128
 _BLOCK_ENTRIES = 65_536
 _IO_BYTES = 1 << 20
@@ -177,8 +174,6 @@ class Segment:
         if file is None:
             # A missing file must not be created again, because it would be shorter than `size`.
             file = self._data_file = self._files.open_append(self.data_path, create=not self.size)
-        if end - self.size >= _RESERVE_MIN_WRITE and end > file.reserved:
-            self._files.reserve(file, end + min(end // 4, _RESERVE_MAX))
         self._files.append(file, pieces, end - self.size)
 
     def undo_write(self) -> None:
@@ -196,7 +191,8 @@ class Segment:
         file = self._index_file
         if file is None:
             file = self._files.open_append(self.index_path)
-            self._files.truncate(file, written * ENTRY_SIZE)  # This removes what a failed write left behind.
+            if self._files.size(self.index_path) != written * ENTRY_SIZE:  # A write failed, or the index was rebuilt.
+                self._files.truncate(file, written * ENTRY_SIZE)
         self._index_file = None
         self._files.append(file, [buffered], len(buffered))
         self._index_file = file
@@ -229,7 +225,7 @@ class Segment:
         written, buffered = self.index
         kept = min(written, batch_count)
         self.skipped_counts = {}
-        self.close_files()
+        self.drop_files()
         data_file = self._files.open_append(self.data_path, create=False)
         index_file = self._files.open_append(self.index_path)
         self._files.truncate(index_file, kept * ENTRY_SIZE)
@@ -242,14 +238,8 @@ class Segment:
         self.timestamps = Timestamps()
         self._next_read = (self.base_offset, 0)
 
-    def close_files(self) -> None:
-        """Releases the file descriptors and the preallocated space. The next write opens the files again."""
-        file, self._data_file, self._index_file = self._data_file, None, None
-        if file is not None and file.reserved:
-            self._files.truncate(file, self.size)
-
     def drop_files(self) -> None:
-        """Releases the file descriptors without any other I/O."""
+        """Releases the file descriptors. The next write opens the files again."""
         self._data_file = self._index_file = None
 
     def delete(self) -> None:

@@ -39,8 +39,9 @@ Invariants
 
 Threads
 -------
-The event loop calls `append`, `write_index` and `roll_if_due`. Reads run on any thread and take no lock. All other
-methods can block, and run on the disk pool. The caller must not append during `truncate`, `reset`, `close` or `abort`.
+The event loop calls `append`, `write_index` and `roll_if_due`. Unless a write fails, they neither truncate nor
+preallocate a file, because both wait for a running fsync. Reads run on any thread and take no lock. All other methods
+can block, and run on the disk pool. The caller must not append during `truncate`, `reset`, `close` or `abort`.
 """
 
 from __future__ import annotations
@@ -384,16 +385,9 @@ class Log:
     def _close_active_segment(self) -> None:
         if self.active_segment is not None:
             self._write_index(self.active_segment)
-            self._close_files(self.active_segment)
+            self.active_segment.drop_files()
             self.active_segment.checkpointed = False
             self.active_segment, self.rolled = None, True
-
-    def _close_files(self, segment: Segment) -> None:
-        try:
-            segment.close_files()
-        except OSError as error:
-            if error.errno not in RESOURCE_ERRORS:
-                raise self._fail(error) from error
 
     def roll_if_due(self, now_ms: int) -> None:
         """Closes the active segment if it is old or if retention or compaction is waiting for it.
@@ -411,7 +405,7 @@ class Log:
                 self._close_active_segment()
             elif self.end_offset == self._end_offset_at_last_check:
                 self._write_index(segment)
-                self._close_files(segment)
+                segment.drop_files()
             self._end_offset_at_last_check = self.end_offset
 
     def _should_roll(self, segment: Segment, now_ms: int) -> bool:
@@ -650,7 +644,7 @@ class Log:
             with self._changing_files():
                 segment.replace_index(b"".join(entries))
                 self._write_index(segment)
-                self._close_files(segment)
+                segment.drop_files()
             return True
 
     def read(self, offset: int, max_bytes: int, limit: int) -> LogSlice | None:
@@ -1214,8 +1208,6 @@ class Log:
                 if not (self.failed or self.closed) and self._checkpoint is not None:
                     self.write_index()
                     self._flush(force_checkpoint=self._checkpoint_is_outdated())
-                    if self.active_segment is not None:
-                        self._close_files(self.active_segment)
             finally:
                 self.abort()
 

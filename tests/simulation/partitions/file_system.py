@@ -217,14 +217,10 @@ class SimulatedFiles:
         inode.data += data[written:]
         inode.modified_ms = self._wall_ms()
 
-    def reserve(self, file: OpenFile, end: int) -> None:
-        file.reserved = end
-
     def truncate(self, file: OpenFile, size: int) -> None:
         self._before_change()
         file.inode.data = file.inode.data[:size].ljust(size, b"\0")
         file.inode.dropped = min(file.inode.dropped[0], size), min(file.inode.dropped[1], size)
-        file.reserved = 0
 
     def overwrite(self, path: str, position: int, data: bytes) -> None:
         self._before_change()

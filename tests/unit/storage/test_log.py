@@ -23,6 +23,7 @@ from rayqueue.server.replication.log_validator import parse_log_batches
 from rayqueue.server.storage import log as log_module
 from rayqueue.server.storage.log import delete_log, delete_quarantine, marker_path, quarantine
 from rayqueue.server.storage.retention import find_expired
+from rayqueue.testing.faulty_disk import FaultyDisk
 from tests.unit.storage.harness import (
     NO_LIMIT,
     FastFiles,
@@ -402,6 +403,24 @@ def test_append_and_read_do_not_wait_for_an_fsync(directory: Path) -> None:
         assert read_all(log) == expected(0, 12)
         release.set()
         assert flush.result() == 2
+
+
+def test_rolling_and_reopening_segments_do_not_wait_for_a_disk_whose_fsync_hangs(directory: Path) -> None:
+    disk, size = FaultyDisk(), 200_000
+    log = open_log(directory, disk, segment_bytes=3 * size)
+
+    def run_event_loop() -> None:
+        fill(log, 5, size=size)
+        log.roll_if_due(1000)
+        log.roll_if_due(1000)  # The log was idle, so this closes its files.
+        fill(log, 1, size=size)
+        log.roll_if_due(NO_LIMIT)
+
+    with ThreadPoolExecutor(1) as pool, disk.hanging(only_fsync=True):
+        pool.submit(run_event_loop).result(30)
+    assert log.segment_count == 3 and read_all(log) == expected(0, 6, size)
+    log.close()
+    assert read_all(open_log(directory)) == expected(0, 6, size)
 
 
 # Retention
