@@ -183,8 +183,8 @@ class TopicConfig(Config, kind="topic"):
     compression_type: str = setting(
         "producer",
         one_of("producer", *STORED_CODECS, synonyms={"uncompressed": "none"}),
-        "Compression codec of stored batches. `producer` keeps the codec that the producer chose. `gzip` is stored as "
-        "`zstd`, and `snappy` as `lz4`.",
+        "Compression codec of stored batches. `producer` keeps the codec that the producer chose, except that a Kafka "
+        "client's batch of up to 3 KiB is stored uncompressed. `gzip` is stored as `zstd`, and `snappy` as `lz4`.",
     )
     message_timestamp_type: str = setting(
         "CreateTime",

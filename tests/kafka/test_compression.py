@@ -4,22 +4,32 @@ from __future__ import annotations
 
 import json
 import random
+import time
 
 import kafka
 import pyarrow as pa
 import pytest
 
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.records import CODECS
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import InvalidRecord, InvalidTimestamp
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
+from rayqueue.protocol.kafka import apis, conversion, records
+from rayqueue.protocol.kafka.apis import error_code
+from rayqueue.protocol.kafka.records import CODECS, HEADER_SIZE
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
-from tests.kafka.support import FETCH_VERSION, build_batch, fetch_request, parse_batches
+from tests.kafka.support import FETCH_VERSION, build_batch, fetch_request, parse_batches, parse_records, replace_payload
 
 ALL_CODECS = pytest.mark.parametrize("codec", CODECS[1:])
 SCHEMAS = pytest.mark.parametrize("schema", [None, pa.schema({"text": pa.string()})], ids=["untyped", "typed"])
 # Together the values need several of the 64 KiB blocks of snappy and lz4.
 TEXTS = [f"record {number} " * 100 for number in range(200)]
 VALUES = [json.dumps({"text": text}, separators=(",", ":")).encode() for text in TEXTS]
+
+
+def compressed_batch(values, codec="zstd", **options):
+    batch = build_batch(values, **{"timestamp": int(time.time() * 1000), **options})
+    return replace_payload(batch, pa.compress(batch[HEADER_SIZE:], codec, asbytes=True), CODECS.index(codec))
 
 
 def fetched_codecs(env, topic, version=FETCH_VERSION):
@@ -86,6 +96,45 @@ def test_uncompressed_records_stay_uncompressed(env):
     assert fetched_codecs(env, topic) == {"none"}
 
 
+@SCHEMAS
+def test_small_compressed_batches_are_stored_uncompressed_and_mix_with_large_ones(env, schema):
+    topic = env.topic(schema=schema)
+    connection, small = env.connect_to_leader(topic), b'{"text":"small"}'
+    for codec in CODECS[1:]:
+        assert connection.produce(topic, compressed_batch([small] * 5, codec))["error_code"] == 0
+    # With another version than below, the server does not reuse the converted batches.
+    assert fetched_codecs(env, topic, version=9) == {"none"}
+
+    assert connection.produce(topic, compressed_batch(VALUES))["error_code"] == 0
+    assert connection.produce(topic, compressed_batch([small]))["error_code"] == 0
+    assert fetched_codecs(env, topic) == {"zstd"}
+    fetched = parse_records(connection.fetch(topic, 0)["records"])
+    assert [record.value for record in fetched] == [small] * 20 + VALUES + [small]
+
+
+@ALL_CODECS
+def test_event_loop_converts_only_small_compressed_batches_that_expand_little(codec):
+    def convert(value):
+        batch = records.read_batch(memoryview(compressed_batch([value], codec)))
+        return conversion.from_kafka_inline(batch, UNTYPED_SCHEMA, TopicConfig.parse({}), 0)
+
+    noise = random.Random(0).randbytes(4000)
+    assert convert(noise[:1500]).attributes == 0
+    assert convert(noise) is None
+    assert convert(bytes(1500)) is None
+    assert convert(bytes(10 << 20)) is None
+
+
+def test_rules_of_the_topic_apply_to_small_and_large_compressed_batches(env):
+    topic = env.topic(config={"cleanup.policy": "compact"})
+    timed_topic = env.topic(config={"message.timestamp.before.max.ms": 60_000})
+    for values in ([b"small"], VALUES):
+        without_keys = env.connect_to_leader(topic).produce(topic, compressed_batch(values))
+        assert without_keys["error_code"] == error_code(InvalidRecord.code)
+        too_old = env.connect_to_leader(timed_topic).produce(timed_topic, compressed_batch(values, timestamp=1000))
+        assert too_old["error_code"] == error_code(InvalidTimestamp.code)
+
+
 def test_zstd_needs_version_10(env):
     topic = env.topic(config={"compression.type": "zstd"})
     env.connect_to_leader(topic).produce(topic, build_batch(VALUES))
@@ -97,8 +146,8 @@ def test_zstd_needs_version_10(env):
 def test_compaction_keeps_the_codec(start_cluster, codec):
     env = start_cluster(config={"log.retention.check.interval.ms": 20})
     topic = env.topic(config={"cleanup.policy": "compact", "segment.ms": 50, "min.cleanable.dirty.ratio": 0})
-    records = [{"key": b"%d" % (number % 100), "value": value} for number, value in enumerate(VALUES)]
-    env.kafka_produce(topic, records, compression_type=codec, linger_ms=1000)
+    keyed = [{"key": b"%d" % (number % 100), "value": value} for number, value in enumerate(VALUES)]
+    env.kafka_produce(topic, keyed, compression_type=codec, linger_ms=1000)
     wait_until(lambda: len(env.read(topic)) == 100, TIMEOUT, "the compaction")
     assert_consumers_receive(env, topic, codec, VALUES[100:])
 
@@ -116,5 +165,6 @@ def test_size_limit_applies_to_a_compressed_batch_as_in_kafka(env):
     assert_consumers_receive(env, topic, "zstd", [value])
     assert [record.value for record in env.read(topic)] == [value]
 
+    assert error_of(env.topic(config={"max.message.bytes": 500}), b"a" * 600) is None
     assert error_of(env.topic(config={**limit, "compression.type": "uncompressed"}), value) == "MSG_SIZE_TOO_LARGE"
     assert error_of(env.topic(config=limit, schema=pa.schema({"text": pa.string()})), value) == "MSG_SIZE_TOO_LARGE"

@@ -38,6 +38,10 @@ from rayqueue.format.codec.types import Records
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import deserialize_schema, serialize_schema, timestamp_array
 
+# Arrow passes each buffer of a batch to its thread pool, which pays only from these sizes of the codec's input on.
+_PARALLEL_COMPRESSION_BYTES = 1 << 20
+_PARALLEL_DECOMPRESSION_BYTES = 64 << 10
+
 # An index entry as a NumPy record. `batch_header` describes the fields.
 ENTRY = np.dtype(
     [
@@ -208,6 +212,9 @@ def decode(
             if indices is not None and attributes & COMPRESSION_MASK:
                 # Only the stream reader can skip decompressing a column. That saves more than the copy costs.
                 batch = read_columns(message, schema, indices).read_next_batch()
+            elif attributes & COMPRESSION_MASK and len(message) < _PARALLEL_DECOMPRESSION_BYTES:
+                # Only the stream reader can work without threads.
+                batch = read_columns(message, schema, []).read_next_batch()
             else:
                 batch = pa.ipc.read_record_batch(message, schema)
         except (pa.ArrowException, OSError) as error:
@@ -221,7 +228,7 @@ def decode(
 
 
 def read_columns(messages: ipc.Bytes, schema: pa.Schema, indices: list[int]) -> pa.ipc.RecordBatchStreamReader:
-    """Returns a reader over a copy of consecutive messages that decodes only the columns with the given indices."""
+    """Returns a reader over a copy of consecutive messages. It decodes the listed columns, or all for an empty list."""
     options = pa.ipc.IpcReadOptions(use_threads=False, included_fields=indices)
     return pa.ipc.open_stream(pa.py_buffer(b"".join((serialize_schema(schema), messages))), options=options)
 
@@ -273,7 +280,9 @@ def serialize_batch(batch: pa.RecordBatch, compression: str) -> pa.Buffer:
     if compression == "none":
         return batch.serialize()
     sink = pa.BufferOutputStream()  # Only the stream writer compresses. It writes the schema before the message.
-    with pa.ipc.new_stream(sink, batch.schema, options=pa.ipc.IpcWriteOptions(compression=compression)) as writer:
+    use_threads = batch.get_total_buffer_size() >= _PARALLEL_COMPRESSION_BYTES
+    options = pa.ipc.IpcWriteOptions(compression=compression, use_threads=use_threads)
+    with pa.ipc.new_stream(sink, batch.schema, options=options) as writer:
         writer.write_batch(batch)
         end = sink.tell()
     start = batch.schema.serialize().size

@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.config.topic import STORED_CODECS, TopicConfig
-from rayqueue.errors import CorruptRecord
+from rayqueue.errors import CorruptRecord, RecordTooLarge
 from rayqueue.format import codec, ipc
 from rayqueue.format.batch_header import (
     CODEC_ATTRIBUTES,
@@ -39,11 +39,16 @@ from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES, MAX_VALUE_BYTES, JsonCodec
-from rayqueue.protocol.kafka.records import KafkaBatch
+from rayqueue.protocol.kafka.records import KafkaBatch, decompress
 
 # A field that the JSON omits still takes space in its column. On the event loop, such nulls may take this many times
 # the size of the records.
 _INLINE_NULL_FACTOR = 32
+# Arrow compresses each buffer of a message separately. For a message up to this size, that takes longer than the rest
+# of the request and saves little space or none. Such a message is not compressed unless the topic requires it.
+_SMALL_MESSAGE_BYTES = 3072
+# On the event loop, compressed records may expand to this many times their size.
+_INLINE_EXPANSION_FACTOR = 4
 # Arrow's cost for each run is fixed, so the size of the batches does not bound the time for decompressing them.
 MAX_DECOMPRESSED_RUNS = 1000
 _KAFKA_CODECS = {attributes: name for name, attributes in CODEC_ATTRIBUTES.items()}
@@ -101,7 +106,7 @@ def from_kafka(
         converter = schema.conversion(_create_converter, schema)
         converted = converter and converter.from_kafka(*arguments, config.compacted, MAX_NULL_BYTES)
         records = converted or _parse_json(codec.from_kafka(*arguments), schema, config)
-    codec_name = _codec_for(batch, config)
+    codec_name = _codec_for(batch, len(records.message), config)
     if codec_name == "none":
         return ProducedBatch(records, records.message, records.crc, records.optional_columns)
     rows = pa.ipc.read_record_batch(records.message, schema.stored(records.optional_columns))
@@ -112,24 +117,37 @@ def from_kafka(
 
 def from_kafka_inline(batch: KafkaBatch, schema: LogSchema, config: TopicConfig, now_ms: int) -> ProducedBatch | None:
     """Works like `from_kafka` if the work is proportional to the size of the batch. Otherwise it returns None."""
-    if batch.codec != "none" or _codec_for(batch, config) != "none":
+    data: ipc.Bytes = batch.payload
+    if _codec_for(batch, len(data), config) != "none":
         return None
-    arguments = batch.payload, batch.record_count, batch.base_timestamp, now_ms, _uses_append_time(config)
+    if batch.codec != "none":
+        try:
+            data = decompress(batch, min(_SMALL_MESSAGE_BYTES, _INLINE_EXPANSION_FACTOR * len(data)))
+        except RecordTooLarge:
+            return None
+    arguments = data, batch.record_count, batch.base_timestamp, now_ms, _uses_append_time(config)
     records = None
     if not schema.typed:
         records = codec.from_kafka(*arguments)
     elif (converter := schema.cached_conversion(_create_converter, schema)) is not None:
         records = converter.from_kafka(*arguments, config.compacted, _INLINE_NULL_FACTOR * len(batch.payload))
-    return None if records is None else ProducedBatch(records, records.message, records.crc, records.optional_columns)
+    if records is None or (batch.codec != "none" and _codec_for(batch, len(records.message), config) != "none"):
+        return None
+    return ProducedBatch(records, records.message, records.crc, records.optional_columns)
 
 
 def _uses_append_time(config: TopicConfig) -> bool:
     return config.message_timestamp_type == "LogAppendTime"
 
 
-def _codec_for(batch: KafkaBatch, config: TopicConfig) -> str:
-    """Returns the codec in which Kafka would store a batch."""
-    return batch.codec if config.compression_type == "producer" else config.compression_type
+def _codec_for(batch: KafkaBatch, size: int, config: TopicConfig) -> str:
+    """Returns Kafka's name for the codec in which to store a batch whose uncompressed message has `size` bytes."""
+    if config.compression_type != "producer":
+        return config.compression_type
+    # A record above `max.message.bytes` is accepted only in a compressed batch.
+    if size <= _SMALL_MESSAGE_BYTES and size <= config.max_message_bytes:
+        return "none"
+    return batch.codec
 
 
 def _parse_json(untyped: ArrowBatch, schema: LogSchema, config: TopicConfig) -> ArrowBatch:

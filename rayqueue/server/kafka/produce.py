@@ -160,7 +160,9 @@ class ProduceApi:
             async for topic, key, entry in in_steps(entries):
                 topic["partition_responses"].append(self._accept(request, key, entry, appends))
             converted = await context.loop.run_in_executor(context.conversion_pool, self._convert_all, appends)
-            appending = self._append(request, appends, converted, AppendOrigin.CLIENT)
+            # `from_kafka` can use `JsonCodec` for a typed topic, whose results need the full validation.
+            origin = AppendOrigin.CLIENT if any(append.topic.typed for append in appends) else AppendOrigin.CONVERTER
+            appending = self._append(request, appends, converted, origin)
         finally:
             request.connection.resume_reading()
         return await appending

@@ -10,7 +10,7 @@ the memory that the shape describes, regardless of the length of the stored list
 
 Arrow takes over 100 microseconds even for one row, so two kinds of small batch skip it. The extension recognizes the
 untyped batches that rayqueue's codec writes. A typed batch that this process has converted from a Kafka batch is
-valid by construction.
+valid by construction. So is a converted untyped batch that this process has compressed, which saves its decompression.
 
 A segment has one layout. The leader therefore converts a batch from a producer with an older schema to the current
 version, and adds the optional columns of the active segment. Otherwise producers that differ in these respects would
@@ -115,8 +115,8 @@ class LogValidator:
             config: The topic's settings.
             now_ms: The wall clock, in milliseconds since the epoch.
             optional_columns: The bits of the optional columns that the result should have even if the batch does not.
-            is_from_converter: Whether this process has just created the batch with `conversion.from_kafka_inline`.
-                For a compacted typed topic, that function converts only batches in which every record has a key.
+            is_from_converter: Whether this process has just converted the batch from a Kafka batch. A typed batch must
+                come from `conversion.from_kafka_inline`, which requires a key in each record for a compacted topic.
             limits_records: Whether `max.message.bytes` applies to each record.
 
         Raises:
@@ -163,13 +163,16 @@ class LogValidator:
             _check_layout(message, schema, layout.attributes)
             size = self._check_sizes(message)
             template, rows, compression = ipc.metadata_template(message), message.length, message.codec
-            records = _decode(template, message.body, schema, stored)
-            if limits_records and size > config.max_message_bytes:
-                for columns in schema.limited_columns(records):
-                    _check_record_sizes(columns, config.max_message_bytes)
-            null_keys = schema.record_keys(records).null_count if config.compacted else 0
-            values = int64_values(records.column(schema.names.timestamp))
-            low, high = int(values.min()), int(values.max())
+            if is_from_converter and compression != "none" and not self._must_read_records(size, config):
+                null_keys, low, high = 0, batch.min_timestamp, batch.max_timestamp
+            else:
+                records = _decode(template, message.body, schema, stored)
+                if limits_records and size > config.max_message_bytes:
+                    for columns in schema.limited_columns(records):
+                        _check_record_sizes(columns, config.max_message_bytes)
+                null_keys = schema.record_keys(records).null_count if config.compacted else 0
+                values = int64_values(records.column(schema.names.timestamp))
+                low, high = int(values.min()), int(values.max())
 
         if rows != batch.record_count:
             raise ProtocolError(f"The batch has {rows} rows, but the request declares {batch.record_count}.")
@@ -192,6 +195,16 @@ class LogValidator:
                 "schema.validation to lenient."
             )
         return validated if target == layout else self._convert(validated, records, compression, target)
+
+    def must_decompress(self, data: ipc.Bytes, config: TopicConfig, is_from_converter: bool) -> bool:
+        """Returns whether `validate` decompresses a compressed batch, in which case it must not run on the loop."""
+        if not is_from_converter:
+            return True
+        return self._must_read_records(max(len(data), ipc.declared_decompressed_size(data)), config)
+
+    def _must_read_records(self, size: int, config: TopicConfig) -> bool:
+        """Returns whether a converted batch of this decompressed size can break a rule that the converter ignores."""
+        return self._typed or config.compacted or size > config.max_message_bytes
 
     def empty_batch(self, layout: BatchLayout) -> ValidatedBatch:
         """Returns a batch without rows, for a marker."""

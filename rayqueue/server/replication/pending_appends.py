@@ -21,7 +21,7 @@ class AppendOrigin(enum.Enum):
 
     Attributes:
         CLIENT: A producer. Its batches are hostile input.
-        CONVERTER: This process, which has converted the batch of a Kafka producer with `from_kafka_inline`.
+        CONVERTER: This process, which has converted the batch of a Kafka producer without `JsonCodec`.
         MEMBER: Another process of the cluster.
         MARKER: This process, which has built the marker that a transaction coordinator requested.
         COORDINATOR: A member that writes to an internal topic. It owns the partition's state for one leader epoch, so

@@ -271,16 +271,18 @@ class ReplicaManager:
                     pending.origin = AppendOrigin.COORDINATOR
                 inline_bytes += len(data[index])
                 columns = partition.optional_columns(batch, len(data[index])) if batch.schema_version else 0
+                validator, is_converted = partition.topic.validator, origin is AppendOrigin.CONVERTER
+                is_compressed = batch.attributes & COMPRESSION_MASK
                 if (
                     inline_bytes > MAX_INLINE_VALIDATION_BYTES
-                    or batch.attributes & COMPRESSION_MASK
+                    or (is_compressed and validator.must_decompress(data[index], partition.config, is_converted))
                     or batch.schema_version < partition.topic.schemas.latest
                 ):
                     pending.limits_records = index not in within_size_limit
                     deferred.append((partition, pending, data[index], columns))
                 else:
-                    pending.validated = partition.topic.validator.validate(
-                        batch, data[index], partition.config, wall_ms, columns, origin is AppendOrigin.CONVERTER
+                    pending.validated = validator.validate(
+                        batch, data[index], partition.config, wall_ms, columns, is_converted
                     )
                     context.defer(context.writes, partition.write_pending)
                 partition.pending.append(pending)
