@@ -33,6 +33,7 @@ from rayqueue.protocol.replica import DataDirectory
 from rayqueue.protocol.transactions import ABORT_HANGING, LIST_HANGING
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
 from rayqueue.server.data_files import open_private, read_json, write_json
+from rayqueue.server.kafka.fast_produce import FastProduce
 from rayqueue.server.kafka.fetch import FetchApi
 from rayqueue.server.kafka.handlers import serve_kafka_clients
 from rayqueue.server.kafka.log_apis import LogApis
@@ -218,6 +219,7 @@ class PartitionReplica(BrokerActor):
         server, partitions = self._kafka, LocalPartitions(manager, self.metadata)
         serve_kafka_clients(server, cluster)
         ProduceApi(server, partitions)
+        FastProduce(server, partitions)
         FetchApi(server, partitions)
         LogApis(server, partitions)
         ProducerApis(server, partitions, hanging, transaction_coordinators)

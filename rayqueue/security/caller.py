@@ -116,6 +116,10 @@ class Caller:
             self._used.add(action)
             self.used_bytes += _PERMISSION_BYTES + len(name)
 
+    def has_used(self, operation: Operation, kind: ResourceType, name: str | bytes) -> bool:
+        """Returns whether `require` has allowed an action. It stays allowed for as long as the connection is open."""
+        return (operation, kind, name) in self._used
+
     def find_denial(self, actions: Iterable[Action]) -> RayQueueError | None:
         """Checks actions like `require`, and returns the first error instead of raising it."""
         try:

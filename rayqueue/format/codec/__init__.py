@@ -2,7 +2,8 @@
 
 Each function exists twice. The optional extension `_compiled` is fast and releases the GIL for large inputs. Its twin
 in `plain` is simple, needs no C compiler, and documents the function. Both return the same bytes and raise the same
-errors, so processes with and without the extension work together. The twin of `JsonConverter` is `json_columns`.
+errors, so processes with and without the extension work together. The twin of `JsonConverter` is `json_columns`,
+and the twin of `ProduceRequest` is the server's general path for Kafka's requests.
 
 The environment variable `RAYQUEUE_CODEC` selects an implementation. It is `plain`, or `compiled` to fail without the
 extension. By default, a process uses the extension if it can load it.
@@ -57,6 +58,7 @@ count_intact_batches = _selected(plain.count_intact_batches)
 from_kafka = _selected(plain.from_kafka)
 to_kafka = _selected(plain.to_kafka)
 json_converter = _selected(plain.json_converter)
+read_produce_request = _selected(plain.read_produce_request)
 murmur2 = _selected(plain.murmur2)
 murmur2_column = _selected(plain.murmur2_column)
 

@@ -21,7 +21,7 @@ import pyarrow
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format import batch_header, ipc
 from rayqueue.format.codec import types
-from rayqueue.format.codec.types import ArrowBatch, KafkaRun, Records
+from rayqueue.format.codec.types import ArrowBatch, KafkaBatch, KafkaRun, Records
 
 
 cdef extern from "portable.h" nogil:
@@ -51,3 +51,4 @@ include "json_syntax.pxi"
 include "json_parser.pxi"
 include "json_writer.pxi"
 include "kafka_records.pxi"
+include "kafka_produce.pxi"

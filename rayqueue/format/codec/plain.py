@@ -55,6 +55,7 @@ from rayqueue.format.codec.types import (
     JsonConverter,
     JsonLayout,
     KafkaRun,
+    ProduceRequest,
     Records,
     run_key,
 )
@@ -504,6 +505,17 @@ def _wrap(number: int) -> int:
 
 def json_converter(layout: JsonLayout) -> JsonConverter | None:
     """Returns the converter for a layout. Without the extension there is none, so the caller uses `json_columns`."""
+    return None
+
+
+# Kafka's Produce request
+
+
+def read_produce_request(frame: memoryview, max_batches: int) -> ProduceRequest | None:
+    """Decodes the frame of a request with at most `max_batches` batches, or declines it and returns None.
+
+    `ProduceRequest` lists what the extension declines. Without the extension, every request is declined.
+    """
     return None
 
 

@@ -34,6 +34,23 @@ class Records(NamedTuple):
     times: list[int]
 
 
+class KafkaBatch(msgspec.Struct, gc=False):
+    """The batch of a Kafka producer, whose header and CRC are valid.
+
+    Attributes:
+        payload: The records, compressed with `codec`.
+    """
+
+    codec: str
+    base_timestamp: int
+    producer_id: int
+    producer_epoch: int
+    base_sequence: int
+    record_count: int
+    is_transactional: bool
+    payload: memoryview
+
+
 class ArrowBatch(msgspec.Struct, gc=False):
     """The records of a Kafka batch as an uncompressed Arrow message.
 
@@ -77,6 +94,36 @@ class KafkaRun(msgspec.Struct, gc=False):
 def run_key(entry: IndexEntry) -> tuple[int, int | None]:
     """Returns a stored batch's leader epoch and append time. A Kafka batch, and so a `KafkaRun`, has one of each."""
     return entry.leader_epoch, entry.max_timestamp if entry.attributes & LOG_APPEND_TIME else None
+
+
+class ProduceOutcome(msgspec.Struct, gc=False):
+    """The entry of one partition in the response to a `ProduceRequest`. The fields are those of Kafka's protocol."""
+
+    base_offset: int
+    log_append_time: int
+    log_start_offset: int
+    error_code: int = 0
+    error_message: str | None = None
+
+
+class ProduceRequest(Protocol):
+    """Kafka's Produce request in its common form.
+
+    The extension declines a request that is malformed, or has a transactional id, `acks=0`, a tagged field, an empty
+    array or trailing bytes. It also declines one with a batch that has any attribute, such as compression, or that
+    `records.read_batch` would reject.
+
+    Attributes:
+        batches: For each batch, the name or the id of its topic, the index of its partition, and the batch. The
+            payloads refer to the frame, which the caller can release by clearing the list.
+    """
+
+    acks: int
+    timeout_ms: int
+    batches: list[tuple[str | bytes, int, KafkaBatch]]
+
+    def write_response(self, outcomes: list[ProduceOutcome], throttle_ms: int) -> bytes:
+        """Returns the frame of the response, in the version of the request. `outcomes` has an entry for each batch."""
 
 
 class JsonKind(enum.IntEnum):

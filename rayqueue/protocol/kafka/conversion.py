@@ -32,14 +32,13 @@ from rayqueue.format.batch_header import (
     pack_entry,
     parse_entries,
 )
-from rayqueue.format.codec.types import ArrowBatch, JsonConverter, KafkaRun, run_key
+from rayqueue.format.codec.types import ArrowBatch, JsonConverter, KafkaBatch, KafkaRun, run_key
 from rayqueue.format.json.json_layout import json_layout
 from rayqueue.format.log.batches import decode, encode_batch, offsets_of, serialize_batch, unpack_entries, with_offsets
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES, MAX_VALUE_BYTES, JsonCodec
-from rayqueue.protocol.kafka.records import KafkaBatch
 
 # A field that the JSON omits still takes space in its column. On the event loop, such nulls may take this many times
 # the size of the records.

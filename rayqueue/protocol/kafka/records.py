@@ -12,7 +12,6 @@ The CRC covers everything from the attributes on. `format.codec` converts the re
 from __future__ import annotations
 
 import struct
-from typing import NamedTuple
 
 import google_crc32c
 import pyarrow as pa
@@ -27,7 +26,7 @@ from rayqueue.format.batch_header import (
     NO_TIMESTAMP,
     TRANSACTIONAL,
 )
-from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH, MAX_OFFSET_DELTA, KafkaRun
+from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH, MAX_OFFSET_DELTA, KafkaBatch, KafkaRun
 
 MAGIC = 2
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
@@ -54,26 +53,9 @@ CONTROL_BATCH_SIZE = HEADER_SIZE + len(_CONTROL_RECORD)
 # Reading the batch of a producer
 
 
-class KafkaBatch(NamedTuple):
-    """A batch whose header and CRC are valid.
-
-    Attributes:
-        payload: The records, compressed with `codec`.
-    """
-
-    codec: str
-    base_timestamp: int
-    producer_id: int
-    producer_epoch: int
-    base_sequence: int
-    record_count: int
-    is_transactional: bool
-    payload: memoryview
-
-    @property
-    def length(self) -> int:
-        """The size on the wire in bytes, without the base offset and the length field."""
-        return HEADER_SIZE - _BEFORE_LENGTH + len(self.payload)
+def length_of(batch: KafkaBatch) -> int:
+    """Returns the size of a batch on the wire in bytes, without the base offset and the length field."""
+    return HEADER_SIZE - _BEFORE_LENGTH + len(batch.payload)
 
 
 def read_batch(data: memoryview) -> KafkaBatch:

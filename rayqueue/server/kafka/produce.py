@@ -1,6 +1,7 @@
 """Kafka's Produce API. Each Kafka batch becomes one Arrow batch in the log, with the producer's id, epoch and sequence.
 
-The converted batches go through `ReplicaManager.append` like those of a native producer.
+The converted batches go through `ReplicaManager.append` like those of a native producer. This is the general path.
+It handles the requests that `fast_produce` declines, and it defines the correct result for all others.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format import codec
 from rayqueue.format.batch_header import COMPRESSION_MASK, NO_PRODUCER
-from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH
+from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH, KafkaBatch
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.metadata.state import Topic
 from rayqueue.net.framing import Buffer
@@ -32,7 +33,6 @@ from rayqueue.protocol.kafka import apis, conversion, records
 from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.protocol.kafka.conversion import ProducedBatch
-from rayqueue.protocol.kafka.records import KafkaBatch
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
 from rayqueue.security.acls import Operation
 from rayqueue.security.quotas import QuotaType
@@ -286,15 +286,26 @@ def _fits_when_compressed(append: _Append) -> bool:
     config = append.partition.config
     if append.source.codec == "none" or config.queue_enable or append.topic.typed:
         return False
-    return append.source.length <= config.max_message_bytes
+    return records.length_of(append.source) <= config.max_message_bytes
 
 
 def _describe(append: _Append, schema: LogSchema, produced: ProducedBatch) -> _Converted:
     """Returns the arguments with which a converted batch is appended."""
-    source, append.rescued_records = append.source, produced.records.rescued_count
-    batch = ProduceBatch(
-        topic_id=append.topic.topic_id,
-        partition=append.partition.index,
+    append.rescued_records = produced.records.rescued_count
+    batch = describe_batch(append.partition, append.source, schema, produced)
+    if append.source.is_transactional:
+        batch.transactional_id = append.request.body["transactional_id"]
+        batch.adds_partition = append.request.version >= ADDS_PARTITIONS
+    return append, batch, produced.message
+
+
+def describe_batch(
+    partition: Partition, source: KafkaBatch, schema: LogSchema, produced: ProducedBatch
+) -> ProduceBatch:
+    """Returns the description that a native producer would send with a converted batch, outside a transaction."""
+    return ProduceBatch(
+        topic_id=partition.topic.topic_id,
+        partition=partition.index,
         leader_epoch=NO_EPOCH,
         producer_id=source.producer_id,
         producer_epoch=source.producer_epoch,
@@ -307,10 +318,6 @@ def _describe(append: _Append, schema: LogSchema, produced: ProducedBatch) -> _C
         schema_version=schema.version,
         is_pipelined=source.producer_id != NO_PRODUCER,
     )
-    if source.is_transactional:
-        batch.transactional_id = append.request.body["transactional_id"]
-        batch.adds_partition = append.request.version >= ADDS_PARTITIONS
-    return append, batch, produced.message
 
 
 def _set_error(response: Message, error: RayQueueError) -> None:

@@ -16,6 +16,7 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import InvalidRecord, InvalidTimestamp, RecordTooLarge
 from rayqueue.format import codec
 from rayqueue.format.codec import plain
+from rayqueue.format.codec.types import KafkaBatch
 from rayqueue.format.ipc import Bytes
 from rayqueue.format.log.batches import int64_values
 from rayqueue.format.schema.log_schema import LogSchema
@@ -24,7 +25,6 @@ from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message
 from rayqueue.protocol.kafka.json_records import MISSING_KEY, InvalidJsonRecord, JsonCodec
-from rayqueue.protocol.kafka.records import KafkaBatch
 from rayqueue.server.replication.log_validator import accepted_timestamps
 
 log = logging.getLogger(__name__)

@@ -111,12 +111,15 @@ class KafkaServer:
 
     Attributes:
         handlers: The handler for each API key.
+        fast_paths: For some API keys, a function that receives a frame before it is decoded. It returns False to decline
+            the request. Otherwise it must use `expect_response`, and must not keep the frame.
         schemas: The request and response schemas that have been loaded, by API key and version.
     """
 
     def __init__(self, actor: ServerProcess) -> None:
         self.actor = actor
         self.handlers: dict[int, _Route] = {}
+        self.fast_paths: dict[int, Callable[[KafkaSession, memoryview], bool]] = {}
         self.schemas: dict[tuple[int, int], tuple[Schema, Schema]] = {}
 
     def open_session(self, connection: ServerConnection) -> KafkaSession:
@@ -148,14 +151,22 @@ class KafkaServer:
 
 
 @dataclass(slots=True)
-class _PendingResponse:
-    """A request whose response has not been sent. `frame` is None until it is known, and empty if there is none."""
+class PendingResponse:
+    """A place in the order of a connection's responses. `frame` is None until it is known, and empty if there is none."""
+
+    api: KafkaApi
+    started_s: float
+    frame: bytes | bytearray | None = None
+
+
+@dataclass(slots=True)
+class _DecodedRequest:
+    """What the encoding of the response needs from a request that has been decoded with its schema."""
 
     api: KafkaApi
     correlation_id: int
     schema: Schema
-    started_s: float
-    frame: bytes | bytearray | None = None
+    response: PendingResponse
     authorization: Authorization | None = None
 
 
@@ -178,8 +189,8 @@ class KafkaSession:
     def __init__(self, server: KafkaServer, connection: ServerConnection) -> None:
         self._server = server
         self._actor = server.actor
-        self._connection = connection
-        self._pending: deque[_PendingResponse] = deque()
+        self.connection = connection
+        self._pending: deque[PendingResponse] = deque()
         self._sasl: SaslServer | None = None  # The exchange that is in progress.
         self._has_bare_tokens = False  # After version 0 of SaslHandshake, the SASL messages have no header.
         self._has_final_identity = False  # A login can replace the identity only before the first other request.
@@ -207,24 +218,29 @@ class KafkaSession:
             self._stall_timer.cancel()
             self._stall_timer = None
         if self._sasl is not None and self._has_bare_tokens:
-            self._connection.pause_reading()
-            self._connection.turns.start_handler(self._answer_bare_token(bytes(frame[SIZE.size :])), len(frame))
+            self.connection.pause_reading()
+            self.connection.turns.start_handler(self._answer_bare_token(bytes(frame[SIZE.size :])), len(frame))
             return
         if len(frame) < REQUEST_HEADER_END:
             raise ProtocolError(f"A frame of {len(frame)} bytes is too short for a request.")
-        key, version, _, _ = REQUEST_HEADER.unpack_from(frame, SIZE.size)
+        key, version, _, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
         api = apis.SUPPORTED.get(key)
         if api is None or not (api.min_version <= version <= api.max_version or api is apis.API_VERSIONS):
             raise UnsupportedVersion(f"Version {version} of Kafka's API {key} is not supported.")
         if not self._has_final_identity and api not in _BEFORE_AUTHENTICATION:
-            if self._connection.peer.principal is Principal.NONE or self._sasl is not None:
-                self._actor.server.access.record_failed_login(self._connection, "", "The client did not use SASL.")
+            if self.connection.peer.principal is Principal.NONE or self._sasl is not None:
+                self._actor.server.access.record_failed_login(self.connection, "", "The client did not use SASL.")
                 raise AuthenticationError("The cluster requires SASL, with a user's password or the cluster's token.")
             self._has_final_identity = True
         if len(frame) > MAX_REQUEST_BYTES and api is not apis.PRODUCE:
             raise ProtocolError(f"A {api.name} request has {len(frame)} bytes. The limit is {MAX_REQUEST_BYTES}.")
         if not api.min_version <= version <= api.max_version:
             version = 0  # The client learns the supported versions from an error in version 0 (KIP-511).
+        fast_path = self._server.fast_paths.get(key)
+        # The general path adopts the first client id of a connection, which selects its quotas.
+        has_client_id = name_length <= 0 or self.connection.peer.client_id
+        if fast_path is not None and has_client_id and self._actor.registered and fast_path(self, frame):
+            return
         if copy:
             frame = memoryview(frame.tobytes())
         steps = None
@@ -232,10 +248,10 @@ class KafkaSession:
             steps = self._dispatch(api, version, frame)
             if next(steps, _FINISHED) is _FINISHED:
                 return
-        self._connection.pause_reading()
+        self.connection.pause_reading()
         # The number of elements is not known yet. An entry for a topic or a partition has at least four bytes.
         size = len(frame) + min(len(frame) // 4, MAX_ELEMENTS) * ELEMENT_BYTES
-        self._connection.turns.start_handler(self._dispatch_later(api, version, frame, steps), size)
+        self.connection.turns.start_handler(self._dispatch_later(api, version, frame, steps), size)
 
     def is_one_way(self, frame: memoryview) -> bool:
         """Returns whether a frame is a produce request with `acks=0`."""
@@ -245,8 +261,8 @@ class KafkaSession:
 
     def report_fatal_error(self, error: RayQueueError) -> None:
         """Counts an error and closes the socket, because Kafka's protocol has no response for such an error."""
-        self._connection.count_rejection("", error)
-        self._connection.transport.close()
+        self.connection.count_rejection("", error)
+        self.connection.transport.close()
 
     async def _dispatch_later(self, api: KafkaApi, version: int, frame: memoryview, steps: Steps[None] | None) -> None:
         """Runs the remaining steps of a long request, or all steps of a request for which the server was not ready.
@@ -260,15 +276,15 @@ class KafkaSession:
             # Before the registration, the metadata is incomplete and existing topics would appear to be missing.
             if not await actor.wait_until_registered(START_WAIT_S):
                 raise BrokerNotAvailable("This process is starting.")
-            if not self._connection.closed:
+            if not self.connection.closed:
                 await _run_steps(steps or self._dispatch(api, version, frame))
         except Exception as error:
             self._fail(api, error)
-        self._connection.resume_reading()
+        self.connection.resume_reading()
 
     def _dispatch(self, api: KafkaApi, version: int, frame: memoryview) -> Steps[None]:
         """Decodes a request and calls its handler."""
-        connection = self._connection
+        connection = self.connection
         registered = self._own_handlers.get(api.key) or self._server.handlers.get(api.key)
         if registered is None:
             raise ProtocolError(f"A bootstrap address does not serve {api.name} requests.")
@@ -282,8 +298,7 @@ class KafkaSession:
         reader = Reader(frame, body_at)
         body = yield from request_schema.decode_in_steps(reader, request_schema.flexible)
 
-        pending = _PendingResponse(api, correlation_id, response_schema, time.perf_counter())
-        self._pending.append(pending)
+        pending = _DecodedRequest(api, correlation_id, response_schema, self.expect_response(api))
         if is_checked and connection.peer.caller is not None:
             authorization = Authorization(api, connection.peer.caller, body)
             denial = yield from authorization.check()
@@ -317,11 +332,25 @@ class KafkaSession:
 
     # Responding
 
-    def _respond_to_future(
-        self, pending: _PendingResponse, response: asyncio.Future[Message | None], size: int
-    ) -> None:
+    def expect_response(self, api: KafkaApi) -> PendingResponse:
+        """Returns the place for the response to the request that has just arrived."""
+        response = PendingResponse(api, time.perf_counter())
+        self._pending.append(response)
+        return response
+
+    def send_responses(self) -> None:
+        """Sends the responses that are known, and that do not wait behind an earlier one."""
+        frames, now_s = [], time.perf_counter()
+        while self._pending and (frame := self._pending[0].frame) is not None:
+            sent = self._pending.popleft()
+            frames.append(frame)
+            self._actor.server.kafka_request_durations[sent.api.name].observe(now_s - sent.started_s)
+        # Only the responses to produce requests can be several, and they are small.
+        self.connection.write([b"".join(frames)] if len(frames) > 1 else frames)
+
+    def _respond_to_future(self, pending: _DecodedRequest, response: asyncio.Future[Message | None], size: int) -> None:
         """Finishes a pipelined request. Only a response with several steps needs a task, which is expensive."""
-        connection = self._connection
+        connection = self.connection
         try:
             steps = self._respond(pending, response.result())
             if next(steps, _FINISHED) is not _FINISHED:
@@ -339,7 +368,7 @@ class KafkaSession:
 
     async def _respond_later(
         self,
-        pending: _PendingResponse,
+        pending: _DecodedRequest,
         response: Awaitable[Message | None],
         slots: asyncio.Semaphore | None,
         on_done: Callable[[], None],
@@ -349,36 +378,33 @@ class KafkaSession:
                 await _run_steps(self._respond(pending, await response))
             else:
                 async with slots:
-                    await self._connection.charges.wait_to_respond()
-                    if self._connection.share.has_disconnected():
+                    await self.connection.charges.wait_to_respond()
+                    if self.connection.share.has_disconnected():
                         raise BrokerNotAvailable("The client has disconnected.")
                     await _run_steps(self._respond(pending, await response))
         except Exception as error:
             self._fail(pending.api, error)
         on_done()
 
-    def _respond(self, pending: _PendingResponse, response: Message | None, is_denial: bool = False) -> Steps[None]:
+    def _respond(self, pending: _DecodedRequest, response: Message | None, is_denial: bool = False) -> Steps[None]:
         """Encodes a response, and sends it as soon as the responses to all earlier requests have been sent."""
-        if response is None or self._connection.closed:
-            pending.frame = b""
+        if response is None or self.connection.closed:
+            pending.response.frame = b""
         else:
             # A denial, and the entries that `finish` adds for denied items, contain the fields of all APIs.
             if validation.IS_ENABLED and not is_denial:
                 check_fields(response, load_response_fields(pending.api), pending.api.name)
             if pending.authorization is not None:
                 response = pending.authorization.finish(response)
-            if (throttle := self._connection.throttle).quotas is not None:
+            if (throttle := self.connection.throttle).quotas is not None:
                 response = response | {"throttle_time": to_throttle_ms(throttle.delay_s(pending.api.key))}
             # The header of an ApiVersions response never has tagged fields, so that any client can read it.
             has_tagged_fields = pending.schema.flexible and pending.api is not apis.API_VERSIONS
             header = bytearray(_RESPONSE_HEADER.size + has_tagged_fields)
             frame = yield from pending.schema.encode_in_steps(response, header)
             _RESPONSE_HEADER.pack_into(frame, 0, len(frame) - SIZE.size, pending.correlation_id)
-            pending.frame = frame
-        while self._pending and (ready := self._pending[0].frame) is not None:
-            sent = self._pending.popleft()
-            self._connection.write([ready])
-            self._actor.server.kafka_request_durations[sent.api.name].observe(time.perf_counter() - sent.started_s)
+            pending.response.frame = frame
+        self.send_responses()
         if self._is_librdkafka and pending.api is apis.ADD_OFFSETS_TO_TXN:
             self._stall_timer = self._actor.loop.call_later(STALLED_TRANSACTION_S, self._wake_stalled_client)
 
@@ -388,16 +414,16 @@ class KafkaSession:
         librdkafka remembers the group's coordinator. If that node was ever missing from the metadata, the client waits
         for it until any other connection opens or closes (its issue 5511). A client that is only slow reconnects.
         """
-        if not self._connection.closed:
-            log.debug("Closed the connection of %r, whose transaction has stalled.", self._connection)
-            self._connection.close()
+        if not self.connection.closed:
+            log.debug("Closed the connection of %r, whose transaction has stalled.", self.connection)
+            self.connection.close()
 
     def _fail(self, api: KafkaApi, error: Exception) -> None:
         if isinstance(error, RayQueueError):
-            self._connection.frame_rejected(error)
+            self.connection.frame_rejected(error)
         else:
-            log.error("Failed to handle a %s request of %r", api.name, self._connection, exc_info=error)
-            self._connection.close()
+            log.error("Failed to handle a %s request of %r", api.name, self.connection, exc_info=error)
+            self.connection.close()
 
     # ApiVersions and SASL
 
@@ -438,8 +464,8 @@ class KafkaSession:
         try:
             return {"auth_bytes": await self._continue_sasl(bytes(request.body["auth_bytes"]))}
         except AuthenticationError as error:
-            self._actor.loop.call_soon(self._connection.frame_rejected, error)  # The response is sent first.
-            self._connection.pause_reading()
+            self._actor.loop.call_soon(self.connection.frame_rejected, error)  # The response is sent first.
+            self.connection.pause_reading()
             return {"error_code": error.code, "error_message": str(error)}
 
     async def _answer_bare_token(self, message: bytes) -> None:
@@ -448,15 +474,15 @@ class KafkaSession:
         except Exception as error:
             self._fail(apis.SASL_AUTHENTICATE, error)
             return
-        self._connection.write([SIZE.pack(len(response)) + response])
-        self._connection.resume_reading()
+        self.connection.write([SIZE.pack(len(response)) + response])
+        self.connection.resume_reading()
 
     async def _continue_sasl(self, message: bytes) -> bytes:
         """Handles a SASL message, and returns the response."""
         if self._sasl is None:
             raise ProtocolError("A SaslHandshake request must precede the SaslAuthenticate request.")
-        response, login = await self._actor.server.access.continue_sasl(self._connection, self._sasl, message)
+        response, login = await self._actor.server.access.continue_sasl(self.connection, self._sasl, message)
         if login is not None:
-            self._connection.authenticated(login)
+            self.connection.authenticated(login)
             self._sasl, self._has_final_identity = None, True
         return response

@@ -16,6 +16,8 @@ from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import islice
 
+import msgspec
+
 from rayqueue._internal.files import FileSystem, storage_errors
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -119,6 +121,14 @@ def _list_markers(files: FileSystem, broker_directory: str) -> list[str]:
 
 def _partition_key(name: re.Match[str]) -> PartitionKey:
     return bytes.fromhex(name["topic_id"]), int(name["partition"])
+
+
+class ValidatedAppend(msgspec.Struct, gc=False):
+    """A batch for a partition that accepts the records of its client, with the result of its validation."""
+
+    partition: Partition
+    batch: ProduceBatch
+    validated: ValidatedBatch
 
 
 class ReplicaManager:
@@ -235,6 +245,26 @@ class ReplicaManager:
         else:
             connection.pause_reading()  # The next request must not overtake this one.
             connection.turns.start_handler(_run_steps(steps, connection), connection.request_bytes)
+        return request
+
+    def append_validated(
+        self,
+        connection: ServerConnection,
+        appends: Sequence[ValidatedAppend],
+        acks: int,
+        timeout_ms: int,
+        on_complete: Callable[[], None],
+    ) -> DelayedProduce:
+        """Works like `append` for converted batches that the caller has authorized and validated in this step."""
+        context = self.context
+        deadline_s = context.loop.time() + timeout_ms / 1000
+        request = DelayedProduce(len(appends), acks, deadline_s, on_complete, (connection.host, connection.number))
+        for index, append in enumerate(appends):
+            partition = append.partition
+            partition.pending.append(
+                PendingBatch(request, index, append.batch, AppendOrigin.CONVERTER, append.validated)
+            )
+            context.defer(context.writes, partition.write_pending)
         return request
 
     def _queue_batches(
