@@ -1,12 +1,17 @@
 """Kafka's Fetch API: which partitions a response has, how large it is, and when it is sent.
 
 `fetch_sessions` knows which partitions have changed, and `record_reader` converts their records.
+
+A fetch at the end of the log gets its records from memory, and runs without a task. See `Turns.run_handler`. A fetch
+gets a task when it must read from disk, or when its work is too long for one step.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from dataclasses import dataclass, field
+from itertools import islice
 
 from rayqueue.errors import (
     AuthorizationError,
@@ -23,16 +28,18 @@ from rayqueue.security.acls import Operation
 from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka.fetch_sessions import CachedPartition, FetchSessionCache, KafkaFetchSession
 from rayqueue.server.kafka.partitions import LocalPartitions, isolation_of
-from rayqueue.server.kafka.record_reader import RecordReader
+from rayqueue.server.kafka.record_reader import JOB_BYTES, Converted, PartitionRead, RecordReader
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.network.memory import ALLOWANCE_BYTES
-from rayqueue.server.network.scheduler import ITEMS_PER_STEP
-from rayqueue.server.replication.partition import FetchIsolation, Partition
+from rayqueue.server.network.scheduler import ITEMS_PER_STEP, TURN_S
+from rayqueue.server.replication.partition import FetchIsolation
 
 # A connection is not read while its fetch waits, so a client that has disconnected is noticed after this time.
 MAX_WAIT_S = 30.0
 # A fetch that keeps much memory in use while it waits checks at this interval whether other clients need that memory.
 MEMORY_CHECK_INTERVAL_S = 0.5
+# A job is prepared with no further partition once it has this many records, because it would rarely reach that one.
+JOB_RECORDS = 10_000
 FIRST_ZSTD_VERSION = 10  # A consumer with an older version of the API cannot read zstd (KIP-110).
 
 
@@ -87,7 +94,7 @@ class FetchApi:
         self._context = partitions.manager.context
         self._sessions = FetchSessionCache(self._context)
         self._reader = RecordReader(self._context)
-        server.register(apis.FETCH, self._fetch)
+        server.register(apis.FETCH, self._fetch, eager=True)
         server.actor.server.quotas.metered[apis.FETCH.key] = QuotaType.FETCH
 
     async def _fetch(self, request: KafkaRequest) -> Message:
@@ -124,78 +131,153 @@ class FetchApi:
             fetch.is_complete = account.requests_are_full or account.responses_are_full
 
     async def _read_changed(self, fetch: _Fetch) -> None:
-        """Examines the partitions that have changed, and adds their new records to the response."""
+        """Examines the partitions that have changed, and adds their new records to the response in that order."""
         changed, fetch.session.changed = fetch.session.changed, {}
-        for number, cached in enumerate(changed, 1):
+        connection = fetch.request.connection
+        account, clock = connection.charges.account, connection.scheduler.clock
+        step_end_s = clock() + TURN_S
+        unread: deque[_PartitionFetch] = deque()  # The first partition that must wait, and those behind it.
+        for cached in changed:
             if (progress := fetch.partitions.get(cached)) is None:
                 progress = fetch.partitions[cached] = _PartitionFetch(cached, cached.offset, cached.max_bytes, [])
-            try:
-                if (partition := self._examine(fetch, progress)) is not None and not fetch.is_full:
-                    await self._read(fetch, progress, partition)
-                    await asyncio.sleep(0)  # The loop may have converted the records.
-            except RayQueueError as error:
-                # A consumer handles the other errors itself.
-                if isinstance(error, AuthorizationError | CorruptRecord | StorageError):
-                    fetch.request.connection.count_rejection(self._partitions.topic_name(cached.key), error)
-                # A timeout means that the disk hangs. The Java consumer would treat that code as fatal.
-                progress.error_code = StorageError.code if isinstance(error, RequestTimeout) else error_code(error.code)
-                progress.batches, fetch.is_complete = [], True
-            if not number % ITEMS_PER_STEP:
+            read = self._examine(fetch, progress)
+            if read is not None and (
+                unread or account.responses_are_full or self._add_from_memory(fetch, progress, read)
+            ):
+                unread.append(progress)
+            if clock() >= step_end_s:
                 await asyncio.sleep(0)
+                step_end_s = clock() + TURN_S
+        while unread and not fetch.is_full:
+            await asyncio.sleep(0)
+            await self._read_next(fetch, unread)
 
-    def _examine(self, fetch: _Fetch, progress: _PartitionFetch) -> Partition | None:
-        """Notes the offsets of a partition and watches it. Returns it if it has records to read."""
-        cached = progress.cached
-        self._partitions.authorize(fetch.request.connection.peer.caller, Operation.READ, cached.key)
-        _, partition = self._partitions.leader(cached.key, cached.index, cached.leader_epoch)
-        bounds = partition.read_bounds(fetch.isolation)
-        cached.watch(partition)
-        progress.high_watermark, progress.log_start_offset = partition.high_watermark, bounds.log_start
-        progress.last_stable_offset = max(bounds.log_start, partition.unified_log.last_stable_offset)
-        progress.readable_end = bounds.limit
-        if not bounds.log_start <= progress.offset <= bounds.log_end:
-            raise OffsetOutOfRange(f"Offset {progress.offset} is outside partition {partition}.")
-        is_readable = progress.offset < bounds.limit and partition.prepare_read(progress.offset, cached.wake)
-        return partition if is_readable else None
+    def _examine(self, fetch: _Fetch, progress: _PartitionFetch) -> PartitionRead | None:
+        """Notes the offsets or the error of a partition, and watches it. Returns a read if records are to be added."""
+        cached, connection = progress.cached, fetch.request.connection
+        if progress.error_code:
+            return None
+        try:
+            if connection.peer.caller is not None:
+                self._partitions.authorize(connection.peer.caller, Operation.READ, cached.key)
+            _, partition = self._partitions.leader(cached.key, cached.index, cached.leader_epoch)
+            bounds = partition.read_bounds(fetch.isolation)
+            cached.watch(partition)
+            unified = partition.unified_log
+            progress.high_watermark, progress.log_start_offset = unified.high_watermark, bounds.log_start
+            progress.last_stable_offset = max(bounds.log_start, unified.last_stable_offset)
+            progress.readable_end = bounds.limit
+            if not bounds.log_start <= progress.offset <= bounds.log_end:
+                raise OffsetOutOfRange(f"Offset {progress.offset} is outside partition {partition}.")
+            if progress.offset >= bounds.limit or not partition.prepare_read(progress.offset, cached.wake):
+                return None
+        except RayQueueError as error:
+            self._fail(fetch, progress, error)
+            return None
+        if fetch.is_full:
+            return None
+        wanted = max(0, min(fetch.max_bytes - fetch.used_bytes, progress.available_bytes))
+        limit, allows_zstd = connection.charges.account.read_limit(wanted), fetch.request.version >= FIRST_ZSTD_VERSION
+        return PartitionRead(partition, fetch.isolation, bounds, progress.offset, limit, allows_zstd)
 
-    async def _read(self, fetch: _Fetch, progress: _PartitionFetch, partition: Partition) -> None:
-        """Adds the new records of a partition that has just been examined to the response.
+    def _add_from_memory(self, fetch: _Fetch, progress: _PartitionFetch, read: PartitionRead) -> bool:
+        """Adds the records that are in memory to the response. Returns whether further ones must be read from disk."""
+        try:
+            found, needs_disk = self._reader.read_from_memory(read)
+        except RayQueueError as error:
+            self._fail(fetch, progress, error)
+            return False
+        for converted in found:
+            if not _add_records(fetch, progress, read, converted):
+                return False
+        if not needs_disk:
+            _end_read(fetch, progress)
+        return needs_disk
 
-        The first record of a response is returned even if it exceeds the limits, so that a consumer can always make
-        progress (KIP-74).
-        """
+    async def _read_next(self, fetch: _Fetch, unread: deque[_PartitionFetch]) -> None:
+        """Makes progress with the first partition, and with those that can share its job. Removes the finished ones."""
         charges = fetch.request.connection.charges
         if fetch.used_bytes and charges.account.responses_are_full:
             fetch.is_full = True  # Fetches that hold records must not wait for each other.
             return
-        if charges.account.fetches_must_wait:
-            await charges.wait_to_respond()
-            if (current := self._examine(fetch, progress)) is not None:
-                await self._read(fetch, progress, current)
+        await charges.wait_to_respond()
+        first = unread[0]
+        read = self._examine(fetch, first)
+        if read is None or not self._add_from_memory(fetch, first, read):
+            unread.popleft()
             return
-        available_bytes = fetch.max_bytes - fetch.used_bytes
-        wanted = max(0, min(available_bytes, progress.available_bytes))
-        limit, allows_zstd = charges.account.read_limit(wanted), fetch.request.version >= FIRST_ZSTD_VERSION
-        charges.add_response(wanted)  # The first record is read even if it exceeds the limit.
+        if first.offset != read.offset:  # The read is outdated, because its first records were in memory.
+            return
+        reads = self._plan_job(fetch, read, unread)
+        # The first record of a partition is read even if it exceeds the limit, so the whole limit is charged.
+        available_bytes = max(0, fetch.max_bytes - fetch.used_bytes)
+        limits = [unread[number].available_bytes for number in range(len(reads))]
+        charged_bytes = max(0, min(available_bytes, sum(limits), JOB_BYTES + max(limits)))
+        charges.add_response(charged_bytes)
         try:
-            found = await self._reader.read(partition, fetch.isolation, progress.offset, limit, allows_zstd)
+            results = await self._reader.read_from_disk(reads, available_bytes)
         finally:
-            charges.add_response(-wanted)
-        size, traffic = sum(converted.size for converted in found), partition.topic.traffic
-        if fetch.used_bytes and size > available_bytes:
-            fetch.is_full = True
-            return
-        for converted in found:
-            progress.batches += converted.pieces
-            progress.offset = converted.next_offset
-            traffic.records_out += converted.count
-        traffic.bytes_out += size
-        progress.available_bytes -= size
-        fetch.used_bytes += size
-        charges.add_response(size)
-        # A read checks a whole Arrow batch, which is wasteful for the last few bytes of a response.
-        fetch.is_full = fetch.used_bytes >= fetch.max_bytes * 3 // 4
-        fetch.is_complete |= progress.offset < progress.readable_end or progress.available_bytes <= 0
+            charges.add_response(-charged_bytes)
+        for read, result in zip(reads, results, strict=False):
+            progress = unread.popleft()
+            if isinstance(result, RayQueueError):
+                self._fail(fetch, progress, result)
+            elif _add_records(fetch, progress, read, result):
+                _end_read(fetch, progress)
+
+    def _plan_job(self, fetch: _Fetch, first: PartitionRead, unread: deque[_PartitionFetch]) -> list[PartitionRead]:
+        """Returns the reads of the first partitions in `unread`, as far as they need the disk and fit into one job."""
+        reads, records = [first], first.bounds.limit - first.offset
+        max_reads = 1 if fetch.request.connection.charges.account.responses_are_full else ITEMS_PER_STEP
+        for progress in islice(unread, 1, max_reads):
+            if records >= JOB_RECORDS:
+                break
+            read = self._examine(fetch, progress)
+            if read is None or not self._reader.needs_own_read(read):
+                break
+            reads.append(read)
+            records += read.bounds.limit - read.offset
+        return reads
+
+    def _fail(self, fetch: _Fetch, progress: _PartitionFetch, error: RayQueueError) -> None:
+        """Replaces the records of a partition with an error."""
+        # A consumer handles the other errors itself.
+        if isinstance(error, AuthorizationError | CorruptRecord | StorageError):
+            fetch.request.connection.count_rejection(self._partitions.topic_name(progress.cached.key), error)
+        # A timeout means that the disk hangs. The Java consumer would treat that code as fatal.
+        progress.error_code = StorageError.code if isinstance(error, RequestTimeout) else error_code(error.code)
+        progress.batches, fetch.is_complete = [], True
+
+
+def _add_records(fetch: _Fetch, progress: _PartitionFetch, read: PartitionRead, converted: Converted) -> bool:
+    """Adds Kafka batches to the response, and returns whether they have fitted.
+
+    The first record of a response is returned even if it exceeds the limits, so that a consumer can always make
+    progress (KIP-74).
+    """
+    size = converted.size
+    if fetch.used_bytes and size > fetch.max_bytes - fetch.used_bytes:
+        fetch.is_full = True
+        return False
+    if progress.batches and size > progress.available_bytes:
+        fetch.is_complete = True
+        return False
+    progress.batches += converted.pieces
+    progress.offset = converted.next_offset
+    progress.available_bytes -= size
+    traffic = read.partition.topic.traffic
+    traffic.records_out += converted.count
+    traffic.bytes_out += size
+    fetch.used_bytes += size
+    fetch.request.connection.charges.add_response(size)
+    return True
+
+
+def _end_read(fetch: _Fetch, progress: _PartitionFetch) -> None:
+    """Decides after the read of a partition whether the response can take or wait for more records."""
+    # A read checks a whole Arrow batch, which is wasteful for the last few bytes of a response.
+    fetch.is_full |= fetch.used_bytes >= fetch.max_bytes * 3 // 4
+    fetch.is_complete |= progress.offset < progress.readable_end or progress.available_bytes <= 0
 
 
 async def _finish(fetch: _Fetch) -> list[Message]:

@@ -135,8 +135,10 @@ class KafkaFetchSession:
         if not self.changed:
             loop = asyncio.get_running_loop()
             self._waiter, timer = loop.create_future(), loop.call_at(deadline_s, self.wake)
-            await self._waiter
-            timer.cancel()
+            try:
+                await self._waiter
+            finally:
+                timer.cancel()
 
     def wake(self) -> None:
         """Ends the current `wait`."""

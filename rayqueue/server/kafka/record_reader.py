@@ -4,7 +4,7 @@ A conversion starts exactly at the requested offset and stops at the client's li
 large ones are split. Records that were stored with compression are sent in the codec that their producer or their topic
 chose.
 
-A read from disk needs a thread of the read pool. Three caches save reads, and each has one limit for the process:
+A read from disk needs a thread of the read pool, and one job reads several partitions of a fetch. Three caches save reads, and each has one limit for the process:
 
 * *Shared conversions.* Consumers at the end of a partition receive the Kafka batches that the first one has converted.
 * *Writes.* While a partition has such consumers, its small writes stay in memory and are converted on the event loop.
@@ -21,11 +21,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import partial
 
-from rayqueue.errors import CorruptRecord, RecordTooLarge
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RecordTooLarge
 from rayqueue.format import codec
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.protocol.kafka import records
@@ -48,6 +48,8 @@ MAX_SHARED_PER_READ = 100  # This bounds the time that one read spends on the ev
 MAX_READ_BYTES = 16 << 20 if codec.NAME == "compiled" else 1 << 20
 # A conversion starts no further Kafka batch after this time. Small batches can cost far more than their size suggests.
 MAX_CONVERSION_S = 0.25
+# A job reads no further partition once it has this many bytes, because a switch to a thread then costs little.
+JOB_BYTES = 1 << 20
 
 
 @dataclass(slots=True)
@@ -66,6 +68,57 @@ class Converted:
     next_offset: int
 
 
+class PartitionRead:
+    """A consumer's wish for the records of a partition that this process leads.
+
+    Attributes:
+        offset: The first offset. It must be between the start of the log and the limit of `bounds`.
+        bounds: The offsets that the consumer may read, from the same step in which the object is created.
+        limit: The maximum size in bytes. Only a single record and a control batch can exceed it.
+        allows_zstd: Whether the consumer can read that codec.
+        content: Identifies the records of the partition that the consumer's isolation level shows.
+        variant: Consumers can share a conversion if they agree in this value and in the offset.
+    """
+
+    __slots__ = ("allows_zstd", "bounds", "content", "limit", "offset", "partition", "variant")
+
+    def __init__(
+        self,
+        partition: Partition,
+        isolation: FetchIsolation,
+        bounds: ReadBounds,
+        offset: int,
+        limit: int,
+        allows_zstd: bool,
+    ) -> None:
+        self.partition = partition
+        self.bounds = bounds
+        self.offset = offset
+        self.limit = limit
+        self.allows_zstd = allows_zstd
+        self.content = content_of(partition), isolation is FetchIsolation.TXN_COMMITTED
+        self.variant = self.content, partition.topic.schemas.latest, allows_zstd
+
+
+class _Budget:
+    """The bytes that the reads of one job may still return."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
+        self._used_bytes = 0
+
+    def convert(
+        self, read: PartitionRead, stored: StoredRecords | None, log: BatchSource
+    ) -> tuple[Converted, StoredRecords | None] | None:
+        """Calls `_convert` on the read pool, or returns None if the job has read enough."""
+        if self._used_bytes and self._used_bytes >= min(JOB_BYTES, self._max_bytes * 3 // 4):
+            return None
+        limit = min(read.limit, self._max_bytes - self._used_bytes, MAX_READ_BYTES)
+        converted, remainder = _convert(stored, read.offset, read.bounds, limit, read.allows_zstd, log)
+        self._used_bytes += converted.size
+        return converted, remainder
+
+
 class RecordReader:
     """Reads the partitions of one replica actor for its Kafka consumers."""
 
@@ -74,47 +127,45 @@ class RecordReader:
         self._writes = RecentWrites(context, MAX_INLINE_INPUT_BYTES)
         self._remainders = ExpiringCache[StoredRecords](context, MAX_REMAINDER_BYTES, REMAINDER_LIFETIME_S)
         self._loop = context.loop
-        # The reads from disk that are in progress. The result is None if the read has failed.
-        self._reading: dict[Hashable, asyncio.Future[Converted | None]] = {}
+        # For each variant and offset that a job is reading, the future for all conversions of that job.
+        self._reading: dict[Hashable, asyncio.Future[dict[Hashable, Converted]]] = {}
 
-    async def read(
-        self, partition: Partition, isolation: FetchIsolation, offset: int, limit: int, allows_zstd: bool
-    ) -> list[Converted]:
-        """Returns records from `offset` up to at most the current limit of an isolation level.
+    # From memory
 
-        Args:
-            partition: A partition that this process leads.
-            isolation: The consumer's isolation level.
-            offset: The first offset. It must be between the start of the log and that limit.
-            limit: The maximum size in bytes. Only a single record and a control batch can exceed it.
-            allows_zstd: Whether the consumer can read that codec.
-
-        Raises:
-            RayQueueError: See `Partition.read_at`.
-        """
-        bounds = partition.read_bounds(isolation)
-        end, content = bounds.limit, (content_of(partition), isolation)
-        # Consumers can share a conversion if they agree in these values and in the offset.
-        variant = content, partition.topic.schemas.latest, allows_zstd
+    def read_from_memory(self, read: PartitionRead) -> tuple[list[Converted], bool]:
+        """Returns the first records as far as they are in memory, and whether the caller should read more from disk."""
+        offset, limit, end = read.offset, read.limit, read.bounds.limit
         found: list[Converted] = []
-        while offset < end and len(found) < MAX_SHARED_PER_READ and (shared := self._shared.get((variant, offset))):
+        while (
+            offset < end and len(found) < MAX_SHARED_PER_READ and (shared := self._shared.get((read.variant, offset)))
+        ):
             if shared.size > limit:
                 if found:
-                    return found
+                    return found, False
                 break
             found.append(shared)
             offset, limit = shared.next_offset, limit - shared.size
         if offset >= end:
-            return found
-        key = variant, offset
-        converted = self._convert_writes(partition, offset, bounds, limit)
+            return found, False
+        converted = self._convert_writes(read.partition, offset, read.bounds, limit)
         if converted is None:
-            read = partial(self._read_log, partition, content, offset, bounds, min(limit, MAX_READ_BYTES), allows_zstd)
-            converted = await self._read_once(key, read, limit)
-        if converted.next_offset >= end and converted.size <= MAX_SHARED_BYTES:  # The consumer is at the tail.
-            self._shared.put(key, converted, converted.size)
-            self._writes.watch(partition)
-        return found if found and converted.size > limit else [*found, converted]
+            return found, True
+        self._share_if_at_tail(read, offset, converted)
+        if not found or converted.size <= limit:
+            found.append(converted)
+        return found, False
+
+    def needs_own_read(self, read: PartitionRead) -> bool:
+        """Returns whether the first records are on the local disk, and neither in memory nor in another job."""
+        key = read.variant, read.offset
+        if key in self._reading or self._shared.get(key) or self._writes.get(read.partition, read.offset):
+            return False
+        return not read.partition.is_remote(read.offset)
+
+    def _share_if_at_tail(self, read: PartitionRead, offset: int, converted: Converted) -> None:
+        if converted.next_offset >= read.bounds.limit and converted.size <= MAX_SHARED_BYTES:
+            self._shared.put((read.variant, offset), converted, converted.size)
+            self._writes.watch(read.partition)
 
     def _convert_writes(self, partition: Partition, offset: int, bounds: ReadBounds, limit: int) -> Converted | None:
         """Converts all readable records from `offset` on if they are in memory and the work is small."""
@@ -130,27 +181,66 @@ class RecordReader:
             next_offset = batches.next_offset
         return _convert_inline(partition, writes, bounds.limit, min(limit, MAX_INLINE_OUTPUT_BYTES))
 
-    async def _read_once(self, key: Hashable, read: Callable[[], Awaitable[Converted]], limit: int) -> Converted:
-        """Calls `read`, unless another consumer is reading the same records and its result fits the limit."""
-        if key in self._reading:
-            converted = await asyncio.shield(self._reading[key])
-            return converted if converted is not None and converted.size <= limit else await read()
-        self._reading[key], converted = self._loop.create_future(), None
-        try:
-            converted = await read()
-        finally:
-            self._reading.pop(key).set_result(converted)
-        return converted
+    # From disk
 
-    async def _read_log(
-        self, partition: Partition, content: Hashable, offset: int, bounds: ReadBounds, limit: int, allows_zstd: bool
-    ) -> Converted:
-        stored = self._remainders.take((content, offset))
-        convert = partial(_convert, stored, offset, bounds, limit, allows_zstd)
-        converted, remainder = await partition.read_at(offset, convert)
-        if remainder is not None:
-            self._remainders.put((content, converted.next_offset), remainder, remainder.size)
-        return converted
+    async def read_from_disk(self, reads: list[PartitionRead], max_bytes: int) -> list[Converted | RayQueueError]:
+        """Reads partitions in one job, unless another consumer's job is reading the same records.
+
+        Args:
+            reads: Reads that were created in this step. Each one after the first must satisfy `needs_own_read`.
+            max_bytes: The limit for all of them together.
+
+        Returns:
+            The result for the first read, and for as many of the following ones as the job has run. `Partition.read_at`
+            lists the errors. The list is empty if the caller must create its reads again.
+        """
+        first = reads[0]
+        if (job := self._reading.get((first.variant, first.offset))) is not None:
+            converted = (await asyncio.shield(job)).get((first.variant, first.offset))
+            return [converted] if converted is not None and converted.size <= min(first.limit, max_bytes) else []
+        if first.partition.is_remote(first.offset):
+            reads = [first]
+        keys = [(read.variant, read.offset) for read in reads]
+        job, conversions = self._loop.create_future(), {}
+        self._reading.update(dict.fromkeys(keys, job))
+        try:
+            results = await self._run_job(reads, _Budget(max_bytes))
+            for key, result in zip(keys, results, strict=False):
+                if isinstance(result, Converted):
+                    conversions[key] = result
+        finally:
+            for key in keys:
+                del self._reading[key]
+            job.set_result(conversions)
+        return results
+
+    async def _run_job(self, reads: list[PartitionRead], budget: _Budget) -> list[Converted | RayQueueError]:
+        conversions = []
+        for read in reads:
+            stored = self._remainders.get((read.content, read.offset))
+            conversions.append((read.partition, partial(budget.convert, read, stored)))
+        partition, convert = conversions[0]
+        if partition.is_remote(reads[0].offset):
+            try:
+                outcomes = [await partition.read_at(reads[0].offset, convert)]
+            except RayQueueError as error:
+                return [error.with_traceback(None)]
+        else:
+            outcomes = await Partition.read_logs(conversions)
+        results: list[Converted | RayQueueError] = []
+        for read, result in zip(reads, outcomes, strict=False):
+            if isinstance(result, OffsetOutOfRange) and read.partition.is_remote(read.offset):
+                break  # The local retention has just deleted the records, so the next read uses the store.
+            if isinstance(result, RayQueueError):
+                results.append(result)
+                continue
+            converted, remainder = result
+            self._remainders.take((read.content, read.offset))
+            if remainder is not None:
+                self._remainders.put((read.content, converted.next_offset), remainder, remainder.size)
+            self._share_if_at_tail(read, read.offset, converted)
+            results.append(converted)
+        return results
 
 
 async def convert_batches(partition: Partition, batches: LogSlice, limit: int) -> Converted:

@@ -17,12 +17,11 @@ import inspect
 import logging
 import struct
 import time
-import types
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rayqueue._internal import validation
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
@@ -37,12 +36,10 @@ from rayqueue.server.network.access import Login
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.quotas import to_throttle_ms
 from rayqueue.server.network.scheduler import Principal
-from rayqueue.server.network.turns import HANDLER_BYTES
+from rayqueue.server.network.turns import HANDLER_BYTES, run_steps
 from rayqueue.server.process import ServerProcess
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 # The maximum time for which a request waits while this process is starting.
 START_WAIT_S = 5.0
@@ -97,6 +94,7 @@ class _Route(NamedTuple):
         slots: Limits the number of responses that are being built, if they can be large.
         is_checked: Whether the request of a user needs an `Authorization`.
         audit: See `KafkaPermission`.
+        eager: See `KafkaServer.register`.
     """
 
     handler: Handler
@@ -104,6 +102,7 @@ class _Route(NamedTuple):
     slots: asyncio.Semaphore | None = None
     is_checked: bool = False
     audit: Callable[[Message], str] | None = None
+    eager: bool = False
 
 
 class KafkaServer:
@@ -111,8 +110,8 @@ class KafkaServer:
 
     Attributes:
         handlers: The handler for each API key.
-        fast_paths: For some API keys, a function that receives a frame before it is decoded. It returns False to decline
-            the request. Otherwise it must use `expect_response`, and must not keep the frame.
+        fast_paths: For some API keys, a function that receives a frame before it is decoded. It returns False to
+            decline the request. Otherwise it must use `expect_response`, and must not keep the frame.
         schemas: The request and response schemas that have been loaded, by API key and version.
     """
 
@@ -127,7 +126,13 @@ class KafkaServer:
         return KafkaSession(self, connection)
 
     def register(
-        self, api: KafkaApi, handler: Handler, *, pipelined: bool = False, large_response: bool = False
+        self,
+        api: KafkaApi,
+        handler: Handler,
+        *,
+        pipelined: bool = False,
+        large_response: bool = False,
+        eager: bool = False,
     ) -> None:
         """Adds the handler of an API. It keeps running if the client disconnects, so its waits need deadlines.
 
@@ -138,6 +143,7 @@ class KafkaServer:
             large_response: Whether a small request can have a large response. A response is charged only once it has
                 been written, so such requests wait for memory and run a few at a time. The handler must be a
                 coroutine function.
+            eager: Whether the handler starts without a task. It must meet the conditions of `Turns.run_handler`.
 
         Raises:
             KeyError: The permission of the API is not declared.
@@ -147,12 +153,13 @@ class KafkaServer:
         permission = PERMISSIONS[api]
         slots = asyncio.Semaphore(MAX_LARGE_RESPONSES) if large_response else None
         assert api.key not in self.handlers, f"{api.name} is already registered."
-        self.handlers[api.key] = _Route(handler, pipelined, slots, permission is not BY_HANDLER, permission.audit)
+        is_checked = permission is not BY_HANDLER
+        self.handlers[api.key] = _Route(handler, pipelined, slots, is_checked, permission.audit, eager)
 
 
 @dataclass(slots=True)
 class PendingResponse:
-    """A place in the order of a connection's responses. `frame` is None until it is known, and empty if there is none."""
+    """A place among a connection's responses. `frame` is None until it is known, and empty if there is none."""
 
     api: KafkaApi
     started_s: float
@@ -175,12 +182,6 @@ def _load_schemas(api: KafkaApi, version: int) -> tuple[Schema, Schema]:
     if validation.IS_ENABLED:
         load_response_fields(api)
     return load_schemas(api.key, version)
-
-
-@types.coroutine
-def _run_steps(steps: Steps[T]) -> Steps[T]:
-    """Makes the steps of the codec awaitable. Each `yield` has the effect of `asyncio.sleep(0)`."""
-    return (yield from steps)
 
 
 class KafkaSession:
@@ -277,7 +278,7 @@ class KafkaSession:
             if not await actor.wait_until_registered(START_WAIT_S):
                 raise BrokerNotAvailable("This process is starting.")
             if not self.connection.closed:
-                await _run_steps(steps or self._dispatch(api, version, frame))
+                await run_steps(steps or self._dispatch(api, version, frame))
         except Exception as error:
             self._fail(api, error)
         self.connection.resume_reading()
@@ -288,7 +289,7 @@ class KafkaSession:
         registered = self._own_handlers.get(api.key) or self._server.handlers.get(api.key)
         if registered is None:
             raise ProtocolError(f"A bootstrap address does not serve {api.name} requests.")
-        handler, pipelined, slots, is_checked, audit = registered
+        handler, pipelined, slots, is_checked, audit, eager = registered
         request_schema, response_schema = self._server.schemas[api.key, version]
         _, sent_version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
         body_at = REQUEST_HEADER_END + max(0, name_length)
@@ -328,7 +329,11 @@ class KafkaSession:
         else:
             connection.pause_reading()
         on_done = connection.request_finished if pipelined else connection.resume_reading
-        connection.turns.start_handler(self._respond_later(pending, response, slots, on_done), size, response)
+        responding = self._respond_later(pending, response, slots, on_done)
+        if eager:
+            connection.turns.run_handler(responding, size)
+        else:
+            connection.turns.start_handler(responding, size, response)
 
     # Responding
 
@@ -362,7 +367,7 @@ class KafkaSession:
 
     async def _finish_response(self, api: KafkaApi, steps: Steps[None]) -> None:
         try:
-            await _run_steps(steps)
+            await run_steps(steps)
         except Exception as error:
             self._fail(api, error)
 
@@ -375,13 +380,13 @@ class KafkaSession:
     ) -> None:
         try:
             if slots is None:
-                await _run_steps(self._respond(pending, await response))
+                await run_steps(self._respond(pending, await response))
             else:
                 async with slots:
                     await self.connection.charges.wait_to_respond()
                     if self.connection.share.has_disconnected():
                         raise BrokerNotAvailable("The client has disconnected.")
-                    await _run_steps(self._respond(pending, await response))
+                    await run_steps(self._respond(pending, await response))
         except Exception as error:
             self._fail(pending.api, error)
         on_done()

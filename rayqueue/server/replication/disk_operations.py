@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from rayqueue.errors import RequestTimeout
+from rayqueue.errors import RayQueueError, RequestTimeout
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.partition_state import PartitionState
 
@@ -16,6 +17,9 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 F = TypeVar("F", bound="asyncio.Future[Any]")
+
+# A job of several reads starts no further one after this time, so that other clients get their turns.
+MAX_JOB_S = 0.02
 
 
 class DiskOperations:
@@ -63,16 +67,70 @@ class DiskOperations:
         if not reading.done():
             if not for_follower:
                 reading.cancel()
-            raise RequestTimeout(f"Failed to read partition {self._partition} within log.io.timeout.ms.")
+            raise self._timeout_error()
         return reading.result()
 
-    def watch(self, operation: F) -> F:
-        """Counts an operation as overdue for as long as it exceeds `log.io.timeout.ms`.
+    @staticmethod
+    async def read_together(
+        reads: Sequence[tuple[DiskOperations, Callable[[], T | None]]],
+    ) -> list[T | RayQueueError]:
+        """Runs a client's reads of several replicas in one job of the read pool, in their order.
+
+        Each switch to a thread costs more than a small read. The job ends early after `MAX_JOB_S`, after an error, or
+        before a read that returns None. If it hangs, only the replica whose read is running counts as overdue.
+
+        Returns:
+            The results of the reads that have run. The last one can be an error, which is a `RequestTimeout` if the job
+            has exceeded `log.io.timeout.ms`.
+        """
+        context = reads[0][0]._context
+        timeout_s = context.config.log_io_timeout_ms / 1000
+        results: list[T | RayQueueError] = []
+
+        def run() -> None:
+            deadline_s = time.monotonic() + MAX_JOB_S
+            for _, operation in reads:
+                try:
+                    result = operation()
+                except RayQueueError as error:
+                    results.append(error.with_traceback(None))
+                    return
+                if result is None:
+                    return
+                results.append(result)
+                if time.monotonic() >= deadline_s:
+                    return
+
+        def start() -> asyncio.Future[None]:
+            job = context.loop.run_in_executor(context.read_pool, run)
+            timer = context.loop.call_later(timeout_s, blame_running_read, job)
+            job.add_done_callback(lambda _: timer.cancel())
+            return job
+
+        def blame_running_read(job: asyncio.Future[None]) -> None:
+            for disk, _ in reads[len(results) :][:1]:
+                disk.watch(job, timeout_s=0)
+
+        reading = context.client_reads.submit(start, timeout_s)
+        await asyncio.wait([reading], timeout=timeout_s)
+        if reading.done():
+            reading.result()
+            return results
+        reading.cancel()
+        finished = list(results)  # The thread may still add to the list.
+        return finished + [disk._timeout_error() for disk, _ in reads[len(finished) :][:1]]
+
+    def _timeout_error(self) -> RequestTimeout:
+        return RequestTimeout(f"Failed to read partition {self._partition} within log.io.timeout.ms.")
+
+    def watch(self, operation: F, timeout_s: float | None = None) -> F:
+        """Counts an operation as overdue for as long as it exceeds `timeout_s`, by default `log.io.timeout.ms`.
 
         The time includes waiting for a thread, so the rule also covers a pool that other partitions have blocked.
         """
-        context = self._context
-        timer = context.loop.call_later(context.config.log_io_timeout_ms / 1000, self._operation_overdue, operation)
+        if timeout_s is None:
+            timeout_s = self._context.config.log_io_timeout_ms / 1000
+        timer = self._context.loop.call_later(timeout_s, self._operation_overdue, operation)
         operation.add_done_callback(partial(self._operation_done, timer))
         return operation
 

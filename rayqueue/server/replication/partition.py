@@ -22,7 +22,7 @@ import asyncio
 import enum
 import logging
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol, TypeVar
 
@@ -426,17 +426,44 @@ class Partition:
         try:
             result = await self._disk.read(partial(read, log), for_follower=for_follower)
         except RayQueueError as error:
-            if self.leader is not leader:
-                raise self.not_leader_error() from error
-            if isinstance(error, CorruptRecord) and error.offset is not None:
-                await self.verify(error.offset)
-            if log.failed:
-                self.health.log_failed(error)
-                raise self.not_leader_error() from error
+            await self._check_failed_read(leader, log, error)
             raise
         if self.leader is not leader:
             raise self.not_leader_error()
         return result
+
+    @staticmethod
+    async def read_logs(reads: Sequence[tuple[Partition, Callable[[Log], T | None]]]) -> list[T | RayQueueError]:
+        """Works like `read_log` for several partitions that this process leads, with one switch to a thread.
+
+        Returns:
+            The result or the error of each read that has run. `DiskOperations.read_together` decides which ones run.
+        """
+        roles, operations = [], []
+        for partition, read in reads:
+            assert partition.leader is not None and partition.log is not None
+            roles.append((partition, partition.leader, partition.log))
+            operations.append((partition._disk, partial(read, partition.log)))
+        results = await DiskOperations.read_together(operations)
+        for number, (partition, leader, log) in enumerate(roles[: len(results)]):
+            try:
+                if isinstance(result := results[number], RayQueueError):
+                    await partition._check_failed_read(leader, log, result)
+                elif partition.leader is not leader:
+                    raise partition.not_leader_error()
+            except RayQueueError as error:
+                results[number] = error.with_traceback(None)
+        return results
+
+    async def _check_failed_read(self, leader: Leader, log: Log, error: RayQueueError) -> None:
+        """Handles the damage that a read has found. Raises the error that the reader receives, if it is another one."""
+        if self.leader is not leader:
+            raise self.not_leader_error() from error
+        if isinstance(error, CorruptRecord) and error.offset is not None:
+            await self.verify(error.offset)
+        if log.failed:
+            self.health.log_failed(error)
+            raise self.not_leader_error() from error
 
     async def verify(self, offset: int) -> None:
         """Checks a batch that a reader found to be corrupt. Returns if it is valid on disk or no longer exists.
