@@ -50,6 +50,9 @@ def main() -> None:
     directory = args.directory.resolve()
     corpus = directory / "corpus"  # A run continues with the inputs that earlier runs have found.
     corpus.mkdir(parents=True, exist_ok=True)
+    temporary = directory / "tmp"  # The fuzzer exits without deleting the directories of its clusters.
+    shutil.rmtree(temporary, ignore_errors=True)
+    temporary.mkdir()
     command = [sys.executable, "-m", "tests.fuzz.engine", build_extension(directory), corpus]
     command += [f"-artifact_prefix={directory}/", "-max_len=4096", "-timeout=60", "-print_final_stats=1"]
     # An input that reaches the plain JSON converter takes a hundred times as long as one that is rejected.
@@ -63,6 +66,7 @@ def main() -> None:
         "PYTHONMALLOC": "malloc",
         "ARROW_DEFAULT_MEMORY_POOL": "system",
         "RAYQUEUE_CODEC": "compiled",
+        "TMPDIR": str(temporary),
     }
     os.chdir(ROOT)
     os.execve(sys.executable, command, os.environ | environment)

@@ -1,12 +1,14 @@
 """The functions that the fuzzer calls, and their first inputs.
 
 The first byte of an input selects a target. The target repairs the checksums and the lengths that would reject nearly
-every mutation, and passes the result to the checks in `tests.codec.twins`. Any exception is a finding.
+every mutation, and passes the result to the checks in `tests.codec.twins` or `tests.kafka.produce_twins`. Any
+exception is a finding.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import struct
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -17,7 +19,7 @@ import pyarrow as pa
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import CorruptRecord, InvalidRecord, RayQueueError, RecordTooLarge
+from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RayQueueError, RecordTooLarge
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     ENTRY_SIZE,
@@ -32,16 +34,20 @@ from rayqueue.format.log.batches import encode_batch, with_offsets
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema, SchemaHistory
 from rayqueue.format.schema.schema_changes import ROOT_ID, AddField, DropField, RenameField, SchemaUpdate, WidenField
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, serialize_schema
-from rayqueue.protocol.kafka import records
+from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.json_records import JsonCodec
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.log_validator import LogValidator
 from tests.codec import twins
 from tests.codec.json_samples import SAMPLES
 from tests.codec.twins import NO_LIMIT, NOW_MS, header_of, kafka_payload
+from tests.kafka import produce_twins
+from tests.kafka.produce_twins import TwinServers, check_decoding, decode_request, produce_frame
+from tests.kafka.support import build_batch
 from tests.schemas import typed_definition, typed_history
 
 _MAX_BYTES = 1 << 16
+_MAX_FRAMES = 8
 _BROKER = BrokerConfig.parse({})
 _STRICT = TopicConfig.parse({})
 _COMPACTED = TopicConfig.parse({"cleanup.policy": "compact"})
@@ -165,6 +171,56 @@ def _kafka_batch_seeds() -> Iterator[bytes]:
     # For this much input, the extension releases the GIL and reuses a buffer.
     large = pa.compress(kafka_payload(keys, [b" " * 40_000 + b"{}", b"{}", None], headers), "lz4", asbytes=True)
     yield struct.pack(">B?Bqi", 1, False, records.CODECS.index("lz4"), 1000, len(keys)) + large
+
+
+# Kafka's Produce request
+
+
+@functools.cache
+def twin_servers() -> TwinServers:
+    """Starts the two clusters when the first input needs them."""
+    return TwinServers()
+
+
+def fuzz_produce_requests(data: bytes) -> int:
+    """Sends the frames that the extension accepts to a server with the fast path, and to one without it.
+
+    Returns the number of frames that the fast path has handled. The input has two bytes for the size of each frame.
+    """
+    frames = []
+    while data and len(frames) < _MAX_FRAMES:
+        size, rest = _split(">H", data)
+        frame, data = bytearray(struct.pack(">i", len(rest[:size])) + rest[:size]), rest[size:]
+        check_decoding(_exact(frame))
+        _repair_batches(frame)
+        if check_decoding(_exact(frame)):
+            frames.append(bytes(frame))
+    return twin_servers().compare(frames) if frames else 0
+
+
+def _repair_batches(frame: bytearray) -> None:
+    """Gives each batch of a Produce request the right CRC."""
+    _, _, version, _, _, rest = _split(">ihhih", frame)
+    if not rest or not apis.PRODUCE.min_version <= version <= apis.PRODUCE.max_version:
+        return
+    with contextlib.suppress(ProtocolError):
+        for topic in decode_request(frame)["topic_data"]:
+            for entry in topic["partition_data"]:
+                if len(batch := entry["records"] or b"") >= records.HEADER_SIZE:
+                    struct.pack_into(">I", batch, 17, google_crc32c.value(bytes(batch[21:])))
+
+
+def _produce_request_seeds() -> Iterator[bytes]:
+    def frame(version: int, topics: list[str], sequence: int) -> bytes:
+        values, headers = [b'{"id":1,"text":"a"}', None], [("h", b"1")]
+        batch = build_batch(
+            values, key=b"k", headers=headers, timestamp=produce_twins.NOW_MS, producer=(7, 0, sequence)
+        )
+        body = produce_frame(version, [(name, {0: batch, 1: batch}) for name in topics])[4:]
+        return struct.pack(">H", len(body)) + body
+
+    for version, name in zip([3, 5, 8, 9, 12, 13], "abcdeg", strict=True):
+        yield frame(version, [name, "a"], 0) + frame(version, [name], 2)
 
 
 # Record messages and stored batches
@@ -357,6 +413,7 @@ TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
     fuzz_json_values: _json_value_seeds,
     fuzz_produced_message: _produced_message_seeds,
     fuzz_murmur2: _murmur2_seeds,
+    fuzz_produce_requests: _produce_request_seeds,
 }
 
 

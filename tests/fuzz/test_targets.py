@@ -6,8 +6,17 @@ import random
 
 import pytest
 
+from rayqueue.format import codec
 from tests.codec.twins import compiled, converter_of
 from tests.fuzz import targets
+
+
+@pytest.fixture(scope="module", autouse=True)
+def stop_twin_servers():
+    yield
+    if targets.twin_servers.cache_info().currsize:
+        targets.twin_servers().close()
+        targets.twin_servers.cache_clear()
 
 
 def test_seeds_and_mutated_seeds_have_no_finding(soak):
@@ -28,3 +37,9 @@ def test_leader_accepts_the_seeds_of_native_producers():
     *produced, sparse = targets.TARGETS[targets.fuzz_produced_message]()
     assert all(map(targets.fuzz_produced_message, produced))
     assert not targets.fuzz_produced_message(sparse)
+
+
+@pytest.mark.skipif(codec.NAME != "compiled", reason="The fast path needs the extension.")
+def test_fast_path_handles_the_seeds_of_kafka_producers():
+    seeds = targets.TARGETS[targets.fuzz_produce_requests]()
+    assert {targets.fuzz_produce_requests(seed) for seed in seeds} == {2}

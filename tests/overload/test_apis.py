@@ -20,16 +20,19 @@ import rayqueue
 from rayqueue.cluster import Cluster
 from rayqueue.console.app import MAX_REQUEST_BYTES as MAX_HTTP_BODY_BYTES
 from rayqueue.errors import ConcurrentTransactions, NotGroupCoordinator
+from rayqueue.format import codec
 from rayqueue.net import framing
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol import controller, groups, share, transactions
 from rayqueue.protocol.api import HandshakeRequest, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
+from rayqueue.server.kafka.produce import MAX_INLINE_REQUEST_BYTES
 from rayqueue.server.network.http import MAX_BODY_BYTES
+from rayqueue.server.replication.replica_manager import BATCHES_PER_STEP
 from rayqueue.testing import wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT
-from tests.kafka.support import FETCH_VERSION, fetch_request, request_frame
+from tests.kafka.support import FETCH_VERSION, PRODUCE_VERSION, build_batch, fetch_request, request_frame
 from tests.local_ray import local_ray
 from tests.overload.flood import Flood
 from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Target, kafka_frames, native_frame, native_frames
@@ -204,6 +207,29 @@ def test_kafka_api(world: World, connections: int, api: Any) -> None:
     flood.add_many(len(frames), world.servers["broker"].address, KAFKA_GREETING, frames)  # It has the same handlers.
     if api is apis.SASL_AUTHENTICATE:  # The server closes these connections without a response.
         flood.add(world.servers["replica"].address, b"", KAFKA_GREETING, reads=True)
+    world.run(flood)
+
+
+def test_fast_path_of_kafka_produce(world: World, connections: int) -> None:
+    """Sends the smallest request that the fast path accepts, and those with the most records, batches and bytes."""
+    partitions = world.admin.describe_topic("wide").partitions
+    led = [partition.partition for partition in partitions if partition.leader == world.leader]
+
+    def frame(values: list[bytes], count: int) -> bytes:
+        entries = [{"index": index, "records": build_batch(values, timestamp=-1)} for index in led[:count]]
+        body = {"acks": -1, "timeout": 30_000, "topic_data": [{"name": "wide", "partition_data": entries}]}
+        request = request_frame(apis.PRODUCE, PRODUCE_VERSION, body)
+        assert codec.NAME != "compiled" or len(request) <= MAX_INLINE_REQUEST_BYTES
+        return request
+
+    frames = [
+        frame([b""], 1),
+        frame([b""] * 28_000, 1),
+        frame([b""] * 900, BATCHES_PER_STEP),
+        frame([bytes(250_000)], 1),
+    ]
+    flood = Flood()
+    flood.add_many(connections, world.servers["replica"].address, KAFKA_GREETING, frames)
     world.run(flood)
 
 

@@ -16,6 +16,7 @@ import pytest
 
 import rayqueue
 from rayqueue import Acl, errors
+from rayqueue.format import codec
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import controller, replica, share, transactions
 from rayqueue.protocol.api import Api, Empty, Identity, encode
@@ -23,8 +24,9 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import KafkaApi
 from rayqueue.server.network.server import Server
 from rayqueue.server.permissions import PERMISSIONS
+from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.testing import InProcessCluster
-from tests.kafka.support import RawKafkaConnection
+from tests.kafka.support import RawKafkaConnection, build_batch, produce_request
 from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Builder, Path, Target
 from tests.raw_connection import RawConnection, call
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
@@ -128,6 +130,14 @@ class World:
             assert is_denied(user), f"The request succeeded with only {granted}."
         assert not is_denied(self._user(tuple(needs), []))
 
+    def connect_as(self, user: str) -> RawKafkaConnection:
+        """Returns a Kafka connection to the replica actor on which the user has logged in."""
+        connection = RawKafkaConnection(*self.addresses["replica"])
+        connection.call(apis.SASL_HANDSHAKE, {"mechanism": "PLAIN"})
+        login = connection.call(apis.SASL_AUTHENTICATE, {"auth_bytes": f"\0{user}\0{PASSWORD}".encode()})
+        assert login["error_code"] == 0
+        return connection
+
     def _user(self, granted: tuple[str, ...], denied: list[str]) -> str:
         names = {
             "topic": [self.target.topic, "doomed"],
@@ -213,10 +223,7 @@ def test_kafka_api(world: World, api: KafkaApi):
             body["topics"][0]["partitions"][0]["acknowledgement_batches"] = []
         if api is apis.METADATA or (api is apis.DELETE_TOPICS and "topics" in body):
             body["topics"] = [{"name": "doomed" if api is apis.DELETE_TOPICS else world.target.topic}]
-        with closing(RawKafkaConnection(*world.addresses["replica"])) as connection:
-            connection.call(apis.SASL_HANDSHAKE, {"mechanism": "PLAIN"})
-            login = connection.call(apis.SASL_AUTHENTICATE, {"auth_bytes": f"\0{user}\0{PASSWORD}".encode()})
-            assert login["error_code"] == 0
+        with closing(world.connect_as(user)) as connection:
             response = connection.call(api, body, version)
         # The old versions of this response have no error code.
         return not response["results"] if api is apis.DESCRIBE_LOG_DIRS else has_denial(response)
@@ -226,6 +233,42 @@ def test_kafka_api(world: World, api: KafkaApi):
         return outcome
 
     world.check(list(KAFKA_NEEDS[api.name]), is_denied)
+
+
+@pytest.mark.parametrize("version", [apis.PRODUCE.min_version, apis.PRODUCE.max_version])
+def test_fast_path_of_kafka_produce(world: World, version: int, monkeypatch):
+    """The fast path takes only valid batches, and only from the second request of a connection on."""
+    body = produce_request(world.target.topic, build_batch([b"value"], timestamp=-1))
+    body["topic_data"][0]["topic_id"] = world.target.topic_id
+    append, fast_requests = ReplicaManager.append_validated, []
+
+    def count(manager, connection, *arguments):
+        fast_requests.append(connection.peer.user)
+        return append(manager, connection, *arguments)
+
+    def is_denied(user: str) -> bool:
+        with closing(world.connect_as(user)) as connection:
+            (outcome,) = {has_denial(connection.call(apis.PRODUCE, body, version)) for _ in range(3)}
+        assert fast_requests.count(user) == (2 if codec.NAME == "compiled" and not outcome else 0)
+        return outcome
+
+    monkeypatch.setattr(ReplicaManager, "append_validated", count)
+    world.check(list(KAFKA_NEEDS["Produce"]), is_denied)
+
+
+def test_fast_path_of_kafka_produce_is_bound_to_the_topic_and_ends_with_the_permission(world: World):
+    env, batch = world.env, build_batch([b"value"], timestamp=-1)
+    allowed, other, user = env.topic(), env.topic(), env.user()
+    acl = Acl(user, "write", "topic", allowed)
+    env.admin.create_acls([acl])
+    with closing(world.connect_as(user)) as connection:
+        assert [connection.produce(allowed, batch)["base_offset"] for _ in range(2)] == [0, 1]
+        assert has_denial(connection.produce(other, batch))
+        env.admin.create_acls([Acl(user, "write", "topic", allowed, permission="deny")])
+        with pytest.raises(ConnectionError):
+            connection.read_frame()
+    with closing(world.connect_as(user)) as connection:
+        assert has_denial(connection.produce(allowed, batch))
 
 
 def test_api_without_a_declared_permission_cannot_be_registered():

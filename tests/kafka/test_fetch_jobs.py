@@ -1,0 +1,127 @@
+"""How a fetch uses tasks and threads: no task at the end of the log, and one job for the partitions on disk."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from rayqueue import errors
+from rayqueue.protocol.kafka import apis
+from rayqueue.server.kafka import fetch
+from rayqueue.server.network.turns import Turns
+from rayqueue.server.replication import disk_operations
+from rayqueue.server.replication.client_reads import ClientReadQueue
+from rayqueue.server.storage.log import Log
+from rayqueue.testing import wait_until
+from tests.acceptance.support import TIMEOUT
+from tests.kafka.support import FETCH_VERSION, build_batch, fetch_request, parse_records
+
+PARTITIONS = 4
+
+
+@pytest.fixture(autouse=True)
+def without_time_limits(monkeypatch):
+    """Keeps a busy machine from splitting the work."""
+    monkeypatch.setattr(fetch, "TURN_S", 3600)
+    monkeypatch.setattr(disk_operations, "MAX_JOB_S", 3600)
+
+
+def count_calls(monkeypatch, owner, name) -> list:
+    method, calls = getattr(owner, name), []
+    monkeypatch.setattr(owner, name, lambda *arguments: calls.append(arguments) or method(*arguments))
+    return calls
+
+
+def filled_topic(env, size: int = 0) -> str:
+    topic = env.topic(partitions=PARTITIONS)
+    for index in range(PARTITIONS):
+        batch = build_batch([b"%d" % index + bytes(size)], timestamp=-1)
+        assert env.connect_to_leader(topic, index).produce(topic, batch, index)["error_code"] == 0
+    return topic
+
+
+def fetch_all(env, topic: str, **body) -> list:
+    """Returns the error code, or the first byte of each value, for each partition."""
+    entries = [{"partition": index, "fetch_offset": 0, "partition_max_bytes": 1 << 20} for index in range(PARTITIONS)]
+    request = {"topics": [{"topic": topic, "partitions": entries}], **body}
+    (response,) = env.connect_to_leader(topic).call(apis.FETCH, request, FETCH_VERSION)["responses"]
+    return [
+        entry["error_code"] or [record.value[:1] for record in parse_records(entry["records"])]
+        for entry in response["partitions"]
+    ]
+
+
+def test_fetch_at_the_end_of_the_log_needs_no_task(start_cluster, monkeypatch):
+    env = start_cluster()
+    topic, replica = filled_topic(env), env.cluster._replicas[0, 0]
+    producer, consumer = env.connect_to_leader(topic), env.connect_to_leader(topic)
+    assert consumer.fetch(topic, 0)["records"]
+    tasks = count_calls(monkeypatch, Turns, "start_handler")
+
+    waiting = consumer.send(apis.FETCH, fetch_request(topic, 1, max_wait=30_000), FETCH_VERSION)
+    wait_until(lambda: replica.server.memory.held_bytes, TIMEOUT, "the fetch to wait")
+    producer.produce(topic, build_batch([b"new"], timestamp=-1))
+    (entry,) = consumer.receive(apis.FETCH, FETCH_VERSION, waiting)["responses"][0]["partitions"]
+    assert [record.value for record in parse_records(entry["records"])] == [b"new"]
+    assert not consumer.fetch(topic, 2, max_wait=1)["records"]
+    assert not tasks
+    wait_until(lambda: not replica.server.memory.held_bytes and not replica.server.memory.response_bytes, TIMEOUT)
+
+
+def test_waiting_fetch_is_released_when_the_server_closes_its_connection(start_cluster, monkeypatch):
+    monkeypatch.setattr(fetch, "MAX_WAIT_S", 3600)
+    env = start_cluster()
+    topic, replica = filled_topic(env), env.cluster._replicas[0, 0]
+    waits = count_calls(monkeypatch, Turns, "run_handler")
+    env.connect_to_leader(topic).send(apis.FETCH, fetch_request(topic, 1, max_wait=3_600_000), FETCH_VERSION)
+    ((turns, _, _),) = wait_until(lambda: waits, TIMEOUT, "the fetch")
+    replica.call_on_loop(turns._connection.close)
+    wait_until(lambda: not replica.server.memory.held_bytes, TIMEOUT)
+    assert not any(partition.consumers for partition in replica.manager.partitions.values())
+
+
+def test_one_job_reads_all_partitions_within_the_limit_of_the_response(start_cluster, monkeypatch):
+    env = start_cluster()
+    whole, limited = filled_topic(env), filled_topic(env, size=1000)
+    jobs, reads = count_calls(monkeypatch, ClientReadQueue, "submit"), count_calls(monkeypatch, Log, "read")
+    assert fetch_all(env, whole) == [[b"0"], [b"1"], [b"2"], [b"3"]]
+    assert (len(jobs), len(reads)) == (1, 4)
+    assert fetch_all(env, limited, max_bytes=2500) == [[b"0"], [b"1"], [], []]
+    assert (len(jobs), len(reads)) == (2, 6)
+
+
+def test_failed_read_does_not_affect_the_other_partitions_of_its_job(start_cluster, monkeypatch):
+    env = start_cluster()
+    topic, read = filled_topic(env), Log.read
+    failing = env.cluster._replicas[0, 0].manager.partitions[env.kafka_metadata(topic)["topics"][0]["topic_id"], 1].log
+
+    def read_or_fail(log: Log, *arguments):
+        if log is failing:
+            raise errors.StorageError("The read has failed.")
+        return read(log, *arguments)
+
+    monkeypatch.setattr(Log, "read", read_or_fail)
+    assert fetch_all(env, topic) == [[b"0"], errors.StorageError.code, [b"2"], [b"3"]]
+
+
+def test_only_the_partition_whose_read_hangs_is_overdue(start_cluster, monkeypatch):
+    env = start_cluster(config={"log.io.timeout.ms": 1500})
+    topic, read, released = filled_topic(env), Log.read, threading.Event()
+    partitions = env.cluster._replicas[0, 0].manager.partitions
+    hanging = partitions[env.kafka_metadata(topic)["topics"][0]["topic_id"], 1]
+
+    def read_or_hang(log: Log, *arguments):
+        if log is hanging.log:
+            released.wait()
+        return read(log, *arguments)
+
+    monkeypatch.setattr(Log, "read", read_or_hang)
+    try:
+        assert fetch_all(env, topic) == [[b"0"], errors.StorageError.code, [b"2"], [b"3"]]
+        assert wait_until(lambda: [partition for partition in partitions.values() if partition._disk.overdue]) == [
+            hanging
+        ]
+    finally:
+        released.set()
+    wait_until(lambda: not hanging._disk.overdue, TIMEOUT)
