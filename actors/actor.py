@@ -641,6 +641,7 @@ class BrokerActor(Actor[BrokerOptions]):
         self._applies_in_background = applies_in_background
         self._registration_index = 0
         self._coordinator_addresses: list[Address] = []
+        self._saving_addresses: asyncio.Task[None] | None = None
         self._supervisor = Supervisor(self.supervised_processes, self.config)
         self._settings = SettingsRecord()
 
@@ -701,6 +702,8 @@ class BrokerActor(Actor[BrokerOptions]):
         self.coordinator.open_session()
         while not await self.wait_until_registered(REGISTER_TIMEOUT_S):
             log.debug("The %s is waiting for the metadata that contains its registration", self._name)
+        if self._saving_addresses is not None:
+            await self._saving_addresses  # A broker that has been running must find the coordinators after a restart.
 
     async def wait_until_registered(self, timeout_s: float) -> bool:
         """Returns True as soon as `registered` is true, or False after the timeout."""
@@ -739,9 +742,11 @@ class BrokerActor(Actor[BrokerOptions]):
             self._coordinator_addresses = addresses
             self.coordinator.set_addresses(addresses)
             if self.role == "broker":
-                self.spawn(self._save_coordinator_addresses(addresses))
+                self._saving_addresses = self.spawn(self._save_coordinator_addresses(addresses, self._saving_addresses))
 
-    async def _save_coordinator_addresses(self, addresses: list[Address]) -> None:
+    async def _save_coordinator_addresses(self, addresses: list[Address], previous: asyncio.Task[None] | None) -> None:
+        if previous is not None:
+            await previous  # An older list must not replace this one.
         path = self.options.directory / "coordinators.json"
         try:
             await self.run_blocking(write_json, path, KnownCoordinators(addresses))

@@ -4,7 +4,8 @@ A conversion starts exactly at the requested offset and stops at the client's li
 large ones are split. Records that were stored with compression are sent in the codec that their producer or their topic
 chose.
 
-A read from disk needs a thread of the read pool, and one job reads several partitions of a fetch. Three caches save reads, and each has one limit for the process:
+A read from disk needs a thread of the read pool, and one job reads several partitions of a fetch. Three caches
+save reads, and each has one limit for the process:
 
 * *Shared conversions.* Consumers at the end of a partition receive the Kafka batches that the first one has converted.
 * *Writes.* While a partition has such consumers, its small writes stay in memory and are converted on the event loop.

@@ -9,8 +9,8 @@ Extension types are opaque here, except that the leader checks tensors against t
 the memory that the shape describes, regardless of the length of the stored list.
 
 Arrow takes over 100 microseconds even for one row, so two kinds of small batch skip it. The extension recognizes the
-untyped batches that rayqueue's codec writes. A typed batch that this process has converted from a Kafka batch is
-valid by construction.
+untyped batches that rayqueue's codec writes. A batch that this process has converted from a Kafka batch is valid by
+construction.
 
 A segment has one layout. The leader therefore converts a batch from a producer with an older schema to the current
 version, and adds the optional columns of the active segment. Otherwise producers that differ in these respects would
@@ -143,7 +143,7 @@ class LogValidator:
         summary = None
         is_within_limits = size <= config.max_message_bytes and size <= self._broker_config.socket_request_max_bytes
         if is_within_limits and layout == target:
-            if self._typed and is_from_converter:
+            if is_from_converter and (self._typed or not config.compacted):
                 summary = batch.record_count, 0, batch.min_timestamp, batch.max_timestamp
             elif not self._typed and codec.NAME == "compiled" and size <= codec.SMALL_BATCH_BYTES:
                 summary = codec.check_message(view)
