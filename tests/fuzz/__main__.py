@@ -39,6 +39,7 @@ def main() -> None:
     add = parser.add_argument
     add("inputs", nargs="*", type=Path, help="Run only these saved inputs, to reproduce a finding.")
     add("--minutes", type=float, default=10, help="Time for which the fuzzer runs. Default: 10.")
+    add("--target", default="all", help="The name of the only target to run, such as fuzz_produce_requests.")
     add("--directory", type=Path, default=ROOT / "build/fuzz", help="The working directory. Default: build/fuzz.")
     args = parser.parse_args()
     if shutil.which("clang++") is None:
@@ -53,7 +54,7 @@ def main() -> None:
     temporary = directory / "tmp"  # The fuzzer exits without deleting the directories of its clusters.
     shutil.rmtree(temporary, ignore_errors=True)
     temporary.mkdir()
-    command = [sys.executable, "-m", "tests.fuzz.engine", build_extension(directory), corpus]
+    command = [sys.executable, "-m", "tests.fuzz.engine", build_extension(directory), corpus, args.target]
     command += [f"-artifact_prefix={directory}/", "-max_len=4096", "-timeout=60", "-print_final_stats=1"]
     # An input that reaches the plain JSON converter takes a hundred times as long as one that is rejected.
     search = [f"-max_total_time={max(1, round(60 * args.minutes))}", "-entropic_scale_per_exec_time=1", corpus]

@@ -1,6 +1,7 @@
 """The process in which libFuzzer calls the targets. `tests.fuzz` starts it with AddressSanitizer preloaded.
 
-The arguments are the path of the instrumented extension, the directory for the seeds, and libFuzzer's arguments.
+The arguments are the path of the instrumented extension, the directory for the seeds, the name of the only target or
+"all", and libFuzzer's arguments.
 """
 
 from __future__ import annotations
@@ -26,9 +27,12 @@ class InstrumentedExtensionFinder:
 
 
 def main() -> None:
-    program, extension, seed_directory, *arguments = sys.argv
+    program, extension, seed_directory, only_target, *arguments = sys.argv
     sys.meta_path.insert(0, InstrumentedExtensionFinder(extension))
     targets = importlib.import_module("tests.fuzz.targets")
+    if only_target != "all":
+        targets.select(only_target)
+    targets.twin_servers()  # libFuzzer would avoid the input during which they have started, because it seems slow.
     for number, seed in enumerate(targets.seeds()):
         Path(seed_directory, f"seed-{number}").write_bytes(seed)
     atheris.Setup([program, *arguments], targets.run_input)

@@ -178,7 +178,7 @@ def _kafka_batch_seeds() -> Iterator[bytes]:
 
 @functools.cache
 def twin_servers() -> TwinServers:
-    """Starts the two clusters when the first input needs them."""
+    """Starts the two clusters at the first call."""
     return TwinServers()
 
 
@@ -417,12 +417,30 @@ TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
 }
 
 
+# The targets that run, by the first byte of their inputs.
+_selected = dict(enumerate(TARGETS))
+
+
+def select(name: str) -> None:
+    """Makes `run_input` and `seeds` ignore all other targets.
+
+    Raises:
+        ValueError: No target has that name.
+    """
+    names = [target.__name__ for target in TARGETS]
+    if name not in names:
+        raise ValueError(f"There is no target {name!r}. The targets are {', '.join(names)}.")
+    for number, other in enumerate(names):
+        if other != name:
+            del _selected[number]
+
+
 def run_input(data: bytes) -> None:
     """Passes an input to the target that its first byte selects."""
-    if data and data[0] < len(TARGETS):
-        list(TARGETS)[data[0]](data[1:])
+    if data and data[0] in _selected:
+        _selected[data[0]](data[1:])
 
 
 def seeds() -> list[bytes]:
-    """Returns valid inputs for all targets."""
-    return [bytes([number]) + seed for number, create in enumerate(TARGETS.values()) for seed in create()]
+    """Returns valid inputs for the targets."""
+    return [bytes([number]) + seed for number, target in _selected.items() for seed in TARGETS[target]()]

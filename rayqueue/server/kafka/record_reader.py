@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 
@@ -69,8 +69,13 @@ class Converted:
     next_offset: int
 
 
+# The Kafka batches, and the stored batches if some of their records did not fit.
+_Conversion = tuple[Converted, StoredRecords | None]
+_Convert = Callable[[BatchSource], _Conversion | None]
+
+
 class PartitionRead:
-    """A consumer's wish for the records of a partition that this process leads.
+    """Describes what one consumer may receive from a partition that this process leads.
 
     Attributes:
         offset: The first offset. It must be between the start of the log and the limit of `bounds`.
@@ -108,9 +113,7 @@ class _Budget:
         self._max_bytes = max_bytes
         self._used_bytes = 0
 
-    def convert(
-        self, read: PartitionRead, stored: StoredRecords | None, log: BatchSource
-    ) -> tuple[Converted, StoredRecords | None] | None:
+    def convert(self, read: PartitionRead, stored: StoredRecords | None, log: BatchSource) -> _Conversion | None:
         """Calls `_convert` on the read pool, or returns None if the job has read enough."""
         if self._used_bytes and self._used_bytes >= min(JOB_BYTES, self._max_bytes * 3 // 4):
             return None
@@ -202,7 +205,8 @@ class RecordReader:
         if first.partition.is_remote(first.offset):
             reads = [first]
         keys = [(read.variant, read.offset) for read in reads]
-        job, conversions = self._loop.create_future(), {}
+        job = self._loop.create_future()
+        conversions: dict[Hashable, Converted] = {}
         self._reading.update(dict.fromkeys(keys, job))
         try:
             results = await self._run_job(reads, _Budget(max_bytes))
@@ -216,16 +220,12 @@ class RecordReader:
         return results
 
     async def _run_job(self, reads: list[PartitionRead], budget: _Budget) -> list[Converted | RayQueueError]:
-        conversions = []
+        conversions: list[tuple[Partition, _Convert]] = []
         for read in reads:
             stored = self._remainders.get((read.content, read.offset))
             conversions.append((read.partition, partial(budget.convert, read, stored)))
-        partition, convert = conversions[0]
-        if partition.is_remote(reads[0].offset):
-            try:
-                outcomes = [await partition.read_at(reads[0].offset, convert)]
-            except RayQueueError as error:
-                return [error.with_traceback(None)]
+        if reads[0].partition.is_remote(reads[0].offset):
+            outcomes = [await _read_remote(reads[0], conversions[0][1])]
         else:
             outcomes = await Partition.read_logs(conversions)
         results: list[Converted | RayQueueError] = []
@@ -242,6 +242,16 @@ class RecordReader:
             self._share_if_at_tail(read, read.offset, converted)
             results.append(converted)
         return results
+
+
+async def _read_remote(read: PartitionRead, convert: _Convert) -> _Conversion | RayQueueError:
+    """Runs the only conversion of a job with a row group from the object store."""
+    try:
+        conversion = await read.partition.read_at(read.offset, convert)
+    except RayQueueError as error:
+        return error.with_traceback(None)
+    assert conversion is not None, "The first read of a job is within its budget."
+    return conversion
 
 
 async def convert_batches(partition: Partition, batches: LogSlice, limit: int) -> Converted:
@@ -278,7 +288,7 @@ def _convert_inline(partition: Partition, slices: list[LogSlice], end: int, limi
 
 def _convert(
     stored: StoredRecords | None, offset: int, bounds: ReadBounds, limit: int, allows_zstd: bool, log: BatchSource
-) -> tuple[Converted, StoredRecords | None]:
+) -> _Conversion:
     """Converts the records from `offset` on to Kafka batches. This runs on the read pool.
 
     Args:
