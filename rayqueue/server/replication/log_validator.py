@@ -9,8 +9,8 @@ Extension types are opaque here, except that the leader checks tensors against t
 the memory that the shape describes, regardless of the length of the stored list.
 
 Arrow takes over 100 microseconds even for one row, so two kinds of small batch skip it. The extension recognizes the
-untyped batches that rayqueue's codec writes. A typed batch that this process has converted from a Kafka batch is
-valid by construction. So is a converted untyped batch that this process has compressed, which saves its decompression.
+untyped batches that rayqueue's codec writes. A batch that this process has converted from a Kafka batch is valid by
+construction. If such an untyped batch is stored with compression, that also saves its decompression.
 
 A segment has one layout. The leader therefore converts a batch from a producer with an older schema to the current
 version, and adds the optional columns of the active segment. Otherwise producers that differ in these respects would
@@ -40,6 +40,7 @@ from rayqueue.errors import (
 from rayqueue.format import codec, ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_CODES,
+    COMPRESSION_MASK,
     HAS_RESCUED,
     NO_PRODUCER,
     OPTIONAL_COLUMNS,
@@ -142,8 +143,8 @@ class LogValidator:
         # and the smallest and the largest timestamp. Checking record sizes and changing the layout both need Arrow.
         summary = None
         is_within_limits = size <= config.max_message_bytes and size <= self._broker_config.socket_request_max_bytes
-        if is_within_limits and layout == target:
-            if self._typed and is_from_converter:
+        if is_within_limits and layout == target and not (is_from_converter and batch.attributes & COMPRESSION_MASK):
+            if is_from_converter and (self._typed or not config.compacted):
                 summary = batch.record_count, 0, batch.min_timestamp, batch.max_timestamp
             elif not self._typed and codec.NAME == "compiled" and size <= codec.SMALL_BATCH_BYTES:
                 summary = codec.check_message(view)
