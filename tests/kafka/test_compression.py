@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 import time
+from unittest import mock
 
 import kafka
 import pyarrow as pa
@@ -16,6 +18,7 @@ from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.protocol.kafka import apis, conversion, records
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.records import CODECS, HEADER_SIZE
+from rayqueue.server.replication import log_validator
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import FETCH_VERSION, build_batch, fetch_request, parse_batches, parse_records, replace_payload
@@ -133,6 +136,22 @@ def test_rules_of_the_topic_apply_to_small_and_large_compressed_batches(env):
         assert without_keys["error_code"] == error_code(InvalidRecord.code)
         too_old = env.connect_to_leader(timed_topic).produce(timed_topic, compressed_batch(values, timestamp=1000))
         assert too_old["error_code"] == error_code(InvalidTimestamp.code)
+
+
+@pytest.mark.parametrize(
+    ("config", "decodings"), [({}, 0), ({"cleanup.policy": "compact"}, 1), ({"max.message.bytes": 10_000}, 1)]
+)
+def test_converted_batch_is_decompressed_again_only_for_a_rule_and_off_the_event_loop(env, config, decodings):
+    def decode_off_the_loop(*arguments):
+        with pytest.raises(RuntimeError):
+            asyncio.get_running_loop()
+        return original(*arguments)
+
+    topic, original = env.topic(config=config), log_validator._decode
+    connection = env.connect_to_leader(topic)
+    with mock.patch.object(log_validator, "_decode", side_effect=decode_off_the_loop) as decode:
+        assert connection.produce(topic, compressed_batch(VALUES, key=b"key"))["error_code"] == 0
+    assert decode.call_count == decodings
 
 
 def test_zstd_needs_version_10(env):
