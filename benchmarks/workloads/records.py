@@ -5,22 +5,42 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import time
 from collections.abc import Callable, Iterator
+from typing import Any
 
+import confluent_kafka
+
+import rayqueue
 from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session, Tunings
 from benchmarks.systems.base import KAFKA, RAYQUEUE, Clients, Settings, System
+from benchmarks.systems.kafka_clients import MAX_MESSAGE_BYTES, KafkaClients
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 from rayqueue.cli.perf.payload import checksum_values
-from rayqueue.cli.perf.throughput import Transfer, consume_records, produce_records, value_pool
+from rayqueue.cli.perf.throughput import RECORDS_PER_CALL, Transfer, consume_records, produce_records, value_pool
 
 PRODUCE_RATE = Metric(
     "produce_records",
     "`produce()` per record, RF 1",
     "records/s",
     higher_is_better=True,
-    target_ratio=1.0,
+    target_ratio=1.3,
     chart_label="produce(), record by record",
+)
+HEADERS_RATE = Metric(
+    "produce_headers",
+    "`produce()` with a key and two headers, RF 1",
+    "records/s",
+    higher_is_better=True,
+    target_ratio=1.3,
+)
+CALLBACK_RATE = Metric(
+    "produce_on_delivery",
+    "`produce()` with a key and `on_delivery`, RF 1",
+    "records/s",
+    higher_is_better=True,
+    target_ratio=0.8,
 )
 CONSUME_RATE = Metric(
     "consume_records",
@@ -33,6 +53,11 @@ CONSUME_RATE = Metric(
 PRODUCED_RECORDS = 1_500_000
 CONSUMED_RECORDS = 2_000_000
 MAX_ROUND_S = 2.0
+
+_KEYS = [b"customer-%07d" % number for number in range(RECORDS_PER_CALL)]
+_HEADERS = [("trace-id", b"4bf92f3577b34da6"), ("content-type", b"application/json")]
+_STORED_RECORD_BYTES = VALUE_SIZE + 120  # The key, the headers and the offsets need the rest.
+_TIMEOUT_S = 60.0
 
 PRODUCER_TUNINGS: Tunings = {
     RAYQUEUE: [{"linger.ms": 20, "batch.size": 2 << 20}],
@@ -62,6 +87,55 @@ def _producer(clients: Clients, topic: str, settings: Settings) -> Iterator[Call
         yield functools.partial(produce_records, writer, value_pool(VALUE_SIZE))
 
 
+def _open_producer(clients: Any, topic: str, settings: Settings, stack: contextlib.ExitStack) -> Any:
+    """Returns the system's own idempotent producer. Both have the same `produce`, `poll` and `flush`."""
+    if not isinstance(clients, KafkaClients):
+        return stack.enter_context(rayqueue.Producer({**clients.connection, **settings}))
+    guarantees = {"acks": "all", "enable.idempotence": True, "message.max.bytes": MAX_MESSAGE_BYTES}
+    producer = confluent_kafka.Producer(clients.config({**guarantees, **settings}))
+    producer.list_topics(topic, timeout=_TIMEOUT_S)  # Otherwise the client waits a second before its first lookup.
+    return producer
+
+
+@contextlib.contextmanager
+def _keyed_producer(
+    clients: Clients, topic: str, settings: Settings, uses_callback: bool
+) -> Iterator[Callable[..., Transfer]]:
+    """Yields a load whose records have a key, and either a delivery callback or two headers."""
+    pool, delivered = value_pool(VALUE_SIZE), 0
+
+    def count_delivery(error: object, _: object) -> None:
+        nonlocal delivered
+        if error is None:
+            delivered += 1
+
+    def send(records: int, max_seconds: float) -> Transfer:
+        produce, values = producer.produce, itertools.cycle(pool)
+        headers, on_delivery = (None, count_delivery) if uses_callback else (_HEADERS, None)
+        sent, delivered_before, started = 0, delivered, time.perf_counter()
+        while sent < records and time.perf_counter() - started < max_seconds:
+            keys = _KEYS[: records - sent]
+            for key, value in zip(keys, values, strict=False):
+                while True:
+                    try:
+                        produce(topic, value, key, headers=headers, on_delivery=on_delivery)
+                        break
+                    except BufferError:  # confluent-kafka does not wait for space in its queue.
+                        producer.poll(0.001)
+            producer.poll(0)
+            sent += len(keys)
+        if producer.flush(_TIMEOUT_S) or (uses_callback and delivered - delivered_before != sent):
+            raise AssertionError(f"Not all of the {sent} records were delivered.")
+        return Transfer(sent, sent * VALUE_SIZE, time.perf_counter() - started)
+
+    if isinstance(clients, KafkaClients) and not uses_callback:
+        settings = {**settings, "delivery.report.only.error": True}  # This is the cheapest mode of the client.
+    with contextlib.ExitStack() as stack:
+        producer = _open_producer(clients, topic, settings, stack)
+        send(1, _TIMEOUT_S)  # This record opens the connection.
+        yield send
+
+
 def _write(clients: Clients, topic: str, settings: Settings, records: int) -> int:
     pool = value_pool(VALUE_SIZE)
     with clients.writer(topic, settings) as writer:
@@ -86,14 +160,21 @@ def fill(session: Session, system: System, topic: str, records: int) -> int:
 def run_produce(session: Session) -> dict[Metric, Figure]:
     records = int(session.scaled(PRODUCED_RECORDS))
 
-    def measure(system: System, settings: Settings) -> dict[Metric, float]:
+    def rate(system: System, settings: Settings, load: Callable[..., Any], *arguments: Any) -> float:
         with system.topic() as topic:
             worker = session.worker(session.node_apart_from(system.leader_node(topic)))
-            with worker.prepare(_producer, system.clients, topic, settings) as produce:
-                session.prepare_page_cache(records * VALUE_SIZE)
-                sent = produce(records, MAX_ROUND_S)
+            with worker.prepare(load, system.clients, topic, settings, *arguments) as produce:
+                session.prepare_page_cache(records * _STORED_RECORD_BYTES)
+                sent: Transfer = produce(records, MAX_ROUND_S)
             system.check_message_count(topic, sent.records + 1)
-        return {PRODUCE_RATE: sent.records_per_second}
+        return sent.records_per_second
+
+    def measure(system: System, settings: Settings) -> dict[Metric, float]:
+        return {
+            PRODUCE_RATE: rate(system, settings, _producer),
+            HEADERS_RATE: rate(system, settings, _keyed_producer, False),
+            CALLBACK_RATE: rate(system, settings, _keyed_producer, True),
+        }
 
     return session.compare(session.systems(brokers=1), PRODUCER_TUNINGS, measure)
 
@@ -116,5 +197,5 @@ def run_consume(session: Session) -> dict[Metric, Figure]:
         return session.compare(systems, CONSUMER_TUNINGS, measure)
 
 
-PRODUCE = Workload("produce", [PRODUCE_RATE], run_produce)
+PRODUCE = Workload("produce", [PRODUCE_RATE, HEADERS_RATE, CALLBACK_RATE], run_produce)
 CONSUME = Workload("consume", [CONSUME_RATE], run_consume)
