@@ -74,7 +74,7 @@ from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.conversion.serialization import Headers
 from rayqueue.client.network.drivers import AsyncioDriver, resolve
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.client.producer.accumulator import OnDelivery
+from rayqueue.client.producer.accumulator import Calls, OnDelivery
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import AsyncBatchFuture, AsyncRecordFuture, FutureContext
 from rayqueue.client.share.core import ShareConsumerCore, subscribed_names
@@ -935,23 +935,38 @@ class _LoopCallbacks:
     def __init__(self, driver: AsyncioDriver) -> None:
         self.started = False
         self._driver = driver
+        self._due: deque[Calls] = deque()
 
     def start(self) -> None:
         self.started = True
 
     def submit(self, callback: Callable[[], object]) -> None:
+        self.submit_calls(iter([(callback, ())]))
+
+    def submit_calls(self, calls: Calls) -> None:
+        self._due.append(calls)
+        self._schedule()
+
+    def _schedule(self) -> None:
         loop = self._driver.loop
         if loop is None or loop.is_closed():
-            self._run(callback)  # The producer was never closed, and its records have just failed.
+            self._run()  # The producer was never closed, and its records have just failed.
         else:
-            loop.call_soon(self._run, callback)
+            loop.call_soon(self._run)
 
-    @staticmethod
-    def _run(callback: Callable[[], object]) -> None:
-        try:
-            callback()
-        except Exception:
-            log.exception("A delivery callback raised an exception. The record is not affected.")
+    def _run(self) -> None:
+        while self._due:
+            calls = self._due.popleft()
+            try:
+                for function, arguments in calls:
+                    try:
+                        function(*arguments)
+                    except Exception:
+                        log.exception("A delivery callback raised an exception. The record is not affected.")
+            except BaseException:  # The remaining callbacks run if the loop continues, for example after Ctrl-C.
+                self._due.appendleft(calls)
+                self._schedule()
+                raise
 
 
 class Producer(BaseProducer[AsyncioDriver]):

@@ -10,16 +10,15 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
-from time import time_ns
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.consumer.core import ConsumerCore, parse_offsets
-from rayqueue.client.conversion.serialization import RECORD_OVERHEAD, Headers, make_serializer
+from rayqueue.client.conversion.serialization import Headers, make_serializer
 from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.client.producer.accumulator import FIELD_COUNT, TIMESTAMP, OnDelivery, ProducerTopic, Record, TopicBatch
+from rayqueue.client.producer.accumulator import OnDelivery, ProducerTopic, TopicBatch
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
@@ -28,6 +27,7 @@ from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.settings import merge
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ClientClosed, ConfigError, RayQueueError
+from rayqueue.format.codec import RecordBuffer
 from rayqueue.protocol.groups import TRANSACTION_MARK
 from rayqueue.types import ConsumerGroupMetadata, TopicPartition
 
@@ -131,45 +131,35 @@ class BaseProducer(ABC, Generic[DriverT]):
         ):
             self._reopen_after_fork()
             state, partition = self._call(partial(self._core.find_topic, topic, partition))
+        # Most records need only this step. `client.producer.accumulator` explains why it needs no lock.
         if (
             state.accepts_bytes
-            and type(value) is bytes
-            and (key is None or type(key) is bytes)
-            and partition is None
-            and headers is None
-            and timestamp is None
-            and on_delivery is None
-            and (size := len(value) + (RECORD_OVERHEAD if key is None else RECORD_OVERHEAD + len(key)))
-            <= state.max_record_size
+            and (batch := state.open_batch) is not None
+            and (records := batch.records) is not None
+            and (on_delivery is None or batch.context.callbacks.started)
         ):
-            record: Record = (value, key, time_ns(), None)
-        else:
-            try:
-                record, size = self._core.prepare_record(state, value, key, partition, headers, timestamp, on_delivery)
-            except WouldBlock:
-                arguments = (state, value, key, partition, headers, timestamp, on_delivery)
-                record, size = self._call(partial(self._core.prepare_record, *arguments))
+            row = records.append(value, key, partition, headers, timestamp, on_delivery, state.max_record_size)
+            if row >= 0:
+                return self._future_type(batch, row)
 
-        future_type = self._future_type
-        # `client.producer.accumulator` explains why this loop needs no lock.
-        while (batch := state.open_batch) is not None and (fields := batch.fields) is not None:
-            room = batch.room - size
-            if room < 0:
-                with self._driver.lock:
-                    if self._core.accumulator.reserve(batch, size):
-                        continue
-                break
-            batch.room = room
-            start = len(fields)
-            fields.extend(record)
-            if fields[start + TIMESTAMP] is record[TIMESTAMP] and state.open_batch is batch:
-                return future_type(batch, start // FIELD_COUNT)  # type: ignore[arg-type]
+        try:
+            record = self._core.prepare_record(state, value, key, partition, headers, timestamp, on_delivery)
+        except WouldBlock:
+            arguments = (state, value, key, partition, headers, timestamp, on_delivery)
+            record = self._call(partial(self._core.prepare_record, *arguments))
+        size = record[-1]
+        while (batch := state.open_batch) is not None and (records := batch.records) is not None:
+            row = records.append(*record)
+            if row >= 0:
+                return self._future_type(batch, row)
             with self._driver.lock:
-                row = batch.find(fields, record)
-            if row is not None:
-                return future_type(batch, row)
-        batch = TopicBatch(state, [*record], size, self._core.context)
-        return self._call(partial(self._core.append, batch, future_type(batch, 0)))
+                if state.open_batch is batch and not self._core.accumulator.reserve(batch, size):
+                    break
+        records = RecordBuffer(size, state.typed)
+        row = records.append(*record)
+        assert row == 0
+        batch = TopicBatch(state, records, size, self._core.context)
+        return self._call(partial(self._core.append, batch, self._future_type(batch, row)))
 
     # The operations behind the transaction methods of both producers
 

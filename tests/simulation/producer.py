@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -17,6 +18,7 @@ import pyarrow as pa
 from rayqueue.client.network.client import NetworkClient, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Operation, TaskScheduler
+from rayqueue.client.producer.accumulator import Calls
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
@@ -213,6 +215,9 @@ class SimulatedProducer(BaseProducer[Any]):
 
     def submit(self, callback: Callable[[], object]) -> None:
         self._callbacks.append(callback)
+
+    def submit_calls(self, calls: Calls) -> None:
+        self._callbacks.extend(partial(function, *arguments) for function, arguments in calls)
 
     def process(self, event: Callable[[], object] = lambda: None) -> None:
         """Handles an event and the scheduler's work, as a driver does."""

@@ -17,6 +17,7 @@ import pyarrow as pa
 
 from rayqueue.client.arguments import epoch_ms
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
+from rayqueue.format.codec.types import USUAL_TIMESTAMPS
 from rayqueue.format.ipc import wire_crc_of
 from rayqueue.format.log.batches import serialize_batch
 from rayqueue.format.schema.row_sizes import find_oversized_row
@@ -27,11 +28,8 @@ Serializer = Callable[[Any], bytes | None]
 Headers = Mapping[str, bytes | str | None] | Iterable[tuple[str, bytes | str | None]]
 HeaderPairs = list[tuple[str, bytes | None]]
 
-# The bytes that each record adds to its data, for `buffer.memory`, `batch.size` and `max.message.bytes`.
-RECORD_OVERHEAD = 32
-
 # As seconds, these timestamps lie between 2001 and 2286. As milliseconds, they lie in the first months of 1970.
-_LIKELY_SECONDS = range(10**9, 10**10)
+_LIKELY_SECONDS = range(10**9, USUAL_TIMESTAMPS.start)
 
 # Keys and values
 
@@ -50,11 +48,11 @@ def to_bytes(value: Any, role: str) -> bytes | None:
         return value
     if isinstance(value, str):
         try:
-            return value.encode()
+            return str.encode(value)  # A subclass could return anything from its own method.
         except UnicodeEncodeError as error:
             raise SerializationError(f"The {role} is a str that is not valid Unicode: {error}") from error
     if isinstance(value, (bytes, bytearray, memoryview)):
-        return bytes(value)
+        return memoryview(value).tobytes()
     serializer = "numpy" if isinstance(value, np.ndarray) else "json"
     hint = f" Convert it, or pass {role}_serializer={serializer!r} to the Producer." if role in ("key", "value") else ""
     raise SerializationError(f"A {role} must be bytes, str or None, not {type(value).__name__}.{hint}")
@@ -151,7 +149,7 @@ def timestamp_ms(timestamp: Any) -> int:
     """
     if isinstance(timestamp, datetime):
         try:
-            milliseconds = epoch_ms(timestamp)
+            milliseconds = int(epoch_ms(timestamp))
         except (OverflowError, ValueError, OSError) as error:  # The platform may not support the year.
             raise SerializationError(f"The timestamp {timestamp} is not between 1684 and 2255: {error}") from error
     elif isinstance(timestamp, (int, np.integer)) and not isinstance(timestamp, bool):
@@ -186,13 +184,20 @@ def header_pairs(headers: Headers) -> HeaderPairs:
     Raises:
         SerializationError: A header is not a pair of a `str` and bytes, a `str` or None.
     """
-    items = headers.items() if isinstance(headers, Mapping) else headers
+    items: Any = headers
+    if type(headers) is not list:  # The checks of abstract classes are slow.
+        if type(headers) is dict or isinstance(headers, Mapping):
+            items = headers.items()
+        elif not isinstance(headers, Iterable):
+            items = [headers]
     pairs = []
-    for pair in items if isinstance(items, Iterable) else [items]:
+    for pair in items:
         if not isinstance(pair, (tuple, list)) or len(pair) != 2 or not isinstance(pair[0], str):
             raise SerializationError(f"A header must be a pair of a str and bytes or str, not {pair!r}.")
-        to_bytes(pair[0], "header name")  # This rejects a name that is not valid Unicode.
-        pairs.append((pair[0], to_bytes(pair[1], "header")))
+        name, content = pair
+        if type(name) is not str or not name.isascii():
+            name = (to_bytes(name, "header name") or b"").decode()
+        pairs.append((name, content if type(content) is bytes else to_bytes(content, "header")))
     return pairs
 
 

@@ -597,6 +597,10 @@ class CallbackThread:
     def submit(self, callback: Callable[[], object]) -> None:
         self._queue.put(callback)
 
+    def submit_calls(self, calls: Iterable[tuple[Callable[..., object], tuple[Any, ...]]]) -> None:
+        """Works like `submit` for many functions, each with its arguments."""
+        self._queue.put(partial(_call_each, calls))
+
     def run(self, callback: Callable[[], object]) -> None:
         """Works like `submit`, and starts the thread if necessary."""
         self._queue.put(callback)
@@ -611,11 +615,16 @@ class CallbackThread:
             return  # Concurrent or interrupted callers have started a second thread.
         self._thread_id = threading.get_ident()
         while (callback := self._queue.get()) is not None:
-            try:
-                callback()
-            except BaseException:  # `sys.exit` would end only this thread, and `flush` would wait for it forever.
-                log.exception("A callback raised an exception. The client is not affected.")
+            _call_each([(callback, ())])
             del callback  # The callback may hold the last reference to the producer.
+
+
+def _call_each(calls: Iterable[tuple[Callable[..., object], tuple[Any, ...]]]) -> None:
+    for function, arguments in calls:
+        try:
+            function(*arguments)
+        except BaseException:  # `sys.exit` would end only this thread, and `flush` would wait for it forever.
+            log.exception("A callback raised an exception. The client is not affected.")
 
 
 class BlockingDriver(Driver):

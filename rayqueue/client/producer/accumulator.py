@@ -15,20 +15,18 @@ finalizer can add records while the same thread is elsewhere in this module. Add
 `incomplete`, `active_topics`, `available_memory` and the end of a topic's `pending` batches, and all other code
 iterates over copies of these.
 
-`produce` appends to an open batch without the lock, which would cost a quarter of its throughput. It appends the record
-with one list operation, and then checks that the batch is still open. The sender first closes the batch, and then seals
-it by copying the list. If the batch was open after the append, the copy therefore contains the record. Otherwise
-`produce` takes the lock, and `TopicBatch.find` shows whether the record was copied or must be appended again.
+`produce` appends to the `RecordBuffer` of an open batch without the lock, which would cost much of its throughput. The
+sender first closes the batch, and then seals the buffer. A sealed buffer declines a record, and `produce` then starts a
+new batch under the lock.
 """
 
 from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from functools import partial
-from itertools import groupby, repeat
-from operator import attrgetter, floordiv
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress, groupby, repeat
+from operator import attrgetter, is_not
 from random import Random
 from typing import Any, Protocol
 
@@ -51,30 +49,18 @@ from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, BatchLayout
-from rayqueue.format.codec import SMALL_BATCH_BYTES, SMALL_BATCH_RECORDS, write_message
+from rayqueue.format.codec import SMALL_BATCH_BYTES, SMALL_BATCH_RECORDS, RecordBuffer, write_buffers
 from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log.projection import projection
 from rayqueue.format.schema.column_types import boolean_array
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, timestamp_position
-from rayqueue.format.schema.schemas import (
-    DEFAULT_SCHEMA,
-    HEADERS_TYPE,
-    binary_array,
-    nulls,
-    timestamp_array,
-)
 from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.types import RecordMetadata
 
 OnDelivery = Callable[[RayQueueError | None, RecordMetadata], Any]
-
-# Records are stored in one flat list, because an object for each record would cost a tenth of the throughput. Each has
-# four fields: the value, the key, the timestamp in nanoseconds, and its `RecordOptions` or None.
-VALUE, KEY, TIMESTAMP, OPTIONS = range(4)
-FIELD_COUNT = 4
-Record = tuple[Any, Any, int, "RecordOptions | None"]
-NS_PER_MS = 1_000_000
+# Functions, each with its arguments.
+Calls = Iterator[tuple[Callable[..., object], tuple[Any, ...]]]
 
 # The row number with which a waiter waits for all records of a topic batch.
 ALL_ROWS = -1
@@ -85,14 +71,6 @@ MAX_TOPIC_BATCH_BYTES = 4 << 20
 MIN_RESERVATION_BYTES = 16 * 1024
 
 _validator_of, _is_tombstone = attrgetter("validator"), attrgetter("is_tombstone")
-
-
-class RecordOptions(msgspec.Struct, gc=False):
-    """The arguments of `produce` that most records do not have."""
-
-    headers: Any = None
-    partition: int | None = None
-    on_delivery: OnDelivery | None = None
 
 
 class CallbackExecutor(Protocol):
@@ -109,6 +87,9 @@ class CallbackExecutor(Protocol):
 
     def submit(self, callback: Callable[[], object]) -> None:
         """Queues a callback. The executor logs an exception that it raises."""
+
+    def submit_calls(self, calls: Calls) -> None:
+        """Works like `submit` for many callbacks. The executor advances the iterator while it runs them."""
 
 
 class ProducerTopic:
@@ -239,10 +220,13 @@ class ProducerTopic:
         schema = self.schemas.version_of(table)
         return BatchLayout(schema.version, schema.attributes_of(table))
 
-    def build_table(self, values: list[Any], keys: pa.Array, headers: pa.Array, timestamps: pa.Array) -> pa.RecordBatch:
+    def build_table(self, records: RecordBuffer) -> pa.RecordBatch:
         """Returns single records as one batch. If the schema has changed between them, it has the latest version."""
+        table = records.to_table()
         if not self.typed:
-            return pa.RecordBatch.from_arrays([keys, binary_array(values), headers, timestamps], schema=DEFAULT_SCHEMA)
+            return table
+        values = records.rows()
+        keys, _, headers, timestamps = table.columns
         runs = [(validator, [value.row for value in run]) for validator, run in groupby(values, _validator_of)]
         schema = max((validator.schema for validator, _ in runs), key=lambda schema: schema.version)
         parts = []
@@ -270,7 +254,7 @@ class BatchSlice(msgspec.Struct, eq=False):
     Attributes:
         batch: The topic batch, or None once the slice has its outcome.
         rows: The row numbers in the topic batch.
-        data: The records as a list of fields, as an Arrow batch, or already encoded. It is None after the outcome.
+        data: The records as a `RecordBuffer`, as an Arrow batch, or already encoded. It is None after the outcome.
         size: The share of `buffer.memory`, in bytes.
         max_joined_size: The size up to which later slices may join this one, in bytes.
         layout: The layout of the records. Only slices with the same layout are joined.
@@ -297,42 +281,40 @@ class TopicBatch:
 
     Args:
         topic: The topic.
-        source: The fields of the first record, which makes this an open batch, or a result of `convert_table`.
+        source: A buffer with the first record, which makes this an open batch, or a result of `convert_table`.
         size: The size of the source, in bytes.
         context: The `futures.FutureContext` of the producer.
         destination: For a table, the partition of all rows, the partition of each row, or None to use the keys.
 
     Attributes:
-        fields: The list to which `produce` appends, or None once the batch has been sealed.
+        records: The buffer to which `produce` appends, or None once the batch has been sealed.
         source: The records of a sealed batch. They are kept until the first outcome, to be partitioned again if needed.
         count: The number of records. It is final once the batch has been sealed.
-        size: The share of `buffer.memory`, in bytes.
-        room: The part of `size` that further records can use.
+        size: The share of `buffer.memory`, in bytes. It includes the room in the buffer of an open batch.
         any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
         created: The time at which the accumulator accepted the batch.
         completed: The number of records that have an outcome.
         slices: The slices, or None until the batch has been partitioned.
         topic_id: The topic id for which `slices` was computed.
         queued: Whether the slices have been passed to the partition queues.
-        timestamps: The timestamp of each record in nanoseconds, once a list of records has been sealed.
-        options: The options of each record, or None if no record has any.
+        timestamps: The timestamp of each record in milliseconds, once the buffer has been sealed.
+        callbacks: The `on_delivery` of each record, or None if no record has one.
         waiters: Functions to call once, each with the row number that it waits for, or `ALL_ROWS`.
     """
 
     __slots__ = (
-        "_locations", "any_partition", "completed", "context", "count", "created", "destination", "fields", "options",
-        "queued", "room", "size", "slices", "source", "timestamps", "topic", "topic_id", "waiters",
+        "_locations", "any_partition", "callbacks", "completed", "context", "count", "created", "destination", "queued",
+        "records", "size", "slices", "source", "timestamps", "topic", "topic_id", "waiters",
     )  # fmt: skip
 
     def __init__(
         self, topic: ProducerTopic, source: Any, size: int, context: Any, destination: int | Int64Array | None = None
     ) -> None:
         self.topic = topic
-        self.fields: list[Any] | None = source if type(source) is list else None
+        self.records = source if type(source) is RecordBuffer else None
         self.source = source
-        self.count: int = 1 if type(source) is list else source.num_rows
+        self.count: int = source.num_rows if self.records is None else 1
         self.size = size
-        self.room = 0
         self.context = context
         self.destination = destination
         self.any_partition = self.queued = False
@@ -340,26 +322,16 @@ class TopicBatch:
         self.completed = 0
         self.slices: list[BatchSlice] | None = None
         self.topic_id = b""
-        self.timestamps: Sequence[int] | Int64Array = ()
-        self.options: list[RecordOptions | None] | None = None
+        self.timestamps: Sequence[int] = ()
+        self.callbacks: list[OnDelivery | None] | None = None
         self.waiters: dict[Callable[[], object], int] = {}
         self._locations: tuple[Int64Array, Int64Array] | None = None
-
-    def find(self, fields: list[Any], record: Record) -> int | None:
-        """Returns the row of a record that was appended to `fields`, or None if the batch was sealed before that.
-
-        The timestamp identifies the record, because each record has its own integer object.
-        """
-        row = len(fields) // FIELD_COUNT - 1
-        while fields[row * FIELD_COUNT + TIMESTAMP] is not record[TIMESTAMP]:
-            row -= 1
-        return row if self.fields is not None or row < self.count else None
 
     @property
     def undelivered(self) -> int:
         """The number of records without an outcome. This property does not need the lock."""
-        fields = self.fields
-        return self.count - self.completed if fields is None else len(fields) // FIELD_COUNT
+        records = self.records
+        return self.count - self.completed if records is None else records.count
 
     # Partitioning
 
@@ -375,11 +347,11 @@ class TopicBatch:
         batch_size = min(config.batch_size, config.max_request_size)  # A request has at least one whole batch.
         # The codec encodes a few records of the default schema much faster than Arrow does.
         small_size = min(batch_size, SMALL_BATCH_BYTES) if not topic.typed and topic.codec == "none" else 0
-        if type(source) is not list:
+        if type(source) is not RecordBuffer:
             slices = self._slice_table(source, self.destination, config.max_request_size)
         elif self.size > small_size or self.count > SMALL_BATCH_RECORDS:
             slices = self._slice_table(*self._records_to_table(), batch_size)
-        elif partition_count == 1 and self.options is None:
+        elif partition_count == 1 and source.partitions() is None:
             slices = [BatchSlice(self, 0, range(self.count), source, self.size, small_size)]
         else:
             slices = self._slice_records(small_size)
@@ -389,31 +361,20 @@ class TopicBatch:
         self.slices, self.topic_id = slices, topic_id
 
     def _slice_records(self, max_joined_size: int) -> list[BatchSlice]:
-        fields, slices = self.source, []
-        chosen = [options and options.partition for options in fields[OPTIONS::FIELD_COUNT]]
+        records, slices = self.source, []
+        chosen = records.partitions() or [None] * self.count
         record_size, remainder = divmod(self.size, self.count)
-        for partition, rows in self.topic.partitioner.assign_few(fields[KEY::FIELD_COUNT], chosen):
-            selected = []
-            for row in rows:
-                selected += fields[row * FIELD_COUNT : (row + 1) * FIELD_COUNT]
+        for partition, rows in self.topic.partitioner.assign_few(records.keys(), chosen):
+            # A copy lets the other records free their memory while this partition is stalled.
+            selected = records if len(rows) == self.count else records.select(rows)
             slices.append(BatchSlice(self, partition, rows, selected, record_size * len(rows), max_joined_size))
         slices[-1].size += remainder
         return slices
 
     def _records_to_table(self) -> tuple[pa.RecordBatch, Int64Array | None]:
         """Returns the records as a table, and the partitions that the caller chose."""
-        topic, fields, count = self.topic, self.source, self.count
-        keys = fields[KEY::FIELD_COUNT]
-        headers = [options and options.headers for options in self.options or ()]
-        self.timestamps = times = np.fromiter(self.timestamps, np.int64, count)
-        table = topic.build_table(
-            fields[VALUE::FIELD_COUNT],
-            nulls(count, pa.binary()) if keys[0] is None and keys.count(None) == count else binary_array(keys),
-            nulls(count, HEADERS_TYPE) if headers.count(None) == len(headers) else pa.array(headers, HEADERS_TYPE),
-            timestamp_array(times // NS_PER_MS),
-        )
-        chosen = [None if options is None else options.partition for options in self.options or ()]
-        if chosen.count(None) == len(chosen):
+        table, chosen = self.topic.build_table(self.source), self.source.partitions()
+        if chosen is None:
             return table, None
         return table, np.array([UNASSIGNED if number is None else number for number in chosen], np.int64)
 
@@ -474,9 +435,25 @@ class TopicBatch:
 
     def metadata(self, row: int, piece: BatchSlice, position: int) -> RecordMetadata:
         """Returns the metadata of a record that has an outcome."""
-        timestamp = piece.append_time if piece.append_time >= 0 else int(self.timestamps[row]) // NS_PER_MS
+        timestamp = piece.append_time if piece.append_time >= 0 else self.timestamps[row]
         offset = piece.base_offset + position if piece.base_offset >= 0 else -1
         return RecordMetadata(self.topic.name, piece.partition, offset, timestamp)
+
+    def delivery_calls(self, piece: BatchSlice, callbacks: list[OnDelivery | None]) -> Calls:
+        """Returns the calls of `on_delivery` for a slice that has its outcome.
+
+        The iterator computes the result of `metadata` for each record. It runs no Python code, which would double the
+        cost of a callback, and in which Ctrl-C could end the iteration.
+        """
+        rows = piece.rows.tolist() if isinstance(piece.rows, np.ndarray) else piece.rows
+        offsets: Iterable[int] = repeat(-1)
+        if piece.base_offset >= 0:
+            offsets = range(piece.base_offset, piece.base_offset + len(rows))
+        times = repeat(piece.append_time) if piece.append_time >= 0 else map(self.timestamps.__getitem__, rows)
+        fields = zip(repeat(self.topic.name), repeat(piece.partition), offsets, times)
+        arguments = zip(repeat(piece.error), map(tuple.__new__, repeat(RecordMetadata), fields))
+        functions: list[Any] = list(map(callbacks.__getitem__, rows))
+        return compress(zip(functions, arguments, strict=False), map(is_not, functions, repeat(None)))
 
 
 def _as_array(rows: Rows) -> Int64Array:
@@ -536,7 +513,7 @@ class PartitionQueue:
         first = queue[0]
         data, kind = first.data, type(first.data)
         slices: list[BatchSlice] = []
-        size = count = 0
+        size = count = record_count = 0
         for piece in queue:
             size += piece.size
             count += len(piece.rows)
@@ -545,23 +522,16 @@ class PartitionQueue:
                 or kind is ProducerBatch
                 or piece.layout != first.layout
                 or size > first.max_joined_size
-                or (kind is list and count > SMALL_BATCH_RECORDS)
+                or (kind is RecordBuffer and count > SMALL_BATCH_RECORDS)
             ):
                 break
             slices.append(piece)
+            record_count = count
         if kind is ProducerBatch:
             batch: ProducerBatch = msgspec.structs.replace(data, slices=slices)
-        elif kind is list:
-            fields = data if len(slices) == 1 else [field for piece in slices for field in piece.data]
-            keys, options = fields[KEY::FIELD_COUNT], fields[OPTIONS::FIELD_COUNT]
-            times, count = list(map(floordiv, fields[TIMESTAMP::FIELD_COUNT], repeat(NS_PER_MS))), len(keys)
-            message, crc = write_message(
-                None if keys.count(None) == count else keys,
-                fields[VALUE::FIELD_COUNT],
-                [entry and entry.headers for entry in options] if any(options) else None,
-                times,
-            )
-            batch = ProducerBatch(slices, count, message, crc, min(times), max(times))
+        elif kind is RecordBuffer:
+            buffers = [data] if len(slices) == 1 else [piece.data for piece in slices]
+            batch = ProducerBatch(slices, record_count, *write_buffers(buffers))
         else:
             table = data if len(slices) == 1 else pa.concat_batches([piece.data for piece in slices])
             batch = _encode_table(slices, table, first.layout, self.topic.codec, memory)
@@ -597,12 +567,14 @@ class RecordAccumulator:
 
     def append(self, batch: TopicBatch, now: float) -> None:
         """Adds a batch after all other records of its topic. The caller has checked that it fits into the memory."""
-        topic = batch.topic
-        open_batch = batch if batch.fields is not None and batch.size < topic.max_batch_size else None
+        topic, records = batch.topic, batch.records
+        open_batch = batch if records is not None and batch.size < topic.max_batch_size else None
         reservation = min(MIN_RESERVATION_BYTES, topic.max_batch_size, self.available_memory)
         room = 0 if open_batch is None else max(0, reservation - batch.size)
         # These statements contain no call, so a signal handler cannot run between them.
-        batch.created, batch.room = now, room
+        batch.created = now
+        if records is not None:
+            records.room = room
         batch.size += room
         self.available_memory -= batch.size
         self.incomplete[batch] = None
@@ -613,22 +585,22 @@ class RecordAccumulator:
     def reserve(self, batch: TopicBatch, size: int) -> bool:
         """Tries to make room for a record in an open batch by doubling its memory, and returns whether it fits."""
         extra = min(max(batch.size, size), batch.topic.max_batch_size - batch.size, self.available_memory)
-        if batch.topic.open_batch is not batch or batch.room + extra < size:
+        records = batch.records
+        if batch.topic.open_batch is not batch or records is None or records.room + extra < size:
             return False
         batch.size += extra
-        batch.room += extra
+        records.room += extra
         self.available_memory -= extra
         return True
 
-    def _seal(self, batch: TopicBatch) -> None:
+    def _seal(self, batch: TopicBatch, records: RecordBuffer) -> None:
         """Fixes the records of a batch that was open, and frees the memory that they do not use."""
         if batch.topic.open_batch is batch:
             batch.topic.open_batch = None
-        fields = batch.source[:]
-        options = fields[OPTIONS::FIELD_COUNT]
-        batch.timestamps, batch.options = fields[TIMESTAMP::FIELD_COUNT], options if any(options) else None
-        count, unused = len(options), batch.room
-        batch.source, batch.count, batch.fields = fields, count, None
+        records.seal()
+        batch.timestamps, batch.callbacks = records.times(), records.callbacks()
+        count, unused = records.count, records.room
+        batch.count, batch.records = count, None
         batch.size -= unused
         self.available_memory += unused
 
@@ -644,8 +616,8 @@ class RecordAccumulator:
             Exception: The batch could not be partitioned. It remains pending.
         """
         batch = topic.pending[0]
-        if batch.fields is not None:
-            self._seal(batch)
+        if batch.records is not None:
+            self._seal(batch, batch.records)
         if batch.topic_id != topic.info.topic_id:
             batch.partition()
         batch.queued = True
@@ -674,11 +646,11 @@ class RecordAccumulator:
                 self.available_memory += piece.size
                 if error is not None:
                     self.failed_records += count
-                if batch.options is not None:
-                    self._submit_delivery_callbacks(batch, piece, batch.options)
+                if batch.callbacks is not None:
+                    self._callbacks.submit_calls(batch.delivery_calls(piece, batch.callbacks))
                 if batch.completed == batch.count:
                     del self.incomplete[batch]
-                    batch.options = None
+                    batch.callbacks = None
                 for wake, row in batch.waiters.copy().items():
                     # A caller that stops waiting removes its entry without the lock. Only one side gets the entry.
                     if (batch.completed == batch.count or batch.is_done(row)) and batch.waiters.pop(
@@ -689,14 +661,6 @@ class RecordAccumulator:
                 base_offset += count
         if self.memory_waiters:
             self.wake_memory_waiters()
-
-    def _submit_delivery_callbacks(
-        self, batch: TopicBatch, piece: BatchSlice, options: list[RecordOptions | None]
-    ) -> None:
-        rows = piece.rows.tolist() if isinstance(piece.rows, np.ndarray) else piece.rows
-        for position, row in enumerate(rows):
-            if (entry := options[row]) is not None and entry.on_delivery is not None:
-                self._callbacks.submit(partial(entry.on_delivery, piece.error, batch.metadata(row, piece, position)))
 
     def wake_memory_waiters(self) -> None:
         """Wakes as many callers as the available memory can serve, in the order in which they arrived."""
@@ -712,8 +676,8 @@ class RecordAccumulator:
         if batch not in self.incomplete:
             return
         if not batch.queued:
-            if batch.fields is not None:
-                self._seal(batch)
+            if batch.records is not None:
+                self._seal(batch, batch.records)
             topic.pending.remove(batch)
             batch.slices = [BatchSlice(batch, -1, range(batch.count), None, batch.size)]
             self.complete(batch.slices, -1, -1, error)

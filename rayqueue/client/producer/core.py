@@ -2,7 +2,7 @@
 
 The methods that accept records run on the caller's thread and never wait. If they need metadata or memory, they raise
 `WouldBlock`, and the public class waits in its own way. `rayqueue.producer.BaseProducer.produce` calls them for each
-record.
+record that the open batch declines.
 """
 
 from __future__ import annotations
@@ -13,14 +13,12 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
 from functools import partial
-from time import time_ns
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.conversion.serialization import (
-    RECORD_OVERHEAD,
     Headers,
     header_pairs,
     make_serializer,
@@ -34,12 +32,9 @@ from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Operation, ScheduledTask
 from rayqueue.client.producer.accumulator import (
     ALL_ROWS,
-    NS_PER_MS,
     OnDelivery,
     ProducerTopic,
-    Record,
     RecordAccumulator,
-    RecordOptions,
     TopicBatch,
 )
 from rayqueue.client.producer.futures import FutureContext
@@ -60,6 +55,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.format.batch_header import HAS_TOMBSTONES, NO_PRODUCER
+from rayqueue.format.codec.types import RECORD_OVERHEAD
 
 log = logging.getLogger("rayqueue.producer")
 
@@ -165,8 +161,8 @@ class ProducerCore:
         headers: Headers | None,
         timestamp: int | datetime | None,
         on_delivery: OnDelivery | None,
-    ) -> tuple[Record, int]:
-        """Validates and serializes the arguments of `Producer.produce`, and returns the record and its size.
+    ) -> tuple[Any, ...]:
+        """Validates and serializes the arguments of `Producer.produce`, and returns those of `RecordBuffer.append`.
 
         Raises:
             WouldBlock: The value does not match the schema, which may be outdated.
@@ -191,7 +187,8 @@ class ProducerCore:
                 size += len(key or b"")
             if headers is not None:
                 headers = header_pairs(headers)
-                size += sum(len(name.encode()) + len(content or b"") for name, content in headers)
+                for name, content in headers:
+                    size += len(name.encode()) + len(content or b"")
             if size > topic.max_record_size:
                 raise self._too_large(topic, size)
         except _REJECTIONS as error:
@@ -204,11 +201,9 @@ class ProducerCore:
                 partition = _call_partitioner(topic, value.row.get(topic.partition_column_in(validator.schema)))
         if on_delivery is not None:
             self._prepare_callback(on_delivery)
-        # The added microsecond avoids Python's shared objects for small integers. See `TopicBatch.find`.
-        nanoseconds = time_ns() if timestamp is None else timestamp_ms(timestamp) * NS_PER_MS + 1000
-        if headers is None and partition is None and on_delivery is None:
-            return (value, key, nanoseconds, None), size
-        return (value, key, nanoseconds, RecordOptions(headers, partition, on_delivery)), size
+        if timestamp is not None:
+            timestamp = timestamp_ms(timestamp)
+        return value, key, partition, headers, timestamp, on_delivery, size, size
 
     def _prepare_callback(self, on_delivery: object) -> None:
         if not callable(on_delivery):

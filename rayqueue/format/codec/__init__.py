@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import importlib
 import os
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from rayqueue.errors import ConfigError
 from rayqueue.format.codec import plain
@@ -50,7 +50,12 @@ NAME: Literal["compiled", "plain"] = "plain" if _implementation is plain else "c
 SMALL_BATCH_RECORDS: int = _implementation.SMALL_BATCH_RECORDS
 SMALL_BATCH_BYTES = 256 << 10
 
+if TYPE_CHECKING:
+    RecordBuffer = plain.RecordBuffer
+else:
+    RecordBuffer = _implementation.RecordBuffer
 write_message = _selected(plain.write_message)
+write_buffers = _selected(plain.write_buffers)
 read_message = _selected(plain.read_message)
 check_message = _selected(plain.check_message)
 count_intact_batches = _selected(plain.count_intact_batches)

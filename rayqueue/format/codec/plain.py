@@ -25,11 +25,14 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
+from time import time_ns
 from typing import Any, TypeVar
 
 import google_crc32c
+import msgspec
+import numpy as np
 import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
@@ -50,6 +53,8 @@ from rayqueue.format.batch_header import (
 from rayqueue.format.codec.types import (
     MAX_ITEMS_PER_BATCH,
     MAX_OFFSET_DELTA,
+    RECORD_OVERHEAD,
+    USUAL_TIMESTAMPS,
     ArrowBatch,
     HeaderPairs,
     JsonConverter,
@@ -59,6 +64,7 @@ from rayqueue.format.codec.types import (
     run_key,
 )
 from rayqueue.format.ipc import Bytes
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, binary_array, nulls, timestamp_array
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -146,6 +152,230 @@ class _MessageWriter:
         parts = ipc.IpcMessage(rows, bytes(self._nodes), bytes(self._buffers), "none", b"", body)
         metadata = ipc.EMPTY_HEADER.join(ipc.metadata_template(parts))
         return metadata + self._body, google_crc32c.extend(ipc.crc_of(body), metadata)
+
+
+# Collecting a producer's records
+
+# Records are stored in one flat list, because an object for each record would cost a tenth of the throughput. Each has
+# four fields: the value, the key, the timestamp in nanoseconds, and its `_RecordOptions` or None.
+_VALUE, _KEY, _TIMESTAMP, _OPTIONS = range(4)
+_FIELD_COUNT = 4
+_NS_PER_MS = 1_000_000
+
+
+class _RecordOptions(msgspec.Struct, gc=False):
+    """The arguments of `RecordBuffer.append` that most records do not have."""
+
+    partition: int | None
+    headers: HeaderPairs | None
+    on_delivery: Any
+
+
+class RecordBuffer:
+    """The records of a producer's open batch. Threads, signal handlers and finalizers can append without a lock.
+
+    `seal` ends the appends. Each record is then either in the buffer, or its `append` has returned -1. The methods that
+    read the records need a sealed buffer.
+
+    The extension achieves that by keeping the GIL. This class appends a record with one list operation, and then checks
+    that the buffer is still open. If it is not, a copy of the list decides: the first one that any thread has stored.
+
+    Args:
+        room: The initial `room`.
+        stores_rows: Whether the values are the rows of a typed topic, which the buffer keeps as objects.
+
+    Attributes:
+        room: The size of the further records that the buffer accepts, in bytes. The owner can increase it.
+    """
+
+    __slots__ = ("_copies", "_fields", "_is_open", "_stores_rows", "_times", "room")
+
+    def __init__(self, room: int, stores_rows: bool = False) -> None:
+        self.room = room
+        self._stores_rows = stores_rows
+        self._is_open = True
+        self._fields: list[Any] = []
+        self._copies: list[list[Any]] = []
+        self._times: memoryview | None = None
+
+    @property
+    def count(self) -> int:
+        """The number of records."""
+        return len(self._copies[0] if self._copies else self._fields) // _FIELD_COUNT
+
+    def append(
+        self,
+        value: Any,
+        key: Any,
+        partition: int | None,
+        headers: Any,
+        timestamp: Any,
+        on_delivery: Any,
+        max_size: int,
+        size: int = -1,
+    ) -> int:
+        """Adds a record with the arguments of `Producer.produce`, and returns its row number.
+
+        The method *declines* a record by returning -1. It does so if the buffer is sealed, if the record exceeds `room`
+        or `max_size`, or if an argument is not in its usual form. The caller then converts or rejects the arguments.
+        Subclasses are declined, so the method never runs the user's code. If it declines a record or raises
+        `MemoryError`, the buffer is unchanged.
+
+        Args:
+            value: None, `bytes`, or a `str` that is valid Unicode.
+            key: Like `value`.
+            partition: None or a partition number.
+            headers: None, a dict, or a list or a tuple of tuples. A name is a `str`, and a content is like `value`.
+            timestamp: None for the current time, or an int in `USUAL_TIMESTAMPS`.
+            on_delivery: None or a callable object.
+            max_size: The size of the largest record that the buffer may accept, in bytes.
+            size: The size of a record that the caller has converted, in bytes. Its key and its value are not `str`, its
+                headers are `HeaderPairs`, and its timestamp may be any valid one. A row always needs this argument. By
+                default, the size is `RECORD_OVERHEAD` plus the bytes of the key, the value and the headers.
+        """
+        if size < 0:
+            if self._stores_rows:
+                return -1
+            if type(value) is bytes and key is None:
+                size = RECORD_OVERHEAD + len(value)
+            elif type(value) is bytes and type(key) is bytes:
+                size = RECORD_OVERHEAD + len(value) + len(key)
+            else:
+                try:
+                    value, key = _field_bytes(value), _field_bytes(key)
+                except ValueError:
+                    return -1
+                size = RECORD_OVERHEAD + len(value or b"") + len(key or b"")
+            if headers is not None:
+                try:
+                    headers, headers_size = _copy_headers(headers)
+                except ValueError:
+                    return -1
+                size += headers_size
+            if timestamp is not None and (type(timestamp) is not int or timestamp not in USUAL_TIMESTAMPS):
+                return -1
+        if partition is None and headers is None and on_delivery is None:
+            options = None
+        elif on_delivery is None or callable(on_delivery):
+            options = _RecordOptions(partition, headers, on_delivery)
+        else:
+            return -1
+        # This object identifies the record. The added microsecond avoids Python's shared objects for small integers.
+        nanoseconds = time_ns() if timestamp is None else timestamp * _NS_PER_MS + 1000
+        fields = self._fields
+        start = len(fields)
+        if size > self.room or size > max_size or not self._is_open:
+            return -1
+        fields += (value, key, nanoseconds, options)
+        self.room -= size
+        if self._is_open and fields[start + _TIMESTAMP] is nanoseconds:
+            return start // _FIELD_COUNT
+        while fields[start + _TIMESTAMP] is not nanoseconds:  # Another caller has appended meanwhile.
+            start += _FIELD_COUNT
+        if not self._is_open:
+            self.seal()
+            if start >= len(self._copies[0]):
+                return -1
+        return start // _FIELD_COUNT
+
+    def seal(self) -> None:
+        """Fixes the records. Further calls have no effect."""
+        self._is_open = False
+        if not self._copies:
+            self._copies.append(self._fields[:])
+
+    def _column(self, field: int) -> list[Any]:
+        return self._copies[0][field::_FIELD_COUNT]
+
+    def _option(self, name: str) -> list[Any] | None:
+        """Returns one option of each record, or None if no record has it."""
+        options = self._column(_OPTIONS)
+        if not any(options):
+            return None
+        column = [entry and getattr(entry, name) for entry in options]
+        return column if any(item is not None for item in column) else None
+
+    def times(self) -> memoryview:
+        """Returns the timestamps in milliseconds since the epoch, as int64 values that do not refer to the buffer."""
+        if self._times is None:
+            self._times = (np.fromiter(self._column(_TIMESTAMP), np.int64, self.count) // _NS_PER_MS).data
+        return self._times
+
+    def callbacks(self) -> list[Any] | None:
+        """Returns the `on_delivery` of each record, or None if no record has one."""
+        return self._option("on_delivery")
+
+    def partitions(self) -> list[int | None] | None:
+        """Returns the `partition` of each record, or None if no record has one."""
+        return self._option("partition")
+
+    def keys(self) -> list[bytes | None]:
+        """Returns the key of each record."""
+        return self._column(_KEY)
+
+    def rows(self) -> list[Any]:
+        """Returns the values of a buffer that stores rows, and an empty list otherwise."""
+        return self._column(_VALUE) if self._stores_rows else []
+
+    def select(self, rows: Iterable[int]) -> RecordBuffer:
+        """Returns the records with the given ascending row numbers, as a new buffer for `write_buffers`."""
+        fields, selected = self._copies[0], RecordBuffer(0, self._stores_rows)
+        for row in rows:
+            selected._fields += fields[row * _FIELD_COUNT : (row + 1) * _FIELD_COUNT]
+        selected.seal()
+        return selected
+
+    def to_table(self) -> pa.RecordBatch:
+        """Returns the records with the default schema. If the buffer stores rows, the values are null."""
+        count, keys, headers = self.count, self.keys(), self._option("headers")
+        columns = [
+            nulls(count, pa.binary()) if keys.count(None) == count else binary_array(keys),
+            nulls(count, pa.binary()) if self._stores_rows else binary_array(self._column(_VALUE)),
+            nulls(count, HEADERS_TYPE)
+            if headers is None
+            else pa.array([pairs or None for pairs in headers], HEADERS_TYPE),
+            timestamp_array(np.asarray(self.times())),
+        ]
+        return pa.RecordBatch.from_arrays(columns, schema=DEFAULT_SCHEMA)
+
+
+def _field_bytes(field: object) -> bytes | None:
+    """Returns the bytes of a key, a value or a header's content. Raises `ValueError` unless it has the usual form."""
+    if field is None or type(field) is bytes:
+        return field
+    if type(field) is str:
+        return field.encode()
+    raise ValueError("The field must be converted.")
+
+
+def _copy_headers(headers: Any) -> tuple[HeaderPairs, int]:
+    """Returns headers as pairs, and their size. Raises `ValueError` unless they have the usual form."""
+    if type(headers) is dict:
+        headers = headers.copy().items()
+    elif type(headers) is not list and type(headers) is not tuple:
+        raise ValueError("The headers must be converted.")
+    pairs, size = [], 0
+    for pair in headers:
+        if type(pair) is not tuple or len(pair) != 2 or type(pair[0]) is not str:
+            raise ValueError("The header must be converted.")
+        name, content = pair[0], _field_bytes(pair[1])
+        pairs.append((name, content))
+        size += len(name.encode()) + len(content or b"")
+    return pairs, size
+
+
+def write_buffers(buffers: Sequence[RecordBuffer]) -> tuple[bytes, int, int, int]:
+    """Works like `write_message` for the records of sealed buffers that store no rows.
+
+    Returns:
+        The message, its `ipc.wire_crc`, and the smallest and the largest timestamp.
+    """
+    fields = [field for buffer in buffers for field in buffer._copies[0]]
+    times = [nanoseconds // _NS_PER_MS for nanoseconds in fields[_TIMESTAMP::_FIELD_COUNT]]
+    options = fields[_OPTIONS::_FIELD_COUNT]
+    headers = [entry and entry.headers for entry in options] if any(options) else None
+    message, crc = write_message(fields[_KEY::_FIELD_COUNT], fields[_VALUE::_FIELD_COUNT], headers, times)
+    return message, crc, min(times), max(times)
 
 
 # Reading record messages

@@ -10,12 +10,18 @@ import msgspec
 
 from rayqueue.format.batch_header import LOG_APPEND_TIME, IndexEntry
 from rayqueue.format.ipc import Bytes
+from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS
 
 HeaderPairs: TypeAlias = Sequence[tuple[str, bytes | None]]
 
 # The limit for the records and the headers of one Kafka batch together. Each of them can become a few Python objects.
 MAX_ITEMS_PER_BATCH = 1_000_000
 MAX_OFFSET_DELTA = 2**31 - 1
+
+# The bytes that each record adds to its data, for `buffer.memory`, `batch.size` and `max.message.bytes`.
+RECORD_OVERHEAD = 32
+# The timestamps that are valid, and that are too large to be seconds which a caller has mistaken for milliseconds.
+USUAL_TIMESTAMPS = range(10**10, MAX_TIMESTAMP_MS + 1)
 
 
 class Records(NamedTuple):

@@ -1,0 +1,297 @@
+# The records of a producer's open batch. `plain.RecordBuffer` documents the methods.
+#
+# `append` first checks and measures the record, then allocates, and only then changes the buffer. On its way to
+# accepting a record, it runs no Python code, creates no object that could start the garbage collector, and keeps the
+# GIL. So the arguments cannot change between these steps, and no thread, signal handler or finalizer sees a part of a
+# record. The readers accept only a sealed buffer, whose memory no longer changes or moves.
+
+from cpython.dict cimport PyDict_Next
+from cpython.long cimport PyLong_AsLongLongAndOverflow
+from cpython.object cimport PyCallable_Check, PyObject
+from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
+
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
+
+cdef int64_t RECORD_OVERHEAD = types.RECORD_OVERHEAD
+cdef int64_t USUAL_TIMESTAMPS_START = types.USUAL_TIMESTAMPS.start
+cdef int64_t USUAL_TIMESTAMPS_STOP = types.USUAL_TIMESTAMPS.stop
+
+
+# A record is stored as this prefix, followed by its key, its value, and the name and the content of each header. Each
+# of these fields is an int32 size, which is -1 for null, and the bytes.
+cdef struct RecordPrefix:
+    int64_t timestamp
+    int64_t size  # It includes the prefix.
+    int32_t partition  # It is -1 if the caller has not chosen one.
+    int32_t header_count
+
+
+# A pass over the fields of a new record. It only measures them if `output` is NULL.
+cdef struct FieldWriter:
+    uint8_t* output
+    int64_t field_count
+    int64_t data_size
+
+
+cdef inline bint put_field(FieldWriter* writer, object field) except -1:
+    """Adds None, `bytes` or a `str`. Returns false for anything else, and for invalid Unicode."""
+    cdef const char* data = <const char*>NO_BYTES
+    cdef Py_ssize_t size = 0
+    if type(field) is bytes:
+        data, size = PyBytes_AS_STRING(field), PyBytes_GET_SIZE(field)
+    elif type(field) is str:
+        try:
+            data = PyUnicode_AsUTF8AndSize(field, &size)
+        except UnicodeEncodeError:
+            return False
+    elif field is not None:
+        return False
+    if writer.output != NULL:
+        store_int32(writer.output, -1 if field is None else <int32_t>size)
+        memcpy(writer.output + 4, data, size)
+        writer.output += 4 + size
+    writer.field_count += 1
+    writer.data_size += size
+    return True
+
+
+cdef inline bint put_header(FieldWriter* writer, object name, object content) except -1:
+    return type(name) is str and put_field(writer, name) and put_field(writer, content)
+
+
+cdef bint put_headers(FieldWriter* writer, object headers) except -1:
+    cdef Py_ssize_t position = 0
+    cdef PyObject* name
+    cdef PyObject* content
+    if type(headers) is dict:
+        while PyDict_Next(headers, &position, &name, &content):
+            if not put_header(writer, <object>name, <object>content):
+                return False
+        return True
+    if type(headers) is not list and type(headers) is not tuple:
+        return False
+    for position in range(len(headers)):
+        pair = (<list>headers)[position] if type(headers) is list else (<tuple>headers)[position]
+        if type(pair) is not tuple or len(<tuple>pair) != 2:
+            return False
+        if not put_header(writer, (<tuple>pair)[0], (<tuple>pair)[1]):
+            return False
+    return True
+
+
+cdef inline bint put_fields(FieldWriter* writer, object key, object value, object headers) except -1:
+    return put_field(writer, key) and put_field(writer, value) and (headers is None or put_headers(writer, headers))
+
+
+cdef inline bint is_integer_in(object number, int64_t start, int64_t stop, int64_t* result) except -1:
+    cdef int overflow
+    if type(number) is not int:
+        return False
+    result[0] = PyLong_AsLongLongAndOverflow(number, &overflow)
+    return not overflow and start <= result[0] < stop
+
+
+cdef inline int64_t current_time_ms() noexcept nogil:
+    cdef timespec now
+    clock_gettime(CLOCK_REALTIME, &now)
+    return <int64_t>now.tv_sec * 1000 + now.tv_nsec // 1000000
+
+
+cdef inline int pad_with_none(list objects, int64_t length) except -1:
+    while len(objects) < length:
+        objects.append(None)
+    return 0
+
+
+cdef inline const uint8_t* read_prefix(RecordPrefix* prefix, const uint8_t* record) noexcept nogil:
+    """Returns the address of the record's first field."""
+    memcpy(prefix, record, sizeof(RecordPrefix))
+    return record + sizeof(RecordPrefix)
+
+
+cdef inline Span next_buffered_field(const uint8_t** at) noexcept nogil:
+    cdef Span field = Span(at[0] + 4, load_int32(at[0]))
+    at[0] = field.data + max(field.size, 0)
+    return field
+
+
+cdef int add_buffered_records(RecordBuilders* builders, Span records, Bounds* times) except -1 nogil:
+    """Adds records to a message. `times` keeps the smallest and the largest timestamp."""
+    cdef Cursor rest = cursor_of(records)
+    cdef RecordPrefix prefix
+    cdef Span name
+    cdef int32_t _
+    while rest.at < rest.end:
+        rest.at = read_prefix(&prefix, rest.at)
+        add_bytes(builders.keys, next_buffered_field(&rest.at))
+        add_bytes(builders.values, next_buffered_field(&rest.at))
+        for _ in range(prefix.header_count):
+            name = next_buffered_field(&rest.at)
+            add_header(builders.headers, name, next_buffered_field(&rest.at))
+        end_headers(builders.headers, prefix.header_count > 0)
+        add_fixed(builders.timestamps, &prefix.timestamp, 8)
+        times.start, times.end = min(times.start, prefix.timestamp), max(times.end, prefix.timestamp)
+    return 0
+
+
+cdef class RecordBuffer:
+    cdef public int64_t room
+    cdef readonly int64_t count
+    cdef bint stores_rows, is_sealed, has_partitions
+    cdef Buffer records
+    cdef Buffer timestamps
+    # A list ends with the last record that needs it, or with None. An allocation that failed can leave the latter.
+    cdef list row_objects, callback_objects
+
+    def __cinit__(self, int64_t room, bint stores_rows=False):
+        self.room, self.stores_rows = room, stores_rows
+        self.row_objects, self.callback_objects = [], []
+
+    def __dealloc__(self):
+        release_large(&self.records)
+        free(self.timestamps.data)
+
+    def append(self, value, key, partition, headers, timestamp, on_delivery, int64_t max_size, int64_t size=-1):
+        cdef FieldWriter writer = FieldWriter(NULL, 0, 0)
+        cdef RecordPrefix prefix
+        cdef int64_t chosen = -1
+        cdef bint is_prepared = size >= 0
+        if self.stores_rows and not is_prepared:
+            return -1
+        stored_value = None if self.stores_rows else value
+        if not put_fields(&writer, key, stored_value, headers):
+            return -1
+        if partition is not None and not is_integer_in(partition, 0, INT32_MAX, &chosen):
+            return -1
+        if on_delivery is not None and not PyCallable_Check(on_delivery):
+            return -1
+        if timestamp is None:
+            prefix.timestamp = current_time_ms()
+        elif not is_integer_in(
+            timestamp, -INT64_MAX if is_prepared else USUAL_TIMESTAMPS_START, USUAL_TIMESTAMPS_STOP, &prefix.timestamp
+        ):
+            return -1
+        if not is_prepared:
+            size = RECORD_OVERHEAD + writer.data_size
+        if size > max_size or size > self.room or self.is_sealed:
+            return -1
+        prefix.size = sizeof(RecordPrefix) + 4 * writer.field_count + writer.data_size
+        if prefix.size > INT32_MAX:
+            fail_too_large("The record has 2 GiB or more. Send smaller records.")
+        prefix.partition, prefix.header_count = <int32_t>chosen, <int32_t>(writer.field_count // 2 - 1)
+
+        cdef object row = self.count
+        if self.records.capacity - self.records.size <= prefix.size:
+            reserve(&self.records, prefix.size)
+        if self.timestamps.capacity - self.timestamps.size <= 8:
+            reserve(&self.timestamps, 8)
+        if self.stores_rows:
+            pad_with_none(self.row_objects, self.count + 1)
+        if on_delivery is not None:
+            pad_with_none(self.callback_objects, self.count + 1)
+
+        # Nothing can fail from here on.
+        cdef uint8_t* record = extend(&self.records, prefix.size)
+        memcpy(record, &prefix, sizeof(RecordPrefix))
+        writer.output = record + sizeof(RecordPrefix)
+        put_fields(&writer, key, stored_value, headers)
+        store_int64(extend(&self.timestamps, 8), prefix.timestamp)
+        if self.stores_rows:
+            self.row_objects[self.count] = value
+        if on_delivery is not None:
+            self.callback_objects[self.count] = on_delivery
+        self.has_partitions |= partition is not None
+        self.room -= size
+        self.count += 1
+        return row
+
+    def seal(self):
+        self.is_sealed = True
+
+    cdef int _check_sealed(self) except -1:
+        if not self.is_sealed:
+            raise ValueError("The buffer must be sealed before it is read.")
+        return 0
+
+    def times(self):
+        self._check_sealed()
+        return memoryview(bytes_or_none(span_of(&self.timestamps))).cast("q")
+
+    def callbacks(self):
+        self._check_sealed()
+        for callback in self.callback_objects:
+            if callback is not None:
+                return self.callback_objects[: self.count] + [None] * (self.count - len(self.callback_objects))
+        return None
+
+    def rows(self):
+        self._check_sealed()
+        return self.row_objects[: self.count]
+
+    def keys(self):
+        self._check_sealed()
+        cdef Cursor rest = cursor_of(span_of(&self.records))
+        cdef RecordPrefix prefix
+        cdef const uint8_t* field
+        cdef list keys = []
+        while rest.at < rest.end:
+            field = read_prefix(&prefix, rest.at)
+            keys.append(bytes_or_none(next_buffered_field(&field)))
+            rest.at += prefix.size
+        return keys
+
+    def partitions(self):
+        self._check_sealed()
+        cdef Cursor rest = cursor_of(span_of(&self.records))
+        cdef RecordPrefix prefix
+        if not self.has_partitions:
+            return None
+        cdef list partitions = []
+        while rest.at < rest.end:
+            read_prefix(&prefix, rest.at)
+            partitions.append(None if prefix.partition < 0 else prefix.partition)
+            rest.at += prefix.size
+        return partitions
+
+    def select(self, rows):
+        self._check_sealed()
+        cdef Cursor rest = cursor_of(span_of(&self.records))
+        cdef RecordBuffer selected = RecordBuffer(0)
+        cdef RecordPrefix prefix
+        cdef int64_t row, next_row = 0
+        for row in rows:
+            if not next_row <= row < self.count:
+                raise IndexError(f"Row {row} is out of order or out of range.")
+            while next_row <= row:
+                read_prefix(&prefix, rest.at)
+                rest.at += prefix.size
+                next_row += 1
+            append(&selected.records, rest.at - prefix.size, prefix.size)
+            append(&selected.timestamps, &prefix.timestamp, 8)
+            selected.count += 1
+        selected.is_sealed = True
+        return selected
+
+    def to_table(self):
+        return pyarrow.ipc.read_record_batch(write_buffers([self])[0], DEFAULT_SCHEMA)
+
+
+def write_buffers(buffers):
+    cdef MessageBuilder builder = MessageBuilder(RECORD_NODES)
+    cdef RecordBuilders builders = declare_default_schema(builder)
+    cdef Bounds times = Bounds(INT64_MAX, -INT64_MAX)
+    cdef RecordBuffer buffer
+    cdef Span records
+    for item in buffers:
+        buffer = <RecordBuffer?>item
+        buffer._check_sealed()
+        records = span_of(&buffer.records)
+        if builders.values.values.data == NULL:
+            reserve_large(&builders.values.values, records.size)
+        if records.size < 8 * MIN_BYTES_WITHOUT_GIL:
+            add_buffered_records(&builders, records, &times)
+        else:
+            with nogil:
+                add_buffered_records(&builders, records, &times)
+    message, crc = builder.finish(builders.values.length)
+    return message, crc, times.start, times.end
