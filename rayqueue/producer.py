@@ -131,6 +131,7 @@ class BaseProducer(ABC, Generic[DriverT]):
         ):
             self._reopen_after_fork()
             state, partition = self._call(partial(self._core.find_topic, topic, partition))
+        future_type = self._future_type
         # Most records need only this step. `client.producer.accumulator` explains why it needs no lock.
         if (
             state.accepts_bytes
@@ -140,26 +141,26 @@ class BaseProducer(ABC, Generic[DriverT]):
         ):
             row = records.append(value, key, partition, headers, timestamp, on_delivery, state.max_record_size)
             if row >= 0:
-                return self._future_type(batch, row)
+                return future_type(batch, row)
 
         try:
             record = self._core.prepare_record(state, value, key, partition, headers, timestamp, on_delivery)
         except WouldBlock:
             arguments = (state, value, key, partition, headers, timestamp, on_delivery)
             record = self._call(partial(self._core.prepare_record, *arguments))
-        size = record[-1]
+        value, key, partition, headers, timestamp, size = record
         while (batch := state.open_batch) is not None and (records := batch.records) is not None:
-            row = records.append(*record)
+            row = records.append(value, key, partition, headers, timestamp, on_delivery, size, size)
             if row >= 0:
-                return self._future_type(batch, row)
+                return future_type(batch, row)
             with self._driver.lock:
                 if state.open_batch is batch and not self._core.accumulator.reserve(batch, size):
                     break
         records = RecordBuffer(size, state.typed)
-        row = records.append(*record)
+        row = records.append(value, key, partition, headers, timestamp, on_delivery, size, size)
         assert row == 0
         batch = TopicBatch(state, records, size, self._core.context)
-        return self._call(partial(self._core.append, batch, self._future_type(batch, row)))
+        return self._call(partial(self._core.append, batch, future_type(batch, row)))
 
     # The operations behind the transaction methods of both producers
 

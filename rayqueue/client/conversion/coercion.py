@@ -409,6 +409,7 @@ class RowValidator:
         self.schema = schema
         self._topic = topic
         self._types = schema.declared
+        self._names = frozenset(self._types)
         self._former_names = schema.former_names
         self._checks = [(name, column.field.nullable, _simple_size(column)) for name, column in self._types.items()]
 
@@ -428,8 +429,8 @@ class RowValidator:
         if self._former_names is not None:
             with _explaining_conflicts(self._topic):
                 row = self._former_names.translate_value(row)
-        unknown = row.keys() - self._types.keys()
-        if unknown:
+        if not self._names.issuperset(row):
+            unknown = row.keys() - self._names
             raise SchemaMismatch(
                 f"Topic {self._topic!r} has no column {min(map(str, unknown))!r}. Its columns are "
                 f"{', '.join(self._types)}."

@@ -96,7 +96,8 @@ def _serialize(function: Callable[[Any], Any], role: str, value: Any) -> bytes |
 def _to_json(value: Any) -> bytes:
     encoded = msgspec.json.encode(value)
     # msgspec encodes NaN and infinity as null, so a consumer could not distinguish them from a missing value.
-    if b"null" in encoded and _contains_non_finite(msgspec.to_builtins(value)):
+    # `find` is several times faster than `in`, which first tries to convert its operand to an integer.
+    if encoded.find(b"null") >= 0 and _contains_non_finite(msgspec.to_builtins(value)):
         raise ValueError("JSON cannot represent NaN or infinity. Use None instead.")
     return encoded
 

@@ -161,8 +161,11 @@ class ProducerCore:
         headers: Headers | None,
         timestamp: int | datetime | None,
         on_delivery: OnDelivery | None,
-    ) -> tuple[Any, ...]:
-        """Validates and serializes the arguments of `Producer.produce`, and returns those of `RecordBuffer.append`.
+    ) -> tuple[Any, bytes | None, int | None, Any, int | None, int]:
+        """Validates and serializes the arguments of `Producer.produce`.
+
+        Returns:
+            The value, the key, the partition, the headers, the timestamp and the size for `RecordBuffer.append`.
 
         Raises:
             WouldBlock: The value does not match the schema, which may be outdated.
@@ -203,7 +206,7 @@ class ProducerCore:
             self._prepare_callback(on_delivery)
         if timestamp is not None:
             timestamp = timestamp_ms(timestamp)
-        return value, key, partition, headers, timestamp, on_delivery, size, size
+        return value, key, partition, headers, timestamp, size
 
     def _prepare_callback(self, on_delivery: object) -> None:
         if not callable(on_delivery):

@@ -157,8 +157,8 @@ class _MessageWriter:
 # Collecting a producer's records
 
 # Records are stored in one flat list, because an object for each record would cost a tenth of the throughput. Each has
-# four fields: the value, the key, the timestamp in nanoseconds, and its `_RecordOptions` or None.
-_VALUE, _KEY, _TIMESTAMP, _OPTIONS = range(4)
+# four fields: the timestamp in nanoseconds, the value, the key, and its `_RecordOptions` or None.
+_TIMESTAMP, _VALUE, _KEY, _OPTIONS = range(4)
 _FIELD_COUNT = 4
 _NS_PER_MS = 1_000_000
 
@@ -178,7 +178,7 @@ class RecordBuffer:
     read the records need a sealed buffer.
 
     The extension achieves that by keeping the GIL. This class appends a record with one list operation, and then checks
-    that the buffer is still open. If it is not, a copy of the list decides: the first one that any thread has stored.
+    that the buffer is still open. If it is not, the length of the list decides: the first one that `seal` has stored.
 
     Args:
         room: The initial `room`.
@@ -188,20 +188,21 @@ class RecordBuffer:
         room: The size of the further records that the buffer accepts, in bytes. The owner can increase it.
     """
 
-    __slots__ = ("_copies", "_fields", "_is_open", "_stores_rows", "_times", "room")
+    __slots__ = ("_fields", "_has_options", "_is_open", "_sealed_lengths", "_stores_rows", "_times", "room")
 
     def __init__(self, room: int, stores_rows: bool = False) -> None:
         self.room = room
         self._stores_rows = stores_rows
         self._is_open = True
         self._fields: list[Any] = []
-        self._copies: list[list[Any]] = []
+        self._has_options = False
+        self._sealed_lengths: list[int] = []
         self._times: memoryview | None = None
 
     @property
     def count(self) -> int:
         """The number of records."""
-        return len(self._copies[0] if self._copies else self._fields) // _FIELD_COUNT
+        return (self._sealed_lengths[0] if self._sealed_lengths else len(self._fields)) // _FIELD_COUNT
 
     def append(
         self,
@@ -234,8 +235,6 @@ class RecordBuffer:
                 default, the size is `RECORD_OVERHEAD` plus the bytes of the key, the value and the headers.
         """
         if size < 0:
-            if self._stores_rows:
-                return -1
             if type(value) is bytes and key is None:
                 size = RECORD_OVERHEAD + len(value)
             elif type(value) is bytes and type(key) is bytes:
@@ -257,7 +256,7 @@ class RecordBuffer:
         if partition is None and headers is None and on_delivery is None:
             options = None
         elif on_delivery is None or callable(on_delivery):
-            options = _RecordOptions(partition, headers, on_delivery)
+            options, self._has_options = _RecordOptions(partition, headers, on_delivery), True
         else:
             return -1
         # This object identifies the record. The added microsecond avoids Python's shared objects for small integers.
@@ -266,33 +265,31 @@ class RecordBuffer:
         start = len(fields)
         if size > self.room or size > max_size or not self._is_open:
             return -1
-        fields += (value, key, nanoseconds, options)
+        fields += (nanoseconds, value, key, options)
         self.room -= size
-        if self._is_open and fields[start + _TIMESTAMP] is nanoseconds:
+        if self._is_open and fields[start] is nanoseconds:
             return start // _FIELD_COUNT
-        while fields[start + _TIMESTAMP] is not nanoseconds:  # Another caller has appended meanwhile.
+        while fields[start] is not nanoseconds:  # Another caller has appended meanwhile.
             start += _FIELD_COUNT
         if not self._is_open:
             self.seal()
-            if start >= len(self._copies[0]):
+            if start >= self._sealed_lengths[0]:
                 return -1
         return start // _FIELD_COUNT
 
     def seal(self) -> None:
         """Fixes the records. Further calls have no effect."""
         self._is_open = False
-        if not self._copies:
-            self._copies.append(self._fields[:])
+        self._sealed_lengths.append(len(self._fields))
 
     def _column(self, field: int) -> list[Any]:
-        return self._copies[0][field::_FIELD_COUNT]
+        return self._fields[field : self._sealed_lengths[0] : _FIELD_COUNT]
 
     def _option(self, name: str) -> list[Any] | None:
         """Returns one option of each record, or None if no record has it."""
-        options = self._column(_OPTIONS)
-        if not any(options):
+        if not self._has_options:
             return None
-        column = [entry and getattr(entry, name) for entry in options]
+        column = [entry and getattr(entry, name) for entry in self._column(_OPTIONS)]
         return column if any(item is not None for item in column) else None
 
     def times(self) -> memoryview:
@@ -319,7 +316,7 @@ class RecordBuffer:
 
     def select(self, rows: Iterable[int]) -> RecordBuffer:
         """Returns the records with the given ascending row numbers, as a new buffer for `write_buffers`."""
-        fields, selected = self._copies[0], RecordBuffer(0, self._stores_rows)
+        fields, selected = self._fields, RecordBuffer(0, self._stores_rows)
         for row in rows:
             selected._fields += fields[row * _FIELD_COUNT : (row + 1) * _FIELD_COUNT]
         selected.seal()
@@ -329,7 +326,7 @@ class RecordBuffer:
         """Returns the records with the default schema. If the buffer stores rows, the values are null."""
         count, keys, headers = self.count, self.keys(), self._option("headers")
         columns = [
-            nulls(count, pa.binary()) if keys.count(None) == count else binary_array(keys),
+            nulls(count, pa.binary()) if keys[0] is None and keys.count(None) == count else binary_array(keys),
             nulls(count, pa.binary()) if self._stores_rows else binary_array(self._column(_VALUE)),
             nulls(count, HEADERS_TYPE)
             if headers is None
@@ -370,7 +367,9 @@ def write_buffers(buffers: Sequence[RecordBuffer]) -> tuple[bytes, int, int, int
     Returns:
         The message, its `ipc.wire_crc`, and the smallest and the largest timestamp.
     """
-    fields = [field for buffer in buffers for field in buffer._copies[0]]
+    fields = []
+    for buffer in buffers:
+        fields += buffer._fields[: buffer._sealed_lengths[0]]
     times = [nanoseconds // _NS_PER_MS for nanoseconds in fields[_TIMESTAMP::_FIELD_COUNT]]
     options = fields[_OPTIONS::_FIELD_COUNT]
     headers = [entry and entry.headers for entry in options] if any(options) else None
