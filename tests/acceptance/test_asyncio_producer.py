@@ -46,6 +46,27 @@ async def test_futures_are_awaitable_and_callbacks_run_on_the_loop(env: Env):
         await producer.produce(topic, b"v")
 
 
+def test_remaining_callbacks_run_in_order_after_one_has_stopped_the_loop(env: Env):
+    topic, producer, offsets = env.topic(), producer_for(env, batch_size=100, **LINGER), []
+
+    def on_delivery(error, metadata):
+        offsets.append(metadata.offset)
+        if metadata.offset < 2:
+            raise [ValueError, KeyboardInterrupt][metadata.offset]
+
+    async def produce():
+        for _ in range(10):
+            await producer.produce(topic, b"v", on_delivery=on_delivery)
+        await producer.flush()
+
+    with asyncio.Runner() as runner:
+        with pytest.raises(KeyboardInterrupt):
+            runner.run(produce())
+        assert offsets == [0, 1]
+        runner.run(producer.close())
+    assert offsets == list(range(10))
+
+
 @on_event_loop
 async def test_errors_are_raised_by_the_call_or_by_the_future(env: Env):
     topic = env.topic(config={"cleanup.policy": "compact"})

@@ -62,9 +62,18 @@ def test_every_field_arrives_from_small_and_large_batches(env: Env, count):
 
 
 def test_invalid_arguments_are_rejected_and_nothing_is_sent(env: Env):
-    topic, producer = env.topic(), env.producer()
+    def failing_headers():
+        yield "a", b"1"
+        raise MemoryError
+
+    topic, producer = env.topic(), env.producer(**LINGER)
+    producer.produce(topic, b"first")
     for error, arguments in [
         (errors.SerializationError, {"key": 1.5}),
+        (errors.SerializationError, {"key": "\ud800"}),
+        (errors.SerializationError, {"headers": {"a": b"1", "\ud800": b"2"}}),
+        (errors.RecordTooLarge, {"headers": {"a": bytes(1 << 20)}}),
+        (MemoryError, {"headers": failing_headers()}),
         (errors.SerializationError, {"headers": [("a",)]}),
         (errors.SerializationError, {"headers": {"a": 5}}),
         (errors.SerializationError, {"timestamp": "now"}),
@@ -82,7 +91,33 @@ def test_invalid_arguments_are_rejected_and_nothing_is_sent(env: Env):
     for method in (producer.flush, producer.close):
         with pytest.raises(errors.ConfigError):
             method("1")
-    assert producer.produce(topic, b"v").result(TIMEOUT).offset == 0
+    producer.produce(topic, b"last")
+    assert len(producer) == 2
+    producer.flush(TIMEOUT)
+    assert [(message.value, message.key) for message in env.read(topic)] == [(b"first", None), (b"last", None)]
+
+
+def test_arguments_can_be_subclasses_and_can_produce_while_they_are_converted(env: Env):
+    class Text(str):
+        def encode(self, *_):
+            return 5
+
+    class Data(bytes):
+        def __bytes__(self):
+            return self
+
+    def headers():
+        producer.produce(topic, b"inner")
+        yield [Text("name"), memoryview(array)]
+
+    topic, producer, array = env.topic(), env.producer(**LINGER), np.array([1, 2], np.uint8)
+    for _ in range(2):
+        array[0] = 1
+        producer.produce(topic, Data(b"outer"), Text("key"), headers=headers(), timestamp=np.int64(7))
+        array[0] = 0
+    producer.flush(TIMEOUT)
+    expected = [(b"inner", None, []), (b"outer", b"key", [("name", b"\1\2")])] * 2
+    assert [(message.value, message.key, list(message.headers or [])) for message in env.read(topic)] == expected
 
 
 def test_typed_topic_rejects_other_keys(env: Env):
@@ -228,6 +263,24 @@ def test_blocked_or_failed_callback_does_not_affect_other_records(env: Env, capl
     release.set()
     producer.flush(TIMEOUT)
     assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [ZeroDivisionError]
+
+
+@pytest.mark.parametrize("count", [7, 600])
+def test_callbacks_of_a_batch_get_their_metadata_in_order_even_if_some_fail(env: Env, count):
+    topic, producer, calls, futures = env.topic(2), env.producer(**LINGER), [], []
+
+    def on_delivery(error, metadata):
+        calls.append((error, metadata))
+        if len(calls) <= 3:
+            raise [SystemExit, StopIteration, ValueError][len(calls) - 1]
+
+    for number in range(count):
+        callback = None if number % 3 == 1 else on_delivery
+        future = producer.produce(topic, b"v", b"%d" % number, timestamp=10**12 + number, on_delivery=callback)
+        if callback:
+            futures.append(future)
+    producer.flush(TIMEOUT)
+    assert sorted(calls, key=lambda call: call[1].partition) == sorted((None, future.result(0)) for future in futures)
 
 
 def test_callback_receives_the_leaders_error(env: Env):

@@ -16,7 +16,7 @@ from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import BatchHeader, pack_entry
 from rayqueue.format.codec import plain
-from rayqueue.format.codec.types import JsonConverter, KafkaRun
+from rayqueue.format.codec.types import RECORD_OVERHEAD, JsonConverter, KafkaRun
 from rayqueue.format.json.json_layout import json_layout
 from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.schema.log_schema import LogSchema
@@ -104,6 +104,56 @@ def check_stored_batches(data: bytes, entries: bytes, offset: int, max_bytes: in
     """Checks the functions that read the batches of an untyped topic."""
     check_twins("count_intact_batches", data, entries)
     check_twins("to_kafka", data, entries, offset, max_bytes)
+
+
+# The records of a producer
+
+
+def _encoded(field: bytes | str | None) -> bytes | None:
+    return field.encode() if isinstance(field, str) else field
+
+
+def check_record_buffer(records: Sequence[tuple[Any, ...]], room: int) -> list[tuple[Any, ...]]:
+    """Checks that both buffers accept the same records, and then contain exactly those. Returns these records.
+
+    Each record is the arguments of `RecordBuffer.append`, with a timestamp.
+    """
+    buffers = {codec: codec.RecordBuffer(room) for codec in (plain, compiled) if codec is not None}
+    accepted = []
+    for record in records:
+        rows = {buffer.append(*record) for buffer in buffers.values()}
+        assert rows in ({-1}, {len(accepted)}), f"{rows} for {record!r:.500}"
+        if rows != {-1}:
+            accepted.append(record)
+
+    keys, values, headers = [], [], []
+    for value, key, _, given, *_ in accepted:
+        pairs = given.items() if isinstance(given, dict) else given or ()
+        keys.append(_encoded(key))
+        values.append(_encoded(value))
+        headers.append([(name, _encoded(content)) for name, content in pairs])
+        fields = [keys[-1], values[-1], *(_encoded(field) for pair in pairs for field in pair)]
+        room -= RECORD_OVERHEAD + sum(len(field or b"") for field in fields)
+    partitions, times, callbacks = ([record[position] for record in accepted] for position in (2, 4, 5))
+    assert room >= 0
+
+    for codec, buffer in buffers.items():
+        buffer.seal()
+        assert buffer.append(b"", None, None, None, None, None, NO_LIMIT) == -1
+        assert (buffer.count, buffer.room, buffer.keys(), buffer.times().tolist()) == (len(keys), room, keys, times)
+        assert buffer.partitions() == (None if set(partitions) <= {None} else partitions)
+        assert buffer.callbacks() == (None if set(callbacks) <= {None} else callbacks)
+        if not accepted:
+            continue
+        message, crc = plain.write_message(keys, values, headers, times)
+        assert codec.write_buffers([buffer]) == (message, crc, min(times), max(times))
+        table = buffer.to_table()
+        table.validate(full=True)
+        assert table.equals(pa.ipc.read_record_batch(message, DEFAULT_SCHEMA))
+        halves = [buffer.select(range(start, buffer.count, 2)) for start in (1, 0)]
+        columns = [column[1::2] + column[::2] for column in (keys, values, headers, times)]
+        assert codec.write_buffers(halves)[:2] == plain.write_message(*columns)
+    return accepted
 
 
 # JSON

@@ -339,6 +339,32 @@ def _produced_message_seeds() -> Iterator[bytes]:
 # Key hashing
 
 
+def _field_of(data: bytes) -> object:
+    """Returns a key, a value or a part of a header. The first byte selects its type, and a `str` may be invalid."""
+    kind, content = _split("B", data)
+    return [content, content.decode(errors="surrogateescape"), None, bytearray(content)][kind % 4]
+
+
+def fuzz_record_buffer(data: bytes) -> None:
+    """Appends one record for each line to a producer's buffer. Commas separate the fields."""
+    room, lines = _split("<H", data)
+    appended = []
+    for line in lines.split(b"\n"):
+        flags, timestamp, max_size, text = _split("<BqH", line)
+        value, key, *parts = map(_field_of, (text + b",").split(b","))
+        pairs = list(zip(parts[::2], parts[1::2], strict=False))
+        named = {name: content for name, content in pairs if not isinstance(name, bytearray)}
+        headers = [None, pairs, tuple(pairs), named][flags % 4]
+        partition, on_delivery = flags >> 4 if flags & 4 else None, print if flags & 8 else None
+        appended.append((value, key, partition, headers, timestamp, on_delivery, max_size))
+    twins.check_record_buffer(appended, room)
+
+
+def _record_buffer_seeds() -> Iterator[bytes]:
+    fields = b"\0value,\1k\xc3\xa9y,\1name,\0content,\1other,\2"
+    yield struct.pack("<H", 1000) + b"\n".join(struct.pack("<BqH", flags, 1 << 40, 99) + fields for flags in (0, 1, 31))
+
+
 def fuzz_murmur2(data: bytes) -> None:
     """Hashes one key, and a column of keys with any offsets."""
     *offsets, keys = _split("<4q", data)
@@ -357,6 +383,7 @@ TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
     fuzz_json_values: _json_value_seeds,
     fuzz_produced_message: _produced_message_seeds,
     fuzz_murmur2: _murmur2_seeds,
+    fuzz_record_buffer: _record_buffer_seeds,
 }
 
 

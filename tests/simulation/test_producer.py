@@ -257,7 +257,7 @@ def test_signal_at_any_point_of_produce(action: str, linger_ms: int, partitions:
 
 @pytest.mark.parametrize("action", ["produce", "flush"])
 def test_another_thread_can_run_at_any_point_of_an_append(action: str) -> None:
-    for moment in range(1, 8):
+    for moment in range(1, 10):
         producer = SimulatedProducer(Cluster(), linger_ms=1000)
         history = History(producer)
         history.produce()

@@ -1,8 +1,9 @@
 """The loops over the bytes of each record: Arrow messages of records, Kafka's records, JSON, and key hashing.
 
-Each function exists twice. The optional extension `_compiled` is fast and releases the GIL for large inputs. Its twin
-in `plain` is simple, needs no C compiler, and documents the function. Both return the same bytes and raise the same
-errors, so processes with and without the extension work together. The twin of `JsonConverter` is `json_columns`.
+Each function, and the `RecordBuffer` that collects a producer's records, exists twice. The optional extension
+`_compiled` is fast and releases the GIL for large inputs. Its twin in `plain` is simple, needs no C compiler, and
+documents the function. Both return the same bytes and raise the same errors, so processes with and without the
+extension work together. The twin of `JsonConverter` is `json_columns`.
 
 The environment variable `RAYQUEUE_CODEC` selects an implementation. It is `plain`, or `compiled` to fail without the
 extension. By default, a process uses the extension if it can load it.
