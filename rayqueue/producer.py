@@ -154,7 +154,7 @@ class BaseProducer(ABC, Generic[DriverT]):
             if row >= 0:
                 return future_type(batch, row)
             with self._driver.lock:
-                if state.open_batch is batch and not self._core.accumulator.reserve(batch, size):
+                if not self._core.accumulator.reserve(batch, size) and state.open_batch is batch:
                     break
         records = RecordBuffer(size, state.typed)
         row = records.append(value, key, partition, headers, timestamp, on_delivery, size, size)
