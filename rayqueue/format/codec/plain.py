@@ -26,7 +26,8 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, repeat
+from operator import is_not
 from time import time_ns
 from typing import Any, TypeVar
 
@@ -290,7 +291,7 @@ class RecordBuffer:
         if not self._has_options:
             return None
         column = [entry and getattr(entry, name) for entry in self._column(_OPTIONS)]
-        return column if any(item is not None for item in column) else None
+        return column if any(map(is_not, column, repeat(None))) else None
 
     def times(self) -> memoryview:
         """Returns the timestamps in milliseconds since the epoch, as int64 values that do not refer to the buffer."""
