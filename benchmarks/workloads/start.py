@@ -1,4 +1,4 @@
-"""The time that `rayqueue.start()` takes for a new cluster with one broker, while Ray is already running."""
+"""The time that `rayqueue.start` takes to create a cluster with one broker on a running Ray cluster."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
 from benchmarks.workloads.base import Workload
 
-DURATION = Metric("start", "`rayqueue.start()` on a running Ray", "s")
+START_TIME = Metric("start_time", "`rayqueue.start()` on a running Ray, one broker", "s")
 
 
 def run(session: Session) -> dict[Metric, Figure]:
@@ -18,15 +18,12 @@ def run(session: Session) -> dict[Metric, Figure]:
     directory = session.nodes[0].directory
 
     def measure() -> dict[Metric, float]:
-        name = f"bench-{uuid.uuid4().hex[:8]}"
+        name = f"start-{uuid.uuid4().hex[:8]}"
         started = time.perf_counter()
-        try:
-            rayqueue.start(name, 1, directory / name)
-            return {DURATION: time.perf_counter() - started}
-        finally:
-            rayqueue.shutdown(name)
+        with rayqueue.start(name, 1, directory / name):
+            return {START_TIME: time.perf_counter() - started}
 
     return session.repeat(measure)
 
 
-WORKLOAD = Workload("start", [DURATION], run)
+WORKLOAD = Workload("start", [START_TIME], run)
