@@ -16,12 +16,12 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
 from rayqueue.format.codec import plain
-from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH, KafkaRun
+from rayqueue.format.codec.types import KAFKA_CODECS, MAX_ITEMS_PER_BATCH, KafkaRun
 from rayqueue.format.log.batches import encode_batch, with_offsets
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.protocol.kafka import records
 from tests.codec.twins import NO_LIMIT, NOW_MS, check_kafka_records, header_of, kafka_payload, store
-from tests.kafka.support import build_batch, parse_batches, parse_records, replace_payload
+from tests.kafka.support import build_batch, compress_batch, parse_batches, parse_records, replace_payload
 
 LIMIT = 1 << 20
 
@@ -139,8 +139,8 @@ def compressed_batch(values: list[bytes], codec: str) -> bytes:
     plain = build_batch(values)
     payload = plain[records.HEADER_SIZE :]
     if codec == "xerial":
-        return replace_payload(plain, xerial(payload[:50], payload[50:]), records.CODECS.index("snappy"))
-    return replace_payload(plain, pa.compress(payload, codec, asbytes=True), records.CODECS.index(codec))
+        return replace_payload(plain, xerial(payload[:50], payload[50:]), KAFKA_CODECS.index("snappy"))
+    return compress_batch(plain, codec)
 
 
 @pytest.mark.parametrize("compression", ["gzip", "snappy", "xerial", "lz4", "zstd"])

@@ -30,6 +30,7 @@ from rayqueue.format.batch_header import (
     parse_entries,
 )
 from rayqueue.format.codec import plain
+from rayqueue.format.codec.types import KAFKA_CODECS
 from rayqueue.format.log.batches import encode_batch, with_offsets
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema, SchemaHistory
 from rayqueue.format.schema.schema_changes import ROOT_ID, AddField, DropField, RenameField, SchemaUpdate, WidenField
@@ -43,7 +44,7 @@ from tests.codec.json_samples import SAMPLES
 from tests.codec.twins import NO_LIMIT, NOW_MS, header_of, kafka_payload
 from tests.kafka import produce_twins
 from tests.kafka.produce_twins import TwinServers, check_decoding, decode_request, produce_frame
-from tests.kafka.support import build_batch
+from tests.kafka.support import build_batch, compress_batch
 from tests.schemas import typed_definition, typed_history
 
 _MAX_BYTES = 1 << 16
@@ -165,12 +166,12 @@ def fuzz_kafka_batch(data: bytes) -> None:
 def _kafka_batch_seeds() -> Iterator[bytes]:
     keys, values, headers, _ = _RECORDS
     for payload in kafka_payload(keys, values, headers), kafka_payload(keys, [b'{"x":true}', b"{}", None], headers):
-        for number, codec in enumerate(records.CODECS):
+        for number, codec in enumerate(KAFKA_CODECS):
             compressed = pa.compress(payload, codec, asbytes=True) if number else payload
             yield struct.pack(">B?Bqi", 1, False, number, 1000, len(keys)) + compressed
     # For this much input, the extension releases the GIL and reuses a buffer.
     large = pa.compress(kafka_payload(keys, [b" " * 40_000 + b"{}", b"{}", None], headers), "lz4", asbytes=True)
-    yield struct.pack(">B?Bqi", 1, False, records.CODECS.index("lz4"), 1000, len(keys)) + large
+    yield struct.pack(">B?Bqi", 1, False, KAFKA_CODECS.index("lz4"), 1000, len(keys)) + large
 
 
 # Kafka's Produce request
@@ -211,16 +212,20 @@ def _repair_batches(frame: bytearray) -> None:
 
 
 def _produce_request_seeds() -> Iterator[bytes]:
-    def frame(version: int, topics: list[str], sequence: int) -> bytes:
+    def frame(version: int, topics: list[str], sequence: int, codec: str = "none") -> bytes:
         values, headers = [b'{"id":1,"text":"a"}', None], [("h", b"1")]
         batch = build_batch(
             values, key=b"k", headers=headers, timestamp=produce_twins.NOW_MS, producer=(7, 0, sequence)
         )
+        if codec != "none":
+            batch = compress_batch(batch, codec)
         body = produce_frame(version, [(name, {0: batch, 1: batch}) for name in topics])[4:]
         return struct.pack(">H", len(body)) + body
 
     for version, name in zip([3, 5, 8, 9, 12, 13], "abcdeg", strict=True):
         yield frame(version, [name, "a"], 0) + frame(version, [name], 2)
+    for codec in KAFKA_CODECS[1:]:
+        yield frame(9, ["a"], 0, codec) + frame(9, ["d"], 0, codec)
 
 
 # Record messages and stored batches
@@ -392,7 +397,7 @@ def _produced_message_seeds() -> Iterator[bytes]:
     yield seed(number, attributes | SPARSE_BATCH, with_offsets(message, np.arange(message.length)))
 
 
-# Key hashing
+# A producer's records
 
 
 def _field_of(data: bytes) -> object:
@@ -419,6 +424,9 @@ def fuzz_record_buffer(data: bytes) -> None:
 def _record_buffer_seeds() -> Iterator[bytes]:
     fields = b"\0value,\1k\xc3\xa9y,\1name,\0content,\1other,\2"
     yield struct.pack("<H", 1000) + b"\n".join(struct.pack("<BqH", flags, 1 << 40, 99) + fields for flags in (0, 1, 31))
+
+
+# Key hashing
 
 
 def fuzz_murmur2(data: bytes) -> None:

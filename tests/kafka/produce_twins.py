@@ -24,6 +24,7 @@ from rayqueue.format import codec
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.codec import load_schemas
 from rayqueue.server.kafka.partitions import topic_key
+from rayqueue.server.network.rejections import RejectionCounter
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.replication.replica_manager import BATCHES_PER_STEP
 from rayqueue.testing import InProcessCluster
@@ -125,14 +126,15 @@ class _Server:
         server.fast_paths[apis.PRODUCE.key] = count
 
     def run(self, frames: list[bytes]) -> list[Any]:
-        """Sends frames at once. Returns the responses, followed by what each partition has stored and counted since."""
-        start_offsets = self._actor.call_on_loop(self._forget_producers)
+        """Sends frames at once. Returns the responses, followed by the new batches and the server's counters."""
+        start_offsets = self._actor.call_on_loop(self._reset)
         self._connection.socket.sendall(b"".join(frames))
         responses = [self._connection.read_frame() for _ in frames]
         return responses + self._actor.call_on_loop(lambda: self._changes(start_offsets))
 
-    def _forget_producers(self) -> list[int]:
+    def _reset(self) -> list[int]:
         """Makes the outcome of the next frames independent of earlier ones. Returns the end of each log."""
+        self._actor.server.rejections = RejectionCounter()
         for partition in self._partitions:
             partition.unified_log.producers = ProducerStateManager()
         return [partition.log.end_offset for partition in self._partitions]
@@ -143,6 +145,9 @@ class _Server:
             while found := partition.log.read(offset, 1 << 30, partition.log.end_offset):
                 changes.append((partition.key, bytes(found.data), msgspec.structs.astuple(partition.topic.traffic)))
                 offset = found.next_offset
+        server = self._actor.server
+        changes += sorted((found.topic, found.error, found.count) for found in server.rejections.rejections())
+        changes.append(sum(server.kafka_request_durations[apis.PRODUCE.name].counts))
         return changes
 
 

@@ -11,9 +11,11 @@ from typing import Any
 
 import confluent_kafka
 import google_crc32c
+import pyarrow as pa
 from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.memory_records import MemoryRecords
 
+from rayqueue.format.codec.types import KAFKA_CODECS
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import KafkaApi
 from rayqueue.protocol.kafka.codec import Message, load_schemas
@@ -119,6 +121,11 @@ def replace_payload(batch: bytes, payload: bytes | None = None, attributes: int 
     """Returns a batch with other record bytes and attributes, and with a length and a CRC that match them."""
     checked = struct.pack(">h", attributes) + batch[23:61] + (batch[61:] if payload is None else payload)
     return struct.pack(">qiibI", 0, len(checked) + 9, -1, 2, google_crc32c.value(checked)) + checked
+
+
+def compress_batch(batch: bytes, codec: str) -> bytes:
+    """Returns an uncompressed batch in one of Kafka's codecs."""
+    return replace_payload(batch, pa.compress(batch[61:], codec, asbytes=True), KAFKA_CODECS.index(codec))
 
 
 def parse_batches(data: Any) -> list[Any]:

@@ -14,16 +14,23 @@ import pytest
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import InvalidRecord, InvalidTimestamp
+from rayqueue.format.codec.types import KAFKA_CODECS
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.protocol.kafka import apis, conversion, records
 from rayqueue.protocol.kafka.apis import error_code
-from rayqueue.protocol.kafka.records import CODECS, HEADER_SIZE
 from rayqueue.server.replication import log_validator
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
-from tests.kafka.support import FETCH_VERSION, build_batch, fetch_request, parse_batches, parse_records, replace_payload
+from tests.kafka.support import (
+    FETCH_VERSION,
+    build_batch,
+    compress_batch,
+    fetch_request,
+    parse_batches,
+    parse_records,
+)
 
-ALL_CODECS = pytest.mark.parametrize("codec", CODECS[1:])
+ALL_CODECS = pytest.mark.parametrize("codec", KAFKA_CODECS[1:])
 SCHEMAS = pytest.mark.parametrize("schema", [None, pa.schema({"text": pa.string()})], ids=["untyped", "typed"])
 # Together the values need several of the 64 KiB blocks of snappy and lz4.
 TEXTS = [f"record {number} " * 100 for number in range(200)]
@@ -32,13 +39,13 @@ VALUES = [json.dumps({"text": text}, separators=(",", ":")).encode() for text in
 
 def compressed_batch(values, codec="zstd", **options):
     batch = build_batch(values, **{"timestamp": int(time.time() * 1000), **options})
-    return replace_payload(batch, pa.compress(batch[HEADER_SIZE:], codec, asbytes=True), CODECS.index(codec))
+    return compress_batch(batch, codec)
 
 
 def fetched_codecs(env, topic, version=FETCH_VERSION):
     response = env.connect_to_leader(topic).call(apis.FETCH, fetch_request(topic, 0), version)
     batches = parse_batches(response["responses"][0]["partitions"][0]["records"])
-    return {CODECS[batch.compression_type] for batch in batches}
+    return {KAFKA_CODECS[batch.compression_type] for batch in batches}
 
 
 def assert_consumers_receive(env, topic, codec, values):
@@ -103,7 +110,7 @@ def test_uncompressed_records_stay_uncompressed(env):
 def test_small_compressed_batches_are_stored_uncompressed_and_mix_with_large_ones(env, schema):
     topic = env.topic(schema=schema)
     connection, small = env.connect_to_leader(topic), b'{"text":"small"}'
-    for codec in CODECS[1:]:
+    for codec in KAFKA_CODECS[1:]:
         assert connection.produce(topic, compressed_batch([small] * 5, codec))["error_code"] == 0
     # With another version than below, the server does not reuse the converted batches.
     assert fetched_codecs(env, topic, version=9) == {"none"}

@@ -9,10 +9,13 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.format import codec
+from rayqueue.format.codec.types import KAFKA_CODECS
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.kafka.produce import MAX_INLINE_REQUEST_BYTES, ProduceApi
+from rayqueue.testing import wait_until
+from tests.acceptance.support import TIMEOUT
 from tests.kafka.produce_twins import NOW_MS, TwinServers, check_decoding, produce_frame
-from tests.kafka.support import PRODUCE_VERSION, build_batch, produce_request, replace_payload
+from tests.kafka.support import PRODUCE_VERSION, build_batch, compress_batch, produce_request, replace_payload
 
 pytestmark = pytest.mark.skipif(codec.NAME != "compiled", reason="The fast path needs the extension.")
 
@@ -38,7 +41,7 @@ def test_request_for_several_topics_and_partitions(twins, version, acks):
         ("b", {1: batch()}),
         ("c", {0: batch(timestamp=5)}),
         ("d", {0: batch(key=None), 1: with_headers}),
-        ("a", {2: with_headers}),
+        ("a", {1: with_headers}),
     ]
     frame = produce_frame(version, topics, acks=acks)
     assert check_decoding(memoryview(frame))
@@ -52,7 +55,25 @@ def test_duplicates_gaps_and_old_epochs_of_an_idempotent_producer(twins, version
     assert twins.compare(frames) == len(frames)
 
 
+@pytest.mark.parametrize("codec_name", KAFKA_CODECS[1:])
+def test_small_compressed_batch(twins, codec_name):
+    data = compress_batch(batch(b'{"id":1}', b'{"text":"a"}'), codec_name)
+    frame = produce_frame(PRODUCE_VERSION, [("a", {0: data}), ("d", {0: data})])
+    assert check_decoding(memoryview(frame))
+    assert twins.compare([frame]) == 1
+
+
+def test_batches_for_one_partition_keep_the_columns_of_those_before_them(twins):
+    with_headers = batch(headers=[("h", b"1")])
+    frame = produce_frame(PRODUCE_VERSION, [("e", {2: data}) for data in (with_headers, batch(key=None), with_headers)])
+    assert twins.compare([frame]) == 0
+
+
 DECLINED_BATCHES = {
+    "large compressed batch": ("a", 0, compress_batch(batch(bytes(100_000)), "zstd")),
+    "invalid compressed batch": ("a", 0, replace_payload(batch(), attributes=KAFKA_CODECS.index("lz4"))),
+    "unknown codec": ("a", 0, replace_payload(batch(), attributes=len(KAFKA_CODECS))),
+    "compressed topic": ("f", 0, batch()),
     "unknown topic": ("z", 0, batch()),
     "unknown partition": ("a", 3, batch()),
     "wrong CRC": ("a", 0, batch()[:-1] + b"?"),
@@ -93,10 +114,14 @@ def test_truncated_or_extended_frame_is_declined(version):
 
 
 def test_response_waits_for_the_followers_and_for_earlier_responses(start_cluster, monkeypatch):
-    env = start_cluster(brokers=2, config={"min.insync.replicas": 2, "replica.lag.time.max.ms": 600_000})
+    env = start_cluster(
+        brokers=2, config={"min.insync.replicas": 2, "replica.lag.time.max.ms": 600_000, "max.in.flight.requests": 2}
+    )
     topic = env.topic()
     connection, (follower,) = env.connect_to_leader(topic), env.followers(topic)
     assert connection.produce(topic, batch(timestamp=-1))["base_offset"] == 0
+    replica = env.cluster._replicas[env.leader(topic), 0]
+    memory, (partition,) = replica.server.memory, replica.manager.partitions.values()
     monkeypatch.delattr(ProduceApi, "_accept")  # The general path would now close the connection.
 
     def send(acks: int, timeout_ms: int) -> int:
@@ -111,5 +136,14 @@ def test_response_waits_for_the_followers_and_for_earlier_responses(start_cluste
     with env.cluster.cut_broker_link(env.leader(topic), follower):
         expiring, waiting, only_leader = send(-1, 1), send(-1, 600_000), send(1, 600_000)
         assert receive(expiring) == (errors.RequestTimeout.code, -1)
+        assert memory.held_bytes
     assert [receive(waiting), receive(only_leader)] == [(0, 2), (0, 3)]
-    assert len(env.read(topic)) == 4
+    wait_until(lambda: not memory.held_bytes, TIMEOUT)
+
+    with env.cluster.cut_broker_link(env.leader(topic), follower):
+        sent = [send(-1, 600_000) for _ in range(3)]
+        wait_until(lambda: partition.log.end_offset >= 6, TIMEOUT)
+        # The third request is not read while two are in flight.
+        assert replica.call_on_loop(lambda: (partition.log.end_offset, len(partition.pending))) == (6, 0)
+    assert [receive(correlation_id) for correlation_id in sent] == [(0, 4), (0, 5), (0, 6)]
+    assert len(env.read(topic)) == 7

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
@@ -12,6 +15,7 @@ from rayqueue.server.kafka import fetch
 from rayqueue.server.network.turns import Turns
 from rayqueue.server.replication import disk_operations
 from rayqueue.server.replication.client_reads import ClientReadQueue
+from rayqueue.server.replication.partition import Partition
 from rayqueue.server.storage.log import Log
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
@@ -41,6 +45,11 @@ def filled_topic(env, size: int = 0) -> str:
     return topic
 
 
+def partition_of(env, topic: str, index: int) -> Partition:
+    topic_id = env.kafka_metadata(topic)["topics"][0]["topic_id"]
+    return env.cluster._replicas[0, 0].manager.partitions[topic_id, index]
+
+
 def fetch_all(env, topic: str, **body) -> list:
     """Returns the error code, or the first byte of each value, for each partition."""
     entries = [{"partition": index, "fetch_offset": 0, "partition_max_bytes": 1 << 20} for index in range(PARTITIONS)]
@@ -65,7 +74,7 @@ def test_fetch_at_the_end_of_the_log_needs_no_task(start_cluster, monkeypatch):
     (entry,) = consumer.receive(apis.FETCH, FETCH_VERSION, waiting)["responses"][0]["partitions"]
     assert [record.value for record in parse_records(entry["records"])] == [b"new"]
     assert not consumer.fetch(topic, 2, max_wait=1)["records"]
-    assert not tasks
+    assert not [turns for turns, *_ in tasks if turns._connection.is_kafka]
     wait_until(lambda: not replica.server.memory.held_bytes and not replica.server.memory.response_bytes, TIMEOUT)
 
 
@@ -94,7 +103,7 @@ def test_one_job_reads_all_partitions_within_the_limit_of_the_response(start_clu
 def test_failed_read_does_not_affect_the_other_partitions_of_its_job(start_cluster, monkeypatch):
     env = start_cluster()
     topic, read = filled_topic(env), Log.read
-    failing = env.cluster._replicas[0, 0].manager.partitions[env.kafka_metadata(topic)["topics"][0]["topic_id"], 1].log
+    failing = partition_of(env, topic, 1).log
 
     def read_or_fail(log: Log, *arguments):
         if log is failing:
@@ -105,23 +114,45 @@ def test_failed_read_does_not_affect_the_other_partitions_of_its_job(start_clust
     assert fetch_all(env, topic) == [[b"0"], errors.StorageError.code, [b"2"], [b"3"]]
 
 
-def test_only_the_partition_whose_read_hangs_is_overdue(start_cluster, monkeypatch):
-    env = start_cluster(config={"log.io.timeout.ms": 1500})
-    topic, read, released = filled_topic(env), Log.read, threading.Event()
-    partitions = env.cluster._replicas[0, 0].manager.partitions
-    hanging = partitions[env.kafka_metadata(topic)["topics"][0]["topic_id"], 1]
+@contextmanager
+def hanging_read(env, topic: str, index: int, monkeypatch) -> Iterator[tuple[Partition, threading.Event]]:
+    """Blocks the reads of one partition. Yields it, and an event that is set when a read has started."""
+    partition = partition_of(env, topic, index)
+    read, started, released = Log.read, threading.Event(), threading.Event()
 
     def read_or_hang(log: Log, *arguments):
-        if log is hanging.log:
+        if log is partition.log:
+            started.set()
             released.wait()
         return read(log, *arguments)
 
     monkeypatch.setattr(Log, "read", read_or_hang)
     try:
-        assert fetch_all(env, topic) == [[b"0"], errors.StorageError.code, [b"2"], [b"3"]]
-        assert wait_until(lambda: [partition for partition in partitions.values() if partition._disk.overdue]) == [
-            hanging
-        ]
+        yield partition, started
     finally:
         released.set()
+
+
+def test_only_the_partition_whose_read_hangs_is_overdue(start_cluster, monkeypatch):
+    env = start_cluster()
+    topic, manager = filled_topic(env), env.cluster._replicas[0, 0].manager
+    env.admin.alter_cluster_config({"log.io.timeout.ms": 1500})  # The writes before must not have this limit.
+    wait_until(lambda: manager.context.config.log_io_timeout_ms == 1500, TIMEOUT)
+    with hanging_read(env, topic, 1, monkeypatch) as (hanging, _):
+        assert fetch_all(env, topic) == [[b"0"], errors.StorageError.code, [b"2"], [b"3"]]
+        wait_until(lambda: hanging._disk.overdue, TIMEOUT)
+        assert [partition for partition in manager.partitions.values() if partition._disk.overdue] == [hanging]
     wait_until(lambda: not hanging._disk.overdue, TIMEOUT)
+
+
+def test_job_that_hangs_does_not_hold_up_the_consumer_of_another_partition(start_cluster, monkeypatch):
+    env = start_cluster(config={"log.io.timeout.ms": 600_000})
+    topic = filled_topic(env)
+    with ThreadPoolExecutor(1) as pool:
+        with hanging_read(env, topic, 1, monkeypatch) as (_, started):
+            blocked = pool.submit(fetch_all, env, topic)
+            assert started.wait(TIMEOUT)
+            for index in (0, 2):
+                entry = env.connect_to_leader(topic).fetch(topic, 0, partition=index)
+                assert [record.value for record in parse_records(entry["records"])] == [b"%d" % index]
+        assert blocked.result(TIMEOUT) == [[b"0"], [b"1"], [b"2"], [b"3"]]

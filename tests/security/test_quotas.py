@@ -49,6 +49,16 @@ def connect(env: SecureEnv, user: str) -> RawKafkaConnection:
     return connection
 
 
+def test_small_kafka_request_counts_toward_the_quota(env: SecureEnv):
+    """The first request takes the general path, and the second one takes the fast path."""
+    topic, user = env.topic(), limited_user(env, producer_byte_rate=2000)
+    connection, throttle_times = connect(env, user), []
+    for value in (b"", bytes(100_000)):
+        body = produce_request(topic, build_batch([value], timestamp=-1))
+        throttle_times.append(connection.call(apis.PRODUCE, body, PRODUCE_VERSION)["throttle_time"])
+    assert throttle_times[0] == 0 < throttle_times[1]
+
+
 def test_native_producer_is_throttled(env: SecureEnv):
     topic, user = env.topic(), limited_user(env, producer_byte_rate=RATE)
     settings = env.login(user, batch_size=len(VALUE), max_request_size=2 * len(VALUE))

@@ -13,6 +13,8 @@ cdef enum:
     MAX_STRING_SIZE = 32767
     KAFKA_MAGIC = 2
 
+cdef tuple KAFKA_CODECS = types.KAFKA_CODECS
+
 
 cdef inline int64_t read_big_endian(Cursor* source, int size) except? -1:
     """Reads a signed integer of `size` bytes."""
@@ -45,7 +47,8 @@ cdef object read_common_batch(Span batch, frame, const uint8_t* frame_start):
         decline()
     cdef uint32_t crc = <uint32_t>read_big_endian(&header, 4)
     cdef Span checked = Span(header.at, header.end - header.at)
-    if read_big_endian(&header, 2) != 0:  # The batch is compressed, transactional, or invalid.
+    cdef int64_t attributes = read_big_endian(&header, 2)
+    if not 0 <= attributes < len(KAFKA_CODECS):  # The batch has an attribute other than its compression.
         decline()
     cdef int64_t last_offset_delta = read_big_endian(&header, 4)
     cdef int64_t base_timestamp = read_big_endian(&header, 8)
@@ -63,7 +66,7 @@ cdef object read_common_batch(Span batch, frame, const uint8_t* frame_start):
     if crc32c_extend(0, checked.data, checked.size) != crc:
         decline()
     payload = frame[header.at - frame_start : header.end - frame_start]
-    return KafkaBatch("none", base_timestamp, producer_id, epoch, sequence, count, False, payload)
+    return KafkaBatch(KAFKA_CODECS[attributes], base_timestamp, producer_id, epoch, sequence, count, False, payload)
 
 
 cdef class CompiledProduceRequest:

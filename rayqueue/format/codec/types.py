@@ -17,6 +17,8 @@ HeaderPairs: TypeAlias = Sequence[tuple[str, bytes | None]]
 # The limit for the records and the headers of one Kafka batch together. Each of them can become a few Python objects.
 MAX_ITEMS_PER_BATCH = 1_000_000
 MAX_OFFSET_DELTA = 2**31 - 1
+# The compression codecs, by their numbers in the attributes of a Kafka batch.
+KAFKA_CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 
 # The bytes that each record adds to its data, for `buffer.memory`, `batch.size` and `max.message.bytes`.
 RECORD_OVERHEAD = 32
@@ -116,8 +118,8 @@ class ProduceRequest(Protocol):
     """Kafka's Produce request in its common form.
 
     The extension declines a request that is malformed, or has a transactional id, `acks=0`, a tagged field, an empty
-    array or trailing bytes. It also declines one with a batch that has any attribute, such as compression, or that
-    `records.read_batch` would reject.
+    array or trailing bytes. It also declines one with a batch that has an attribute other than its compression, or
+    that `records.read_batch` would reject.
 
     Attributes:
         batches: For each batch, the name or the id of its topic, the index of its partition, and the batch. The

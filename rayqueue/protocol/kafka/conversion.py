@@ -47,8 +47,6 @@ _INLINE_NULL_FACTOR = 32
 # Arrow compresses each buffer of a message separately. For a message up to this size, that takes longer than the rest
 # of the request and saves little space or none. Such a message is not compressed unless the topic requires it.
 _SMALL_MESSAGE_BYTES = 3072
-# On the event loop, compressed records may expand to this many times their size.
-_INLINE_EXPANSION_FACTOR = 4
 # Arrow's cost for each run is fixed, so the size of the batches does not bound the time for decompressing them.
 MAX_DECOMPRESSED_RUNS = 1000
 _KAFKA_CODECS = {attributes: name for name, attributes in CODEC_ATTRIBUTES.items()}
@@ -122,7 +120,7 @@ def from_kafka_inline(batch: KafkaBatch, schema: LogSchema, config: TopicConfig,
         return None
     if batch.codec != "none":
         try:
-            data = decompress(batch, min(_SMALL_MESSAGE_BYTES, _INLINE_EXPANSION_FACTOR * len(data)))
+            data = decompress(batch, _SMALL_MESSAGE_BYTES)
         except RecordTooLarge:
             return None
     arguments = data, batch.record_count, batch.base_timestamp, now_ms, _uses_append_time(config)

@@ -26,10 +26,9 @@ from rayqueue.format.batch_header import (
     NO_TIMESTAMP,
     TRANSACTIONAL,
 )
-from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH, MAX_OFFSET_DELTA, KafkaBatch, KafkaRun
+from rayqueue.format.codec.types import KAFKA_CODECS, MAX_ITEMS_PER_BATCH, MAX_OFFSET_DELTA, KafkaBatch, KafkaRun
 
 MAGIC = 2
-CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 
 _PREFIX = struct.Struct(">qiibI")
 _CHECKED_HEADER = struct.Struct(">hiqqqhii")
@@ -81,7 +80,7 @@ def read_batch(data: memoryview) -> KafkaBatch:
     )
     if attributes & CONTROL_BATCH:
         raise InvalidRecord("Clients cannot write control batches.")
-    if attributes & COMPRESSION_MASK >= len(CODECS):
+    if attributes & COMPRESSION_MASK >= len(KAFKA_CODECS):
         raise InvalidRecord(f"The compression codec {attributes & COMPRESSION_MASK} is unknown.")
     if count <= 0 or count != last_delta + 1:
         raise InvalidRecord(f"The record batch declares {count} records, but its last offset delta is {last_delta}.")
@@ -91,7 +90,7 @@ def read_batch(data: memoryview) -> KafkaBatch:
         producer_id, epoch, sequence = NO_PRODUCER, -1, -1
     elif epoch < 0 or sequence < 0:
         raise InvalidRecord("An idempotent batch must have a producer epoch and a sequence number.")
-    codec, is_transactional = CODECS[attributes & COMPRESSION_MASK], bool(attributes & TRANSACTIONAL)
+    codec, is_transactional = KAFKA_CODECS[attributes & COMPRESSION_MASK], bool(attributes & TRANSACTIONAL)
     return KafkaBatch(codec, base_timestamp, producer_id, epoch, sequence, count, is_transactional, data[HEADER_SIZE:])
 
 
@@ -165,7 +164,7 @@ def write_batch(run: KafkaRun, codec: str = "none", ends_with_gap: bool = False)
 
     Args:
         run: The records. A run without any becomes only the control batch.
-        codec: One of `CODECS`. The batch is uncompressed if the codec would not make it smaller.
+        codec: One of `KAFKA_CODECS`. The batch is uncompressed if the codec would not make it smaller.
         ends_with_gap: Whether the last offset of the run has no record.
     """
     last_offset = run.next_offset - 1
@@ -173,7 +172,7 @@ def write_batch(run: KafkaRun, codec: str = "none", ends_with_gap: bool = False)
         return _write_control_batch(last_offset, run.leader_epoch)
     payload, attributes = run.payload, LOG_APPEND_TIME if run.log_append_time else 0
     if codec != "none" and len(compressed := _compress(run.payload, codec)) < len(payload):
-        payload, attributes = compressed, attributes | CODECS.index(codec)
+        payload, attributes = compressed, attributes | KAFKA_CODECS.index(codec)
     last_offset_delta = min(last_offset - ends_with_gap - run.base_offset, MAX_OFFSET_DELTA)
     checked = _CHECKED_HEADER.pack(
         attributes, last_offset_delta, run.base_timestamp, run.max_timestamp, NO_PRODUCER, -1, -1, run.count

@@ -11,6 +11,7 @@ the leader, such as a gap in the sequence numbers. Without the extension, it dec
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
 from functools import partial
 
@@ -27,6 +28,7 @@ from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka import produce
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.server import ELEMENT_BYTES, KafkaServer, KafkaSession, PendingResponse
+from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.quotas import to_throttle_ms
 from rayqueue.server.network.turns import HANDLER_BYTES
 from rayqueue.server.replication.partition import Partition
@@ -66,7 +68,7 @@ class FastProduce:
         request = codec.read_produce_request(frame, BATCHES_PER_STEP)
         if request is None:
             return False
-        connection, now_ms = session.connection, self._context.wall_ms()
+        connection, started_s, now_ms = session.connection, time.perf_counter(), self._context.wall_ms()
         appends: list[ValidatedAppend] = []
         partitions: list[Partition] = []
         converted_bytes = 0
@@ -75,7 +77,8 @@ class FastProduce:
                 append = self._validate(connection.peer.caller, topic, index, batch, now_ms)
             except RayQueueError:  # The general path reports the error.
                 return False
-            if append is None:
+            # The columns of a batch depend on those of the batch before it, which must therefore be queued already.
+            if append is None or append.partition in partitions:
                 return False
             converted_bytes += append.validated.decompressed_size
             if converted_bytes > MAX_INLINE_VALIDATION_BYTES:
@@ -88,7 +91,8 @@ class FastProduce:
         memory_bytes = converted_bytes + len(appends) * ELEMENT_BYTES + HANDLER_BYTES
         connection.charges.hold(memory_bytes)
         connection.request_started()
-        accepted = _AcceptedRequest(request, session.expect_response(apis.PRODUCE), partitions, memory_bytes, [])
+        response = session.expect_response(apis.PRODUCE, started_s)
+        accepted = _AcceptedRequest(request, response, partitions, memory_bytes, [])
         on_complete = partial(self._request_completed, session, accepted)
         delayed = self._manager.append_validated(connection, appends, request.acks, request.timeout_ms, on_complete)
         accepted.results = delayed.results
@@ -117,7 +121,9 @@ class FastProduce:
             return None
         batch = produce.describe_batch(partition, source, schema, produced)
         columns = partition.optional_columns(batch, len(produced.message)) if schema.typed else 0
-        validated = partition.topic.validator.validate(batch, produced.message, partition.config, now_ms, columns, True)
+        validated = partition.topic.validator.validate(
+            batch, produced.message, partition.config, now_ms, columns, is_from_converter=True
+        )
         return ValidatedAppend(partition, batch, validated)
 
     # Responding
@@ -135,20 +141,30 @@ class FastProduce:
     def _respond(self, session: KafkaSession, requests: list[_AcceptedRequest]) -> None:
         """Sends the responses to requests of one connection with one write."""
         connection, memory_bytes, throttle_ms = session.connection, 0, 0
-        if connection.throttle.quotas is not None:
-            throttle_ms = to_throttle_ms(connection.throttle.delay_s(apis.PRODUCE.key))
+        try:
+            if connection.throttle.quotas is not None:
+                throttle_ms = to_throttle_ms(connection.throttle.delay_s(apis.PRODUCE.key))
+            for accepted in requests:
+                outcomes = _report_results(connection, accepted)
+                accepted.response.frame = accepted.request.write_response(outcomes, throttle_ms)
+            session.send_responses()
+        except Exception as error:
+            session.fail(apis.PRODUCE, error)
         for accepted in requests:
-            outcomes = []
-            for partition, result in zip(accepted.partitions, accepted.results, strict=True):
-                if result.error:
-                    error = from_code(result.error, result.message)
-                    connection.count_rejection(partition.topic.name, error)
-                    outcomes.append(ProduceOutcome(-1, -1, -1, error_code(error.code), str(error)))
-                else:
-                    log_start_offset = -1 if partition.log is None else partition.log_start_offset
-                    outcomes.append(ProduceOutcome(result.base_offset, result.timestamp, log_start_offset))
-            accepted.response.frame = accepted.request.write_response(outcomes, throttle_ms)
             memory_bytes += accepted.memory_bytes
             connection.request_finished()
-        session.send_responses()
         connection.charges.release(memory_bytes)
+
+
+def _report_results(connection: ServerConnection, accepted: _AcceptedRequest) -> list[ProduceOutcome]:
+    """Returns the entries of the response, and counts the errors among them."""
+    outcomes = []
+    for partition, result in zip(accepted.partitions, accepted.results, strict=True):
+        if result.error:
+            error = from_code(result.error, result.message)
+            connection.count_rejection(partition.topic.name, error)
+            outcomes.append(ProduceOutcome(-1, -1, -1, error_code(error.code), str(error)))
+        else:
+            log_start_offset = -1 if partition.log is None else partition.log_start_offset
+            outcomes.append(ProduceOutcome(result.base_offset, result.timestamp, log_start_offset))
+    return outcomes

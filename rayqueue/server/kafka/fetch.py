@@ -52,6 +52,7 @@ class _PartitionFetch:
         available_bytes: What is left of the partition's limit.
         batches: The pieces of the Kafka batches.
         readable_end: The high watermark, or the last stable offset for `read_committed`.
+        has_joined: Whether the fetch has waited for the job of another consumer. It does so at most once.
     """
 
     cached: CachedPartition
@@ -63,6 +64,7 @@ class _PartitionFetch:
     last_stable_offset: int = -1
     log_start_offset: int = -1
     readable_end: int = -1
+    has_joined: bool = False
 
 
 @dataclass(slots=True)
@@ -140,11 +142,12 @@ class FetchApi:
         for cached in changed:
             if (progress := fetch.partitions.get(cached)) is None:
                 progress = fetch.partitions[cached] = _PartitionFetch(cached, cached.offset, cached.max_bytes, [])
-            read = self._examine(fetch, progress)
-            if read is not None and (
-                unread or account.responses_are_full or self._add_from_memory(fetch, progress, read)
-            ):
-                unread.append(progress)
+            if (read := self._examine(fetch, progress)) is not None:
+                is_finished = False
+                if not unread and not account.responses_are_full:
+                    is_finished = self._add_from_memory(fetch, progress, read)
+                if not is_finished:
+                    unread.append(progress)
             if clock() >= step_end_s:
                 await asyncio.sleep(0)
                 step_end_s = clock() + TURN_S
@@ -181,18 +184,19 @@ class FetchApi:
         return PartitionRead(partition, fetch.isolation, bounds, progress.offset, limit, allows_zstd)
 
     def _add_from_memory(self, fetch: _Fetch, progress: _PartitionFetch, read: PartitionRead) -> bool:
-        """Adds the records that are in memory to the response. Returns whether further ones must be read from disk."""
+        """Adds the records that are in memory to the response. Returns False if the rest must be read from disk."""
         try:
             found, needs_disk = self._reader.read_from_memory(read)
         except RayQueueError as error:
             self._fail(fetch, progress, error)
-            return False
+            return True
         for converted in found:
             if not _add_records(fetch, progress, read, converted):
-                return False
-        if not needs_disk:
-            _end_read(fetch, progress)
-        return needs_disk
+                return True
+        if needs_disk:
+            return False
+        _end_read(fetch, progress)
+        return True
 
     async def _read_next(self, fetch: _Fetch, unread: deque[_PartitionFetch]) -> None:
         """Makes progress with the first partition, and with those that can share its job. Removes the finished ones."""
@@ -203,10 +207,15 @@ class FetchApi:
         await charges.wait_to_respond()
         first = unread[0]
         read = self._examine(fetch, first)
-        if read is None or not self._add_from_memory(fetch, first, read):
+        if read is None or self._add_from_memory(fetch, first, read):
             unread.popleft()
             return
         if first.offset != read.offset:  # The read is outdated, because its first records were in memory.
+            return
+        if self._reader.is_being_read(read) and not first.has_joined:
+            first.has_joined = True
+            if (converted := await self._reader.join(read)) is not None:
+                self._add_result(fetch, unread.popleft(), read, converted)
             return
         reads = self._plan_job(fetch, read, unread)
         # The first record of a partition is read even if it exceeds the limit, so the whole limit is charged.
@@ -219,11 +228,15 @@ class FetchApi:
         finally:
             charges.add_response(-charged_bytes)
         for read, result in zip(reads, results, strict=False):
-            progress = unread.popleft()
-            if isinstance(result, RayQueueError):
-                self._fail(fetch, progress, result)
-            elif _add_records(fetch, progress, read, result):
-                _end_read(fetch, progress)
+            self._add_result(fetch, unread.popleft(), read, result)
+
+    def _add_result(
+        self, fetch: _Fetch, progress: _PartitionFetch, read: PartitionRead, result: Converted | RayQueueError
+    ) -> None:
+        if isinstance(result, RayQueueError):
+            self._fail(fetch, progress, result)
+        elif _add_records(fetch, progress, read, result):
+            _end_read(fetch, progress)
 
     def _plan_job(self, fetch: _Fetch, first: PartitionRead, unread: deque[_PartitionFetch]) -> list[PartitionRead]:
         """Returns the reads of the first partitions in `unread`, as far as they need the disk and fit into one job."""

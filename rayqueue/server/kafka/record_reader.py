@@ -51,6 +51,7 @@ MAX_READ_BYTES = 16 << 20 if codec.NAME == "compiled" else 1 << 20
 MAX_CONVERSION_S = 0.25
 # A job reads no further partition once it has this many bytes, because a switch to a thread then costs little.
 JOB_BYTES = 1 << 20
+MAX_JOIN_S = 0.25  # A consumer waits this long for records that the job of another consumer is reading.
 
 
 @dataclass(slots=True)
@@ -161,10 +162,9 @@ class RecordReader:
 
     def needs_own_read(self, read: PartitionRead) -> bool:
         """Returns whether the first records are on the local disk, and neither in memory nor in another job."""
-        key = read.variant, read.offset
-        if key in self._reading or self._shared.get(key) or self._writes.get(read.partition, read.offset):
+        if self._shared.get((read.variant, read.offset)) or self._writes.get(read.partition, read.offset):
             return False
-        return not read.partition.is_remote(read.offset)
+        return not self.is_being_read(read) and not read.partition.is_remote(read.offset)
 
     def _share_if_at_tail(self, read: PartitionRead, offset: int, converted: Converted) -> None:
         if converted.next_offset >= read.bounds.limit and converted.size <= MAX_SHARED_BYTES:
@@ -187,34 +187,46 @@ class RecordReader:
 
     # From disk
 
+    def is_being_read(self, read: PartitionRead) -> bool:
+        """Returns whether the job of another consumer includes the first records."""
+        return (read.variant, read.offset) in self._reading
+
+    async def join(self, read: PartitionRead) -> Converted | None:
+        """Waits for the job of `is_being_read`, and returns its records if they arrive in time and fit the limit.
+
+        The wait is short, because the job may hang in the read of another partition.
+        """
+        key = read.variant, read.offset
+        job = self._reading[key]
+        await asyncio.wait([job], timeout=MAX_JOIN_S)
+        converted = job.result().get(key) if job.done() else None
+        return converted if converted is not None and converted.size <= read.limit else None
+
     async def read_from_disk(self, reads: list[PartitionRead], max_bytes: int) -> list[Converted | RayQueueError]:
-        """Reads partitions in one job, unless another consumer's job is reading the same records.
+        """Reads partitions in one job, whose results other consumers can share through `join`.
 
         Args:
             reads: Reads that were created in this step. Each one after the first must satisfy `needs_own_read`.
             max_bytes: The limit for all of them together.
 
         Returns:
-            The result for the first read, and for as many of the following ones as the job has run. `Partition.read_at`
-            lists the errors. The list is empty if the caller must create its reads again.
+            The results of the first reads, as far as the job has run them. `Partition.read_at` lists the errors. The
+            list is empty if the first records have just moved to the object store.
         """
-        first = reads[0]
-        if (job := self._reading.get((first.variant, first.offset))) is not None:
-            converted = (await asyncio.shield(job)).get((first.variant, first.offset))
-            return [converted] if converted is not None and converted.size <= min(first.limit, max_bytes) else []
-        if first.partition.is_remote(first.offset):
-            reads = [first]
+        if reads[0].partition.is_remote(reads[0].offset):
+            reads = reads[:1]
         keys = [(read.variant, read.offset) for read in reads]
+        offered_keys = [key for key in keys if key not in self._reading]
         job = self._loop.create_future()
         conversions: dict[Hashable, Converted] = {}
-        self._reading.update(dict.fromkeys(keys, job))
+        self._reading.update(dict.fromkeys(offered_keys, job))
         try:
             results = await self._run_job(reads, _Budget(max_bytes))
             for key, result in zip(keys, results, strict=False):
                 if isinstance(result, Converted):
                     conversions[key] = result
         finally:
-            for key in keys:
+            for key in offered_keys:
                 del self._reading[key]
             job.set_result(conversions)
         return results
@@ -224,13 +236,14 @@ class RecordReader:
         for read in reads:
             stored = self._remainders.get((read.content, read.offset))
             conversions.append((read.partition, partial(budget.convert, read, stored)))
-        if reads[0].partition.is_remote(reads[0].offset):
-            outcomes = [await _read_remote(reads[0], conversions[0][1])]
-        else:
+        is_local = not reads[0].partition.is_remote(reads[0].offset)
+        if is_local:
             outcomes = await Partition.read_logs(conversions)
+        else:
+            outcomes = [await _read_remote(reads[0], conversions[0][1])]
         results: list[Converted | RayQueueError] = []
         for read, result in zip(reads, outcomes, strict=False):
-            if isinstance(result, OffsetOutOfRange) and read.partition.is_remote(read.offset):
+            if is_local and isinstance(result, OffsetOutOfRange) and read.partition.is_remote(read.offset):
                 break  # The local retention has just deleted the records, so the next read uses the store.
             if isinstance(result, RayQueueError):
                 results.append(result)

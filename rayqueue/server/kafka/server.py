@@ -25,7 +25,14 @@ from typing import NamedTuple
 
 from rayqueue._internal import validation
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
-from rayqueue.net.framing import MAX_CLIENT_ID_BYTES, REQUEST_HEADER, REQUEST_HEADER_END, SIZE
+from rayqueue.net.framing import (
+    MAX_CLIENT_ID_BYTES,
+    REQUEST_HEADER,
+    REQUEST_HEADER_END,
+    SIZE,
+    SMALL_FRAME_BYTES,
+    Buffer,
+)
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas, read_acks
@@ -280,7 +287,7 @@ class KafkaSession:
             if not self.connection.closed:
                 await run_steps(steps or self._dispatch(api, version, frame))
         except Exception as error:
-            self._fail(api, error)
+            self.fail(api, error)
         self.connection.resume_reading()
 
     def _dispatch(self, api: KafkaApi, version: int, frame: memoryview) -> Steps[None]:
@@ -299,7 +306,7 @@ class KafkaSession:
         reader = Reader(frame, body_at)
         body = yield from request_schema.decode_in_steps(reader, request_schema.flexible)
 
-        pending = _DecodedRequest(api, correlation_id, response_schema, self.expect_response(api))
+        pending = _DecodedRequest(api, correlation_id, response_schema, self.expect_response(api, time.perf_counter()))
         if is_checked and connection.peer.caller is not None:
             authorization = Authorization(api, connection.peer.caller, body)
             denial = yield from authorization.check()
@@ -337,21 +344,23 @@ class KafkaSession:
 
     # Responding
 
-    def expect_response(self, api: KafkaApi) -> PendingResponse:
-        """Returns the place for the response to the request that has just arrived."""
-        response = PendingResponse(api, time.perf_counter())
+    def expect_response(self, api: KafkaApi, started_s: float) -> PendingResponse:
+        """Returns the place for the response to the current request, whose handling began at that `perf_counter`."""
+        response = PendingResponse(api, started_s)
         self._pending.append(response)
         return response
 
     def send_responses(self) -> None:
         """Sends the responses that are known, and that do not wait behind an earlier one."""
-        frames, now_s = [], time.perf_counter()
+        frames: list[Buffer] = []
+        now_s = time.perf_counter()
         while self._pending and (frame := self._pending[0].frame) is not None:
             sent = self._pending.popleft()
             frames.append(frame)
             self._actor.server.kafka_request_durations[sent.api.name].observe(now_s - sent.started_s)
-        # Only the responses to produce requests can be several, and they are small.
-        self.connection.write([b"".join(frames)] if len(frames) > 1 else frames)
+        if len(frames) > 1 and sum(map(len, frames)) <= SMALL_FRAME_BYTES:
+            frames = [b"".join(frames)]  # This saves system calls.
+        self.connection.write(frames)
 
     def _respond_to_future(self, pending: _DecodedRequest, response: asyncio.Future[Message | None], size: int) -> None:
         """Finishes a pipelined request. Only a response with several steps needs a task, which is expensive."""
@@ -361,7 +370,7 @@ class KafkaSession:
             if next(steps, _FINISHED) is not _FINISHED:
                 connection.turns.start_handler(self._finish_response(pending.api, steps), size)
         except Exception as error:
-            self._fail(pending.api, error)
+            self.fail(pending.api, error)
         connection.charges.release(size + HANDLER_BYTES)
         connection.request_finished()
 
@@ -369,7 +378,7 @@ class KafkaSession:
         try:
             await run_steps(steps)
         except Exception as error:
-            self._fail(api, error)
+            self.fail(api, error)
 
     async def _respond_later(
         self,
@@ -388,7 +397,7 @@ class KafkaSession:
                         raise BrokerNotAvailable("The client has disconnected.")
                     await run_steps(self._respond(pending, await response))
         except Exception as error:
-            self._fail(pending.api, error)
+            self.fail(pending.api, error)
         on_done()
 
     def _respond(self, pending: _DecodedRequest, response: Message | None, is_denial: bool = False) -> Steps[None]:
@@ -423,7 +432,8 @@ class KafkaSession:
             log.debug("Closed the connection of %r, whose transaction has stalled.", self.connection)
             self.connection.close()
 
-    def _fail(self, api: KafkaApi, error: Exception) -> None:
+    def fail(self, api: KafkaApi, error: Exception) -> None:
+        """Closes the connection, because a request cannot be answered."""
         if isinstance(error, RayQueueError):
             self.connection.frame_rejected(error)
         else:
@@ -477,7 +487,7 @@ class KafkaSession:
         try:
             response = await self._continue_sasl(message)
         except Exception as error:
-            self._fail(apis.SASL_AUTHENTICATE, error)
+            self.fail(apis.SASL_AUTHENTICATE, error)
             return
         self.connection.write([SIZE.pack(len(response)) + response])
         self.connection.resume_reading()

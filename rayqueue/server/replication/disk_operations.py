@@ -108,8 +108,8 @@ class DiskOperations:
             return job
 
         def blame_running_read(job: asyncio.Future[None]) -> None:
-            for disk, _ in reads[len(results) :][:1]:
-                disk.watch(job, timeout_s=0)
+            if (running := len(results)) < len(reads):
+                reads[running][0].watch(job, timeout_s=0)
 
         reading = context.client_reads.submit(start, timeout_s)
         await asyncio.wait([reading], timeout=timeout_s)
@@ -118,7 +118,9 @@ class DiskOperations:
             return results
         reading.cancel()
         finished = list(results)  # The thread may still add to the list.
-        return finished + [disk._timeout_error() for disk, _ in reads[len(finished) :][:1]]
+        if len(finished) < len(reads):
+            finished.append(reads[len(finished)][0]._timeout_error())
+        return finished
 
     def _timeout_error(self) -> RequestTimeout:
         return RequestTimeout(f"Failed to read partition {self._partition} within log.io.timeout.ms.")

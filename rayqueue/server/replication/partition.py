@@ -446,13 +446,13 @@ class Partition:
             operations.append((partition._disk, partial(read, partition.log)))
         results = await DiskOperations.read_together(operations)
         for number, (partition, leader, log) in enumerate(roles[: len(results)]):
-            try:
-                if isinstance(result := results[number], RayQueueError):
+            if isinstance(result := results[number], RayQueueError):
+                try:
                     await partition._check_failed_read(leader, log, result)
-                elif partition.leader is not leader:
-                    raise partition.not_leader_error()
-            except RayQueueError as error:
-                results[number] = error.with_traceback(None)
+                except RayQueueError as error:
+                    results[number] = error.with_traceback(None)
+            elif partition.leader is not leader:
+                results[number] = partition.not_leader_error()
         return results
 
     async def _check_failed_read(self, leader: Leader, log: Log, error: RayQueueError) -> None:
