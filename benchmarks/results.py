@@ -17,6 +17,7 @@ import psutil
 
 import rayqueue
 from benchmarks.metrics import Figure
+from rayqueue.actors.cpus import usable_cpus
 
 
 @dataclass
@@ -64,7 +65,7 @@ def describe_environment() -> dict[str, Any]:
     return {
         "date": datetime.date.today().isoformat(),
         "cpu": model[1] if model else platform.machine(),
-        "cores": psutil.cpu_count(),
+        "cores": usable_cpus(),
         "memory_gib": round(psutil.virtual_memory().total / 2**30),
         "os": f"{platform.system()} {platform.release().partition('-')[0]}",
         "commit": _git_commit(),

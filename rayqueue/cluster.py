@@ -27,7 +27,7 @@ from rayqueue.health.status import ClusterStatus, PartitionStatus, ProcessStatus
 from rayqueue.protocol.controller import DrainReason, PartitionInfo
 from rayqueue.ray_api import named_actors, ray_session
 from rayqueue.server.controller.drains import RemoveBroker
-from rayqueue.server.controller.placement import Location, plan_rebalance
+from rayqueue.server.controller.placement import Location, plan_rebalance, topic_kind
 from rayqueue.server.controller.planner import check_selector
 from rayqueue.server.controller.recovery import QuorumRecovery
 from rayqueue.server.controller.settings import StartSettings
@@ -273,7 +273,11 @@ def _plan_rebalance(overview: ClusterOverview) -> dict[tuple[str, int], list[int
         if partition.leader_online and not partition.suspect and locations.keys() >= set(partition.replicas)
     }
     factor = config.offsets_topic_replication_factor or config.default_replication_factor or DEFAULT_REPLICAS_MAX
-    return plan_rebalance(assignment, locations, dict.fromkeys(sorted(INTERNAL_TOPICS), factor))
+    kinds = {}
+    for topic in metadata.topics:
+        if len(topic.partitions) == 1:
+            kinds[topic.name] = topic_kind({name: topic.configs[name] for name in topic.overrides})
+    return plan_rebalance(assignment, locations, dict.fromkeys(sorted(INTERNAL_TOPICS), factor), kinds)
 
 
 def _check_broker_id(broker_id: int) -> int:

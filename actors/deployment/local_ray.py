@@ -16,6 +16,7 @@ from pathlib import Path
 
 import ray
 
+from rayqueue.actors.cpus import usable_cpus
 from rayqueue.actors.process import ProcessId, wait_for_exits
 from rayqueue.errors import ClusterNotRunning, RayQueueError
 from rayqueue.ray_api import private, ray_session
@@ -29,7 +30,7 @@ SYSTEM_CONFIG = {
     "worker_niceness": 0,
     # Ray prints a warning at four times this number of workers. Its default, the CPU count, triggers that warning for a
     # normal cluster on a small machine.
-    "worker_maximum_startup_concurrency": max(8, os.cpu_count() or 1),
+    "worker_maximum_startup_concurrency": max(8, usable_cpus()),
 }
 HEAD_START_TIMEOUT_S = 60.0
 HEAD_STOP_TIMEOUT_S = 20.0

@@ -51,7 +51,9 @@ class NodeReport(RayNode):
         error: The reason why the node is not usable.
         package_path: The directory from which it imported rayqueue.
         data_dir: The absolute path of the data directory on the node.
-        cpus: The number of cores.
+        cpus: The number of cores of its machine.
+        ray_cpus: Its CPU resource in Ray.
+        usable_cpus: The number of CPUs that its affinity, its cgroup and its CPU resource in Ray allow it to use.
         workers_are_niced: Whether Ray gives its workers a low CPU priority.
         cluster_ids: The clusters that have data in the directory.
         token: The stored client token, or "".
@@ -62,6 +64,8 @@ class NodeReport(RayNode):
     package_path: str = ""
     data_dir: str = ""
     cpus: int = 1
+    ray_cpus: float = 0.0
+    usable_cpus: int = 1
     workers_are_niced: bool = False
     cluster_ids: frozenset[str] = frozenset()
     token: str = field(default="", repr=False)
@@ -79,6 +83,7 @@ def list_nodes() -> list[NodeReport]:
             is_head=HEAD_RESOURCE in node["Resources"],
             has_gpu=bool(node["Resources"].get("GPU") or node["Labels"].get(ACCELERATOR_LABEL)),
             is_draining=node["NodeID"] in draining,
+            ray_cpus=node["Resources"].get("CPU", 0.0),
         )
         for node in ray.nodes()
         if node["Alive"]
@@ -135,10 +140,10 @@ def node_options(node: NodeReport, config: BrokerConfig, loopback: bool) -> dict
 # Probing
 
 
-def start_probe(node_id: str, data_dir: str, python_path: str) -> Any:
+def start_probe(node: NodeReport, data_dir: str, python_path: str) -> Any:
     """Starts probing a node, and returns the task for `probe_result`. `data_dir` may start with `~`."""
 
-    def probe_node(data_dir: str) -> dict[str, Any]:
+    def probe_node(data_dir: str, ray_cpus: float) -> dict[str, Any]:
         import importlib
         import json
         import os
@@ -176,10 +181,12 @@ def start_probe(node_id: str, data_dir: str, python_path: str) -> Any:
             result["package_path"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
             for module in ("coordinator", "group_coordinator", "partition_replica", "deployment.ray_actors"):
                 importlib.import_module(f"rayqueue.actors.{module}")
+            from rayqueue.actors.cpus import usable_cpus
             from rayqueue.errors import UnsupportedVersion
             from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, check_data_dir, read_token
         except Exception as error:
             return {**result, "import_error": f"{type(error).__name__}: {error}"}
+        result["usable_cpus"] = usable_cpus(ray_cpus)
         try:
             check_data_dir(root)
         except UnsupportedVersion as error:
@@ -187,7 +194,7 @@ def start_probe(node_id: str, data_dir: str, python_path: str) -> Any:
         tokens = {"token": read_token(root / CLIENT_TOKEN_FILE), "member_token": read_token(root / MEMBER_TOKEN_FILE)}
         return {**result, **tokens}
 
-    return run_on_node(node_id, python_path, probe_node, data_dir)
+    return run_on_node(node.node_id, python_path, probe_node, data_dir, node.ray_cpus)
 
 
 def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
@@ -227,7 +234,7 @@ def probe_all(data_dir: str) -> tuple[list[NodeReport], str]:
 
     def probe(python_path: str) -> list[NodeReport]:
         nodes = [node for node in list_nodes() if not node.is_draining]
-        tasks = {node.node_id: start_probe(node.node_id, data_dir, python_path) for node in nodes}
+        tasks = {node.node_id: start_probe(node, data_dir, python_path) for node in nodes}
         # A node may first have to install the packages of the runtime environment.
         finished(tasks, RUNTIME_ENV_TIMEOUT_S if ray.get_runtime_context().runtime_env else PROBE_TIMEOUT_S)
         alive = {node.node_id for node in list_nodes()}

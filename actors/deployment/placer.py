@@ -21,7 +21,7 @@ from rayqueue.errors import ConfigError, NotController, RayQueueError
 from rayqueue.metadata.voter import Voter
 from rayqueue.server.controller.brokers import RetireCoordinators
 from rayqueue.server.controller.drains import RemoveBroker
-from rayqueue.server.controller.placement import DEFAULT_POOL_SIZE_MAX
+from rayqueue.server.controller.placement import default_pool_size
 from rayqueue.server.controller.planner import ClusterView, Plan, Planner, eligible_nodes
 from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions, PlacementReport
 from rayqueue.server.raft.raft import QuorumStatus
@@ -211,7 +211,7 @@ class RayPlacer:
         for coordinator_id, node in sorted(plan.start_coordinators.items()):
             self._start_coordinator(view, coordinator_id, reports[node.node_id])
         for broker_id, node in sorted(plan.start_brokers.items()):
-            self._start_broker(view, broker_id, reports[node.node_id])
+            self._start_broker(view, cluster, broker_id, reports[node.node_id])
         if plan.retire:
             log.info("Retiring the coordinators %s", ", ".join(str(voter.coordinator_id) for voter in plan.retire))
             self._submit(RetireCoordinators(plan.retire))
@@ -271,7 +271,7 @@ class RayPlacer:
             if report is None or (
                 report.error and (report.error.retriable or (is_due and (report.has_data or node_id in wanted)))
             ):
-                self._probes[node_id] = probes.start_probe(node_id, data_dir, self._options.python_path)
+                self._probes[node_id] = probes.start_probe(staying[node_id], data_dir, self._options.python_path)
         own_address = next((node.address for node in alive if node.node_id == self._options.node_id), None)
         for node_id in probes.finished(self._probes, wait_s):
             self._reports[node_id] = probes.probe_result(self._probes.pop(node_id), staying[node_id], data_dir)
@@ -306,9 +306,11 @@ class RayPlacer:
         if not self._stopping.is_set():
             self._actors.start_coordinator(options, [])
 
-    def _start_broker(self, view: _CoordinatorView, broker_id: int, node: NodeReport) -> None:
+    def _start_broker(self, view: _CoordinatorView, cluster: ClusterView, broker_id: int, node: NodeReport) -> None:
         own, config = self._options, self._options.config
         brokers_on_node = sum(other.node_id == node.node_id for other in self._planner.brokers.values())
+        previous_size = cluster.brokers[broker_id].pool_size if broker_id in cluster.brokers else 0
+        default_size = default_pool_size(node.usable_cpus, node.cpus, brokers_on_node, previous_size)
         options = BrokerOptions(
             name=own.name,
             cluster_id=view.cluster_id,
@@ -321,7 +323,7 @@ class RayPlacer:
             broker_id=broker_id,
             zone=node.zone,
             coordinators=tuple(address for _, address in sorted(view.addresses.items())),
-            pool_size=config.num_replica_actors or max(1, min(DEFAULT_POOL_SIZE_MAX, node.cpus // brokers_on_node)),
+            pool_size=config.num_replica_actors or default_size,
             standbys=config.num_standby_replica_actors,
             **node_options(node, config, own.loopback),
         )

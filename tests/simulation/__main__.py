@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import gc
 import logging
-import os
 import signal
 import sys
 import time
@@ -18,6 +17,7 @@ from functools import partial
 from multiprocessing import get_context
 from typing import Any
 
+from rayqueue.actors.cpus import usable_cpus
 from tests.simulation import coordinators
 from tests.simulation.framework import Mutants, Result, planted
 from tests.simulation.groups import mutants as groups_mutants
@@ -70,7 +70,7 @@ def results(name: str, seeds: range, jobs: int, trace: bool, kinds: list[str]) -
     if jobs == 1 or len(seeds) == 1:
         yield from map(run, seeds)
         return
-    with get_context("fork").Pool(jobs or os.cpu_count()) as pool:
+    with get_context("fork").Pool(jobs or usable_cpus()) as pool:
         yield from pool.imap(run, seeds, chunksize=4)
 
 

@@ -160,14 +160,17 @@ def move_partitions(state: ClusterState) -> Iterator[PartitionRecord]:
 def _move_replicas(state: ClusterState) -> Iterator[PartitionRecord]:
     sources = {broker_id for broker_id, drain in state.drains.items() if drain.move_replicas}
     targets = state.brokers_in_service() - state.fenced_brokers
-    placer = None
-    for _, partition in state.partitions():
+    placer = placed_topic = None
+    for topic, partition in state.partitions():
         replicas = partition.target or partition.replicas
         if sources.isdisjoint(replicas) or targets.issubset(replicas):
             continue
         if not state.is_online(partition, partition.leader):
             continue  # There is no log to copy.
         placer = placer or ReplicaPlacer(state)
+        if topic is not placed_topic:
+            placer.begin_topic(topic.overrides, len(topic.partitions), topic.partitions)
+            placed_topic = topic
         for broker_id in sorted(sources.intersection(replicas)):
             replicas = placer.replace(replicas, broker_id)
         try:

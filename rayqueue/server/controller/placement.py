@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import math
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from rayqueue.errors import InvalidReplicaAssignment, InvalidReplicationFactor
-from rayqueue.metadata.records import ActorKey
+from rayqueue.metadata.records import ActorKey, PartitionRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import DrainReason
 
@@ -37,6 +38,32 @@ class Location(NamedTuple):
         return zones, nodes
 
 
+def default_pool_size(usable_cpus: int, cores: int, brokers_on_node: int, previous: int = 0) -> int:
+    """Returns the number of replica actors of a broker for which `num.replica.actors` is not set.
+
+    A smaller pool would remove addresses that clients use. A broker therefore keeps its previous pool as far as the
+    machine has cores for it, even if the node may use fewer of them.
+
+    Args:
+        usable_cpus: The number of CPUs that the node may use.
+        cores: The number of cores of its machine.
+        brokers_on_node: The number of brokers that share the node.
+        previous: The size with which the broker last registered, or 0.
+    """
+    kept = min(previous, cores // brokers_on_node)
+    return min(DEFAULT_POOL_SIZE_MAX, max(1, usable_cpus // brokers_on_node, kept))
+
+
+def topic_kind(settings: Mapping[str, str]) -> frozenset[str]:
+    """Returns a key that is equal for topics with a similar purpose, given the settings that were set on a topic.
+
+    Queues are one kind, and their dead-letter queues are another. Other topics are alike if they set the same settings.
+    """
+    if settings.get("queue.enable") == "true":
+        return frozenset(settings.keys() & {"queue.enable", "errors.deadletterqueue.group.enable"})
+    return frozenset(settings)
+
+
 # --- New replicas ---
 
 
@@ -47,13 +74,35 @@ class PartitionPlacement(NamedTuple):
     slot: int
 
 
+class _Load:
+    """Counts the preferred leaders and the replicas of a set of partitions, by broker id and by replica actor."""
+
+    def __init__(self) -> None:
+        self.leaders: Counter[int | ActorKey] = Counter()
+        self.replicas: Counter[int | ActorKey] = Counter()
+
+    def add(self, leader: ActorKey, replicas: list[ActorKey]) -> None:
+        self.leaders[leader] += 1
+        self.leaders[leader[0]] += 1
+        for actor in replicas:
+            self.replicas[actor] += 1
+            self.replicas[actor[0]] += 1
+
+    def of(self, places: Sequence[int | ActorKey]) -> tuple[int, int]:
+        """Returns the number of leaders in the first of the places, and the number of replicas in all of them."""
+        return self.leaders[places[0]], sum(self.replicas[place] for place in places)
+
+
 class ReplicaPlacer:
     """Assigns new partitions to unfenced brokers, taking the existing and the previously placed ones into account.
 
-    The preferred leader is the broker that is preferred for the fewest partitions. The followers go to zones and nodes
-    without a replica of the partition, and then to the brokers with the fewest replicas. The second replica rotates, so
-    that the partitions of a failed broker do not all move to the same one. The broker id breaks ties. The slot then
-    balances the leaders, and secondly the replicas, among the replica actors of those brokers.
+    A partition goes to the brokers, and then to the replica actors, that have the fewest of its *peers*, because peers
+    are likely to be equally busy. The load of all partitions only breaks ties. The peers are the other partitions of
+    its topic. If the topic has a single partition, they are first the other such topics with the same `topic_kind`, and
+    then all such topics.
+
+    Leaders count before replicas. The followers go to zones and nodes without a replica of the partition. The second
+    replica rotates, so that the partitions of a failed broker do not all move to the same one.
 
     A broker that is being removed gets no replicas. One on a draining node gets them only if there is no other.
 
@@ -78,13 +127,37 @@ class ReplicaPlacer:
             for broker_id, broker in self._brokers.items()
             if not any(self.is_unfenced(broker_id, slot) for slot in range(broker.pool_size))
         }
-        self._leaders: Counter[int] = Counter()
-        self._replicas: Counter[int] = Counter()
-        self._actor_leaders: Counter[ActorKey] = Counter()
-        self._actor_replicas: Counter[ActorKey] = Counter()
+        pool_sizes = {broker.pool_size for broker in self._brokers.values()}
+        self._slots = range(max(pool_sizes, default=1))
+        # Slots that differ by a multiple of this number select the same replica actor on every broker.
+        self._slot_period = math.lcm(*pool_sizes)
+        self._all = _Load()
+        self._single = _Load()  # The topics with a single partition.
+        self._single_by_kind: defaultdict[frozenset[str], _Load] = defaultdict(_Load)
+        self._peers = [_Load()]  # The peers of the next partition, with the closest ones first.
         self._successors: Counter[tuple[int, int]] = Counter()  # By first and second replica.
-        for _, partition in state.partitions():
-            self._count(partition.target or partition.replicas, partition.replicas, partition.slot)
+        for topic in state.topics.values():
+            loads = [self._all]
+            if len(topic.partitions) == 1:
+                loads += self._peers_of_single(topic.overrides)
+            for partition in topic.partitions:
+                self._count_existing(loads, partition)
+                self._count_successor(partition.target or partition.replicas)
+
+    def begin_topic(self, settings: Mapping[str, str], count: int, existing: Sequence[PartitionRecord] = ()) -> None:
+        """Selects the topic whose partitions the following calls place.
+
+        Args:
+            settings: The settings that were set on the topic.
+            count: Its number of partitions, including the new ones.
+            existing: The partitions that it already has.
+        """
+        if count == 1:
+            self._peers = self._peers_of_single(settings)
+            return
+        self._peers = [_Load()]
+        for partition in existing:
+            self._count_existing(self._peers, partition)
 
     def check(self, replication_factor: int) -> None:
         """Raises `InvalidReplicationFactor` unless the factor is between 1 and the number of unfenced brokers."""
@@ -106,15 +179,15 @@ class ReplicaPlacer:
             leaves_no_leader = is_last and self._without_actors.issuperset([*chosen, number])
             last_resort = leaves_no_leader, number in self._state.drains
             if not chosen:
-                return *last_resort, self._leaders[number], self._replicas[number], number
+                return *last_resort, *self._leader_cost([number], number)
             successions = self._successors[chosen[0], number]
-            return *last_resort, *self._overlap(number, chosen), self._replicas[number], successions, number
+            return *last_resort, *self._overlap(number, chosen), *self._follower_cost(number), successions, number
 
         while len(chosen) < replication_factor:
             chosen.append(min((number for number in self._brokers if number not in chosen), key=cost))
         chosen[1:] = sorted(chosen[1:], key=lambda follower: self._successors[chosen[0], follower])
         slot = self._choose_slot(chosen)
-        self._count(chosen, chosen, slot)
+        self._count_new(chosen, slot)
         return PartitionPlacement(chosen, slot)
 
     def assign(self, replicas: list[int], slot: int, replication_factor: int) -> PartitionPlacement:
@@ -133,7 +206,7 @@ class ReplicaPlacer:
             )
         if not 0 <= slot < self._brokers[replicas[0]].pool_size:
             raise InvalidReplicaAssignment(f"Broker {replicas[0]} has no replica actor in slot {slot}.")
-        self._count(replicas, replicas, slot)
+        self._count_new(replicas, slot)
         return PartitionPlacement(replicas, slot)
 
     def replace(self, replicas: list[int], broker_id: int) -> list[int]:
@@ -143,19 +216,41 @@ class ReplicaPlacer:
         candidates = self._brokers.keys() - {*replicas, *drains, *self._without_actors}
         if not candidates:
             return replicas
-        best = min(candidates, key=lambda number: (self._overlap(number, staying), self._replicas[number], number))
-        self._replicas[best] += 1
+        best = min(candidates, key=lambda number: (self._overlap(number, staying), self._follower_cost(number), number))
+        for load in (*self._peers, self._all):
+            load.replicas[best] += 1
         return [best if replica == broker_id else replica for replica in replicas]
 
     def _overlap(self, broker_id: int, others: list[int]) -> tuple[int, int]:
         return self._locations[broker_id].overlap([self._locations[other] for other in others])
 
-    def _choose_slot(self, replicas: list[int]) -> int:
-        def cost(slot: int) -> tuple[int, int]:
-            actors = [self._actor(broker_id, slot) for broker_id in replicas]
-            return self._actor_leaders[actors[0]], sum(self._actor_replicas[actor] for actor in actors)
+    def _peers_of_single(self, settings: Mapping[str, str]) -> list[_Load]:
+        return [self._single_by_kind[topic_kind(settings)], self._single]
 
-        return min(range(max(broker.pool_size for broker in self._brokers.values())), key=cost)
+    def _leader_cost(self, places: Sequence[int | ActorKey], number: int) -> list[int]:
+        """Ranks the brokers or the actors for a partition, of which the first would lead it. `number` breaks ties."""
+        cost = []
+        for load in self._peers:
+            cost += load.of(places)
+        ties = [*self._all.of(places), number]
+        # Applications create topics in pairs, such as a busy one and an idle one for its errors. Every second pass
+        # over the places runs backwards, so that the first topics of the pairs do not always get the same places.
+        if self._single in self._peers and self._single.leaders[places[0]] % 2:
+            ties = [-value for value in ties]
+        return cost + ties
+
+    def _follower_cost(self, broker_id: int) -> list[int]:
+        return [load.replicas[broker_id] for load in (*self._peers, self._all)]
+
+    def _choose_slot(self, replicas: list[int]) -> int:
+        def cost(slot: int) -> list[int]:
+            return self._leader_cost([self._actor(broker_id, slot) for broker_id in replicas], slot)
+
+        slot = min(self._slots, key=cost)
+        # The partitions of one actor get different slots, so that a larger pool divides them among its actors.
+        neighbours = self._peers[0] if self._single in self._peers else self._all
+        position = neighbours.leaders[self._actor(replicas[0], slot)] + replicas[0]
+        return slot + position * self._slot_period
 
     def is_unfenced(self, broker_id: int, slot: int) -> bool:
         """Returns whether the replica actor for a partition's slot is registered and unfenced."""
@@ -165,15 +260,21 @@ class ReplicaPlacer:
     def _actor(self, broker_id: int, slot: int) -> ActorKey:
         return broker_id, slot % self._state.brokers[broker_id].pool_size
 
-    def _count(self, order: list[int], replicas: list[int], slot: int) -> None:
-        """Adds a partition to the load. `order` differs from `replicas` during a reassignment."""
-        self._leaders[order[0]] += 1
-        self._actor_leaders[self._actor(order[0], slot)] += 1
-        if len(order) > 1:
-            self._successors[order[0], order[1]] += 1
-        for broker_id in replicas:
-            self._replicas[broker_id] += 1
-            self._actor_replicas[self._actor(broker_id, slot)] += 1
+    def _count_new(self, replicas: list[int], slot: int) -> None:
+        actors = [self._actor(broker_id, slot) for broker_id in replicas]
+        for load in (*self._peers, self._all):
+            load.add(actors[0], actors)
+        self._count_successor(replicas)
+
+    def _count_existing(self, loads: list[_Load], partition: PartitionRecord) -> None:
+        leader = self._actor((partition.target or partition.replicas)[0], partition.slot)
+        actors = [self._actor(broker_id, partition.slot) for broker_id in partition.replicas]
+        for load in loads:
+            load.add(leader, actors)
+
+    def _count_successor(self, replicas: list[int]) -> None:
+        if len(replicas) > 1:
+            self._successors[replicas[0], replicas[1]] += 1
 
 
 # --- Rebalancing ---
@@ -182,15 +283,16 @@ PartitionKey = tuple[str, int]
 
 
 class _Balance:
-    """Counts the replicas or the preferred leaders of each broker, in total and for each topic."""
+    """Counts the replicas or the preferred leaders of each broker, in total and for each topic or kind of topic."""
 
-    def __init__(self) -> None:
+    def __init__(self, kinds: Mapping[str, Hashable]) -> None:
+        self._kinds = kinds
         self._total: Counter[int] = Counter()
-        self._by_topic: Counter[tuple[str, int]] = Counter()
+        self._peers: Counter[tuple[Hashable, int]] = Counter()
 
     def add(self, topic: str, broker_id: int, count: int = 1) -> None:
         self._total[broker_id] += count
-        self._by_topic[topic, broker_id] += count
+        self._peers[self._kinds.get(topic, topic), broker_id] += count
 
     def move(self, topic: str, source: int, target: int) -> None:
         self.add(topic, source, -1)
@@ -198,8 +300,9 @@ class _Balance:
 
     def cost(self, topic: str, source: int, target: int) -> tuple[int, int]:
         """Returns how a move would change the imbalance of the topic and of the cluster. Less than (0, 0) is better."""
+        peers = self._kinds.get(topic, topic)
         return (
-            self._by_topic[topic, target] + 1 - self._by_topic[topic, source],
+            self._peers[peers, target] + 1 - self._peers[peers, source],
             self._total[target] + 1 - self._total[source],
         )
 
@@ -208,6 +311,7 @@ def plan_rebalance(
     assignment: Mapping[PartitionKey, Sequence[int]],
     locations: Mapping[int, Location],
     min_factors: Mapping[str, int] | None = None,
+    kinds: Mapping[str, Hashable] | None = None,
 ) -> dict[PartitionKey, list[int]]:
     """Returns the new replicas of the partitions that should move. Planning again from the result changes nothing.
 
@@ -219,18 +323,20 @@ def plan_rebalance(
         assignment: The replicas of each partition, by topic name and partition number. All must be in `locations`.
         locations: The brokers to use.
         min_factors: The replication factors to which topics should be raised, as far as there are brokers.
+        kinds: The `topic_kind` of each topic with a single partition. The topics of one kind count as one topic.
     """
     plan = {key: list(replicas) for key, replicas in assignment.items()}
     for (topic, _), replicas in plan.items():
         unused = [broker_id for broker_id in locations if broker_id not in replicas]
         replicas += unused[: max(0, (min_factors or {}).get(topic, 0) - len(replicas))]
-    _balance_replicas(plan, locations)
-    _balance_leaders(plan)
+    _balance_replicas(plan, locations, _Balance(kinds or {}))
+    _balance_leaders(plan, _Balance(kinds or {}))
     return {key: replicas for key, replicas in plan.items() if replicas != list(assignment[key])}
 
 
-def _balance_replicas(plan: Mapping[PartitionKey, list[int]], locations: Mapping[int, Location]) -> None:
-    balance = _Balance()
+def _balance_replicas(
+    plan: Mapping[PartitionKey, list[int]], locations: Mapping[int, Location], balance: _Balance
+) -> None:
     for (topic, _), replicas in plan.items():
         for broker_id in replicas:
             balance.add(topic, broker_id)
@@ -255,8 +361,7 @@ def _balance_replicas(plan: Mapping[PartitionKey, list[int]], locations: Mapping
                 is_balanced = False
 
 
-def _balance_leaders(plan: Mapping[PartitionKey, list[int]]) -> None:
-    balance = _Balance()
+def _balance_leaders(plan: Mapping[PartitionKey, list[int]], balance: _Balance) -> None:
     for (topic, _), replicas in plan.items():
         balance.add(topic, replicas[0])
     is_balanced = False

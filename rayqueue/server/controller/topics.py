@@ -261,6 +261,7 @@ class TopicCreator:
         check_effective_settings(overrides, config.topic_defaults)
 
         topic_id = spec.topic_id or self._context.new_topic_id()
+        self._placer.begin_topic(overrides, count)
         partitions = _new_partitions(self._placer, topic_id, range(count), factor, spec.assignments or None)
         is_restored = remote is not None
         if remote is None and overrides.get(REMOTE_STORAGE_ENABLE) == "true":
@@ -387,7 +388,9 @@ def added_partitions(
     numbers = range(len(topic.partitions), total)
     _check_new_partitions(len(numbers), state.partition_count, state.config.max_partitions)
     _check_request_size(len(numbers))
-    return _new_partitions(ReplicaPlacer(state), topic.topic_id, numbers, topic.replication_factor, assignments)
+    placer = ReplicaPlacer(state)
+    placer.begin_topic(topic.overrides, total, topic.partitions)
+    return _new_partitions(placer, topic.topic_id, numbers, topic.replication_factor, assignments)
 
 
 def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> ControllerResult:

@@ -52,7 +52,7 @@ def test_pool_growth_moves_leaders_off_unregistered_actors(factor: int) -> None:
     for broker_id in range(factor):
         cluster.broker(broker_id, pool=2)
     cluster.change(create(spec("t", 2 * factor, replication_factor=factor)))
-    moving = next(p for p in cluster.state.topics["t"].partitions if (p.leader, p.slot) == (0, 1)).partition
+    moving = next(p for p in cluster.state.topics["t"].partitions if (p.leader, p.slot % 2) == (0, 1)).partition
     cluster.broker(0, pool=1, generation=1)
     for p in list(cluster.state.topics["t"].partitions) if factor > 1 else []:
         members = [

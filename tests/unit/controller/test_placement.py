@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import accumulate
 
 import pytest
 from hypothesis import given
@@ -12,7 +13,14 @@ from rayqueue.errors import (
     InvalidReplicationFactor,
 )
 from rayqueue.format.schema.schema_changes import UNTYPED
-from rayqueue.metadata.records import BrokerFencingRecord, BrokerRecord, PartitionRecord, TopicRecord, decode_record
+from rayqueue.metadata.records import (
+    BrokerFencingRecord,
+    BrokerRecord,
+    ConfigRecord,
+    PartitionRecord,
+    TopicRecord,
+    decode_record,
+)
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import (
     AllocateProducerIds,
@@ -20,7 +28,7 @@ from rayqueue.protocol.controller import (
     CreatePartitionsRequest,
     DeleteTopicsRequest,
 )
-from rayqueue.server.controller.placement import Location, ReplicaPlacer, plan_rebalance
+from rayqueue.server.controller.placement import Location, ReplicaPlacer, default_pool_size, plan_rebalance
 from tests.unit.controller.harness import Harness, create, dump, spec
 
 # --- Replicas ---
@@ -59,27 +67,125 @@ def test_replicas_are_spread_and_balanced(shape: list[tuple[int, int]], factor: 
 def test_replica_actors_are_balanced(broker_count: int, pool: int, factor: int, partitions: int) -> None:
     placer = ReplicaPlacer(cluster_of([(broker_id, pool) for broker_id in range(broker_count)]))
     placed = [placer.place(min(factor, broker_count)) for _ in range(partitions)]
-    leaders = Counter((replicas[0], slot) for replicas, slot in placed)
-    hosted = Counter((broker_id, slot) for replicas, slot in placed for broker_id in replicas)
+    leaders = Counter((replicas[0], slot % pool) for replicas, slot in placed)
+    hosted = Counter((broker_id, slot % pool) for replicas, slot in placed for broker_id in replicas)
     for broker_id in range(broker_count):
         for load, tolerance in ((leaders, 1), (hosted, 2 * factor)):  # Followers have the lower priority.
             counts = [load[broker_id, slot] for slot in range(pool)]
             assert max(counts) - min(counts) <= tolerance
 
 
-@given(brokers, st.integers(0, 30), st.integers(1, 30))
-def test_new_partitions_go_to_least_loaded_brokers(shape: list[tuple[int, int]], on_first: int, added: int) -> None:
-    state = cluster_of(shape)
-    state.replay(TopicRecord("t", b"t" * 16, UNTYPED))
-    for number in range(on_first):
-        state.replay(PartitionRecord(b"t" * 16, number, [0], 0, [0], [], 0, 0, 0))
-    placement = ReplicaPlacer(state)
-    leaders = Counter(placement.place(1).replicas[0] for _ in range(added))
-    others = [leaders[b] for b in range(1, len(shape))]
-    if others and on_first >= added:
-        assert leaders[0] == 0
-    if others:
-        assert max(others) - min(others) <= 1
+def add_topic(
+    state: ClusterState, name: str, count: int, factor: int, settings: dict[str, str] | None = None
+) -> list[PartitionRecord]:
+    """Creates a topic, or adds partitions until it has `count`. Returns all of its partitions."""
+    topic_id = name.encode().ljust(16)
+    placer = ReplicaPlacer(state)
+    if name not in state.topics:
+        state.replay(TopicRecord(name, topic_id, UNTYPED))
+        state.replay_all(ConfigRecord(topic_id, *setting) for setting in (settings or {}).items())
+    topic = state.topics[name]
+    placer.begin_topic(topic.overrides, count, topic.partitions)
+    for number in range(len(topic.partitions), count):
+        replicas, slot = placer.place(min(factor, len(state.brokers)))
+        state.replay(PartitionRecord(topic_id, number, replicas, slot, replicas, [], replicas[0], 0, 0))
+    return topic.partitions
+
+
+def resize(state: ClusterState, broker_count: int, pool: int) -> None:
+    for number in range(broker_count):
+        state.replay(BrokerRecord(number, f"d{number}", f"i{number}", "h", 1, f"n{number}", pool))
+
+
+def assert_leaders_are_even(state: ClusterState, partitions: list[PartitionRecord], tolerance: int = 1) -> None:
+    assert spread(Counter(partition.leader for partition in partitions), len(state.brokers)) <= tolerance
+    for number, broker in state.brokers.items():
+        slots = Counter(partition.slot % broker.pool_size for partition in partitions if partition.leader == number)
+        assert spread(slots, broker.pool_size) <= tolerance
+
+
+sizes = st.integers(1, 4)
+
+
+@given(sizes, sizes, sizes, st.lists(st.integers(2, 12), min_size=1, max_size=3))
+def test_topic_is_spread_after_growth_and_with_added_partitions(
+    broker_count: int, pool: int, factor: int, steps: list[int]
+) -> None:
+    state = cluster_of([(0, 1)])
+    state.replay(TopicRecord("old", b"o" * 16, UNTYPED))
+    state.replay_all(PartitionRecord(b"o" * 16, number, [0], 0, [0], [], 0, 0, 0) for number in range(40))
+    resize(state, broker_count, pool)
+    for count in accumulate(steps):
+        assert_leaders_are_even(state, add_topic(state, "new", count, factor))
+        add_topic(state, f"other{count}", 3, factor)
+
+
+@given(sizes, st.integers(1, 2), st.integers(2, 3), sizes, st.integers(2, 24))
+def test_larger_pool_divides_the_existing_partitions(
+    broker_count: int, pool: int, growth: int, factor: int, count: int
+) -> None:
+    state = cluster_of([(number, pool) for number in range(broker_count)])
+    queues = []
+    for number in range(count):
+        queues += add_topic(state, f"q{number}", 1, factor, {"queue.enable": "true"})
+        add_topic(state, f"other{number}", 1, factor)
+    partitions = add_topic(state, "t", count, factor)
+    resize(state, broker_count, pool * growth)
+    assert_leaders_are_even(state, partitions)
+    assert_leaders_are_even(state, queues)
+
+
+@given(sizes, sizes, sizes, st.lists(st.tuples(st.booleans(), st.integers(0, 3)), max_size=20))
+def test_queues_are_spread_whatever_is_created_between_them(
+    broker_count: int, pool: int, factor: int, steps: list[tuple[bool, int]]
+) -> None:
+    state = cluster_of([(number, pool) for number in range(broker_count)])
+    queues = []
+    for number, (has_dead_letters, other_partitions) in enumerate(steps):
+        limit = {"retention.ms": "1"} if number % 3 else {}
+        queues += add_topic(state, f"q{number}", 1, factor, {"queue.enable": "true", **limit})
+        if has_dead_letters:
+            settings = {"queue.enable": "true", "errors.deadletterqueue.group.enable": "true"}
+            add_topic(state, f"dlq.q{number}", 1, factor, settings)
+        if other_partitions:
+            add_topic(state, f"t{number}", other_partitions, factor)
+    assert_leaders_are_even(state, queues)
+
+
+@pytest.mark.parametrize("settings", [{}, {"retention.ms": "-1"}])
+@pytest.mark.parametrize(("broker_count", "pool"), [(1, 2), (1, 3), (1, 4), (2, 1), (2, 2), (3, 2), (4, 4)])
+def test_topics_with_companions_are_spread(broker_count: int, pool: int, settings: dict[str, str]) -> None:
+    state = cluster_of([(number, pool) for number in range(broker_count)])
+    add_topic(state, "uneven", 3, 1)
+    busy = []
+    for number in range(2 * broker_count * pool):
+        busy += add_topic(state, f"t{number}", 1, 1)
+        add_topic(state, f"errors{number}", 1, 1, settings)
+    assert_leaders_are_even(state, busy, tolerance=0)
+
+
+def test_load_of_other_topics_breaks_ties() -> None:
+    state = cluster_of([(0, 1)])
+    add_topic(state, "old", 4, 1)
+    resize(state, 2, 1)
+    assert [partition.leader for partition in add_topic(state, "new", 3, 1)] == [1, 0, 1]
+    assert add_topic(state, "single", 1, 1)[0].leader == 1
+
+
+@pytest.mark.parametrize(
+    ("usable", "cores", "broker_count", "previous", "expected"),
+    [
+        (2, 64, 1, 0, 2),
+        (64, 64, 1, 0, 16),
+        (8, 64, 3, 0, 2),
+        (1, 64, 3, 0, 1),
+        (2, 64, 1, 16, 16),  # Release 0.2 ignored the limit.
+        (4, 64, 1, 2, 4),  # The limit was raised.
+        (2, 4, 1, 16, 4),  # The disk has moved to a smaller machine.
+    ],
+)
+def test_default_pool_size(usable: int, cores: int, broker_count: int, previous: int, expected: int) -> None:
+    assert default_pool_size(usable, cores, broker_count, previous) == expected
 
 
 @given(st.integers(2, 6), st.integers(1, 2), st.integers(2, 5), st.integers(1, 60))
@@ -237,3 +343,10 @@ def test_rebalance_moves_only_what_the_new_brokers_need(partitions: int) -> None
 def test_rebalance_raises_a_replication_factor_as_far_as_there_are_brokers() -> None:
     locations = {number: Location("", f"n{number}") for number in range(2)}
     assert plan_rebalance({("offsets", 0): [0], ("t", 0): [1]}, locations, {"offsets": 3}) == {("offsets", 0): [0, 1]}
+
+
+def test_rebalance_spreads_the_single_partitions_of_each_kind() -> None:
+    kinds = {f"{kind}{number}": kind for kind in ("dlq", "queue") for number in range(4)}
+    locations = {number: Location("", f"n{number}") for number in range(2)}
+    moves = plan_rebalance({(name, 0): [0] for name in kinds}, locations, kinds=kinds)
+    assert Counter(kinds[name] for name, _ in moves) == {"dlq": 2, "queue": 2}
