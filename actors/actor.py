@@ -25,8 +25,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-import msgspec
-
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.files import FileSystem
@@ -55,7 +53,9 @@ from rayqueue.protocol.health import REPORT_HEALTH, ControllerReport, ProcessHea
 from rayqueue.protocol.metrics import METRICS, Histogram, ProcessMetrics
 from rayqueue.server.coordinator_client import CoordinatorClient, MetadataLoader
 from rayqueue.server.data_files import (
+    COORDINATORS_FILE,
     FEATURE_LEVEL_FILE,
+    KnownCoordinators,
     StoredFeatureLevel,
     check_member_directory,
     read_json,
@@ -601,12 +601,6 @@ async def _cancel(tasks: set[Any]) -> None:
         _, tasks = await asyncio.wait(tasks, timeout=1.0)
 
 
-class KnownCoordinators(msgspec.Struct):
-    """The content of a broker's `coordinators.json`. The addresses in a restarted actor's options may be outdated."""
-
-    addresses: list[Address]
-
-
 class BrokerActor(Actor[BrokerOptions]):
     """An actor that belongs to a broker: the broker itself, a replica actor, a group coordinator or the console.
 
@@ -742,7 +736,7 @@ class BrokerActor(Actor[BrokerOptions]):
                 self.spawn(self._save_coordinator_addresses(addresses))
 
     async def _save_coordinator_addresses(self, addresses: list[Address]) -> None:
-        path = self.options.directory / "coordinators.json"
+        path = self.options.directory / COORDINATORS_FILE
         try:
             await self.run_blocking(write_json, path, KnownCoordinators(addresses))
         except StorageError as error:  # The older addresses may still be enough.
@@ -750,7 +744,7 @@ class BrokerActor(Actor[BrokerOptions]):
 
     def _read_coordinator_addresses(self) -> list[Address]:
         try:
-            known = read_json(self.options.directory / "coordinators.json", KnownCoordinators)
+            known = read_json(self.options.directory / COORDINATORS_FILE, KnownCoordinators)
         except (StorageError, UnsupportedVersion) as error:  # The file is only a cache.
             log.warning("Ignored the stored addresses of the coordinators: %s", error)
             return []

@@ -17,8 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from rayqueue.actors.actor import BrokerActor
 from rayqueue.actors.supervisor import Supervised, Supervisor
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
@@ -38,7 +36,7 @@ from rayqueue.protocol.metrics import OFFSET_UPLOAD_DELAYS, DiskMetrics, Process
 from rayqueue.protocol.tiering import MissingUpload
 from rayqueue.server.address_book import AddressBook
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
-from rayqueue.server.data_files import read_json, write_json
+from rayqueue.server.data_files import BrokerIdentity, read_json, write_json
 from rayqueue.server.health_poller import HealthService
 from rayqueue.server.kafka.handlers import serve_kafka_clients
 from rayqueue.server.kafka.server import KafkaServer
@@ -60,14 +58,6 @@ CONTROLLED_SHUTDOWN_TIMEOUT_S = 30.0
 CONTROLLED_SHUTDOWN_RETRY_S = 0.25
 DISK_METRICS_TIMEOUT_S = 0.5
 STANDBY_RETRY_S = 1.0
-
-
-class BrokerIdentity(msgspec.Struct):
-    """The content of a broker's `identity.json`, which never changes."""
-
-    cluster_id: str
-    broker_id: int
-    directory_id: str
 
 
 class Broker(BrokerActor):

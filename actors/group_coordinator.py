@@ -53,9 +53,9 @@ from rayqueue.server.options import BrokerOptions
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.share.coordinator import ShareCoordinatorShard, TopicsDeleted
+from rayqueue.server.transactions.group_participant import GroupTransactions
 from rayqueue.server.transactions.hanging import HangingTransactionDetector
 from rayqueue.server.transactions.markers import MarkerSender
-from rayqueue.server.transactions.participants import GroupTransactions
 from rayqueue.server.transactions.service import TransactionService
 
 log = logging.getLogger(__name__)

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 import pyarrow as pa
+import pyarrow.compute  # The first cast of a column would import it on the event loop.
 
 from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue.actors.actor import BrokerActor

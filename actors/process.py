@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import faulthandler
 import gc
@@ -13,6 +14,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from io import TextIOWrapper
 from pathlib import Path
 from typing import NamedTuple, TextIO
@@ -166,16 +168,24 @@ def exit_process(error: BaseException) -> None:
     os._exit(EXIT_FAILURE)
 
 
-def set_up_process(log_file: str, log_level: str) -> None:
-    """Configures logging, the interpreter and the resource limits of a process that runs one actor."""
+@contextlib.contextmanager
+def setting_up_process(log_file: str, log_level: str) -> Iterator[None]:
+    """Configures logging, the interpreter and the resource limits of a process that runs one actor.
+
+    The block imports the actor's modules. Their objects are permanent, so the garbage collector never scans them.
+    """
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
     _log_to_ray(log_level)
     _log_to_file(log_file)
     log.info("Started process %d", os.getpid())
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     # kio imports Hypothesis if it is installed, which would delay the first Kafka request by half a second.
     sys.modules.setdefault("hypothesis", None)  # type: ignore[arg-type]
-    gc.collect()
-    gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     _raise_open_file_limit()
 

@@ -13,11 +13,11 @@ from functools import partial
 from types import TracebackType
 from typing import Any
 
+import rayqueue
 from rayqueue._internal.progress import progress_bar
 from rayqueue.actors.deployment import lifecycle, local_ray, rolling
 from rayqueue.actors.deployment import upgrade as upgrades
 from rayqueue.actors.deployment.status import collect_status
-from rayqueue.admin import AdminClient, with_group_findings, with_groups, with_transactions
 from rayqueue.client.network import discovery
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -209,7 +209,7 @@ class Cluster:
             return bool(partition.adding or partition.removing) and partition.leader_online
 
         rate, deadline = _parse_throttle(throttle), _deadline(timeout_s)
-        with ray_session.attached(), AdminClient(cluster=self.name) as admin:
+        with ray_session.attached(), rayqueue.AdminClient(cluster=self.name) as admin:
             if rate is not None:
                 admin.reassign_partitions({}, rate)
             plan = list(_plan_rebalance(self._wait_for_moves("Completing earlier moves", is_moving, deadline)).items())
@@ -408,6 +408,8 @@ def status(name: str = DEFAULT_NAME) -> ClusterStatus:
     Raises:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
+    from rayqueue.admin import with_group_findings, with_groups, with_transactions  # `start` needs no client.
+
     named_actors.check_cluster_name(name)
     with ray_session.attached():
         settings = {"cluster": name}
@@ -438,7 +440,7 @@ def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, time
     named_actors.check_cluster_name(name)
     with ray_session.attached():
         restarted = rolling.rolling_restart(name, brokers, timeout_s)
-        with AdminClient(cluster=name) as admin:
+        with rayqueue.AdminClient(cluster=name) as admin:
             admin.elect_leaders()
     return restarted
 
@@ -473,7 +475,7 @@ def upgrade(name: str = DEFAULT_NAME, timeout_s: float = 600.0) -> list[str]:
     named_actors.check_cluster_name(name)
     with ray_session.attached():
         recreated = upgrades.upgrade_cluster(name, timeout_s)
-        with AdminClient(cluster=name) as admin:
+        with rayqueue.AdminClient(cluster=name) as admin:
             admin.elect_leaders()
     return recreated
 

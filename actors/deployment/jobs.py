@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 import ray
 import ray.exceptions
 
-from rayqueue.actors.deployment.nodes import is_in_runtime_env_cache
+from rayqueue.actors.deployment.nodes import SERVER_PACKAGES, is_in_runtime_env_cache
 from rayqueue.errors import ConfigError, RayQueueError
 from rayqueue.ray_api.ray_client import HEAD_RESOURCE, pickled_outcome, unpickle_outcome
 
@@ -30,8 +30,6 @@ T = TypeVar("T")
 
 # The fields of a runtime environment that provide the interpreter and its packages.
 INTERPRETER_FIELDS = ("conda", "config", "container", "image_uri", "pip", "py_executable", "uv")
-# The packages that the servers import, apart from Ray.
-SERVER_PACKAGES = ("rayqueue", "google_crc32c", "msgspec", "numpy", "pyarrow")
 
 _CHILD_CODE = f"import json, sys; sys.path = json.loads(sys.argv[1]); import {__name__} as jobs; jobs.run_child()"
 

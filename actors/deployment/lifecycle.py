@@ -37,7 +37,7 @@ from rayqueue.ray_api.named_actors import ActorName
 from rayqueue.ray_api.private import uses_ray_client
 from rayqueue.ray_api.ray_client import on_cluster
 from rayqueue.server.controller.drains import RemoveBroker
-from rayqueue.server.controller.planner import coordinator_nodes, eligible_nodes, least_loaded
+from rayqueue.server.controller.planner import coordinator_nodes, eligible_nodes, first_broker_nodes, least_loaded
 from rayqueue.server.controller.recovery import QuorumRecovery
 from rayqueue.server.controller.settings import StartSettings, is_loopback, plan_start
 from rayqueue.server.data_files import new_token
@@ -154,7 +154,7 @@ def start_cluster(request: StartRequest) -> ClusterOverview:
     if _is_active(request.name):
         return _wait_for_start(request, None, is_new=False)
     data_dir = request.data_dir or resolve_data_dir(default_data_dir(request.name, os.environ))
-    # Only the first coordinators are created here. All other actors inherit the runtime environment from them.
+    # Only the first actors are created here. All others inherit the runtime environment from them.
     return in_clean_job(partial(_start_coordinators, request, data_dir))
 
 
@@ -163,7 +163,24 @@ def _start_coordinators(request: StartRequest, data_dir: str) -> ClusterOverview
     is_new = not plans[0].cluster_id
     log.info("%s in %s...", "Creating a new cluster" if is_new else "Loading the existing data", plans[0].data_dir)
     created, *_ = [ray_actors.start_coordinator(options, reports) for options in plans]
+    if created is not None and not any(report.has_data for report in reports):
+        request = replace(request, brokers=_start_first_brokers(plans[0], reports, request.brokers))
     return _wait_for_start(request, created, is_new)
+
+
+def _start_first_brokers(coordinator: CoordinatorOptions, reports: list[NodeReport], count: int | None) -> int:
+    """Starts the brokers of a new cluster together with its first coordinator, and returns their number.
+
+    Their processes wait for the cluster id. The brokers of an existing cluster depend on its metadata, so the placer
+    starts those.
+    """
+    if coordinator.loopback:
+        own_address = next(node.address for node in reports if node.node_id == coordinator.node_id)
+        reports = [node for node in reports if node.address == own_address]
+    chosen = first_broker_nodes(reports, coordinator.settings.node_selector, count)
+    for broker_id, node in enumerate(chosen):
+        ray_actors.start_broker(nodes.broker_options(coordinator, broker_id, node, chosen.count(node)))
+    return len(chosen)
 
 
 def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) -> ClusterOverview:
@@ -500,7 +517,8 @@ def shut_down_cluster(name: str) -> bool:
     for role in ("broker", "console", "groups", "replica"):
         handles = named_actors.find_all(name, role)
         if role != "console":  # It needs no clean stop, and it must not delay the others.
-            ray_actors.stop(handles)
+            pending = named_actors.pending_actor_names(name)  # These may be waiting for a coordinator.
+            ray_actors.stop({actor: handle for actor, handle in handles.items() if actor not in pending})
         processes |= named_actors.actor_pids(name)  # An actor that has just started had no pid before.
         for handle in handles.values():
             named_actors.kill(handle)

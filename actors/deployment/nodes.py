@@ -32,8 +32,9 @@ from rayqueue.errors import (
 )
 from rayqueue.ray_api import private
 from rayqueue.ray_api.ray_client import HEAD_RESOURCE
+from rayqueue.server.controller.placement import default_pool_size
 from rayqueue.server.controller.planner import RayNode, eligible_nodes, least_loaded
-from rayqueue.server.options import MetadataReplica, external_options
+from rayqueue.server.options import BrokerOptions, CoordinatorOptions, MetadataReplica, external_options
 
 log = logging.getLogger("rayqueue.cluster")
 
@@ -41,6 +42,8 @@ PROBE_TIMEOUT_S = 60.0
 RUNTIME_ENV_TIMEOUT_S = 600.0
 
 ACCELERATOR_LABEL = "ray.io/accelerator-type"
+# The packages that the servers import, apart from Ray.
+SERVER_PACKAGES = ("rayqueue", "google_crc32c", "msgspec", "numpy", "pyarrow")
 
 
 @dataclass(frozen=True)
@@ -137,6 +140,29 @@ def node_options(node: NodeReport, config: BrokerConfig, loopback: bool) -> dict
     }
 
 
+def broker_options(
+    coordinator: CoordinatorOptions, broker_id: int, node: NodeReport, brokers_on_node: int, previous_pool_size: int = 0
+) -> BrokerOptions:
+    """Returns the options of a broker, without the cluster id and the addresses of the coordinators."""
+    config = coordinator.config
+    default_size = default_pool_size(node.usable_cpus, node.cpus, brokers_on_node, previous_pool_size)
+    return BrokerOptions(
+        name=coordinator.name,
+        config=config,
+        token=coordinator.token,
+        member_token=coordinator.member_token,
+        log_level=coordinator.log_level,
+        python_path=coordinator.python_path,
+        preferred_port=coordinator.preferred_port,
+        broker_id=broker_id,
+        zone=node.zone,
+        coordinators=(),
+        pool_size=config.num_replica_actors or default_size,
+        standbys=config.num_standby_replica_actors,
+        **node_options(node, config, coordinator.loopback),
+    )
+
+
 # Probing
 
 
@@ -179,8 +205,8 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str) -> Any:
 
             result["version"] = rayqueue.__version__
             result["package_path"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
-            for module in ("coordinator", "group_coordinator", "partition_replica", "deployment.ray_actors"):
-                importlib.import_module(f"rayqueue.actors.{module}")
+            for package in SERVER_PACKAGES:
+                importlib.import_module(package)
             from rayqueue.actors.cpus import usable_cpus
             from rayqueue.errors import UnsupportedVersion
             from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, check_data_dir, read_token

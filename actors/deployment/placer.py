@@ -16,12 +16,11 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from rayqueue._internal.clock import boot_ms
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.deployment import nodes as probes
-from rayqueue.actors.deployment.nodes import NodeReport, node_options
+from rayqueue.actors.deployment.nodes import NodeReport, broker_options, node_options
 from rayqueue.errors import ConfigError, NotController, RayQueueError
 from rayqueue.metadata.voter import Voter
 from rayqueue.server.controller.brokers import RetireCoordinators
 from rayqueue.server.controller.drains import RemoveBroker
-from rayqueue.server.controller.placement import default_pool_size
 from rayqueue.server.controller.planner import ClusterView, Plan, Planner, eligible_nodes
 from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions, PlacementReport
 from rayqueue.server.raft.raft import QuorumStatus
@@ -307,25 +306,12 @@ class RayPlacer:
             self._actors.start_coordinator(options, [])
 
     def _start_broker(self, view: _CoordinatorView, cluster: ClusterView, broker_id: int, node: NodeReport) -> None:
-        own, config = self._options, self._options.config
         brokers_on_node = sum(other.node_id == node.node_id for other in self._planner.brokers.values())
         previous_size = cluster.brokers[broker_id].pool_size if broker_id in cluster.brokers else 0
-        default_size = default_pool_size(node.usable_cpus, node.cpus, brokers_on_node, previous_size)
-        options = BrokerOptions(
-            name=own.name,
+        options = dataclasses.replace(
+            broker_options(self._options, broker_id, node, brokers_on_node, previous_size),
             cluster_id=view.cluster_id,
-            config=config,
-            token=own.token,
-            member_token=own.member_token,
-            log_level=own.log_level,
-            python_path=own.python_path,
-            preferred_port=own.preferred_port,
-            broker_id=broker_id,
-            zone=node.zone,
             coordinators=tuple(address for _, address in sorted(view.addresses.items())),
-            pool_size=config.num_replica_actors or default_size,
-            standbys=config.num_standby_replica_actors,
-            **node_options(node, config, own.loopback),
         )
         if not self._stopping.is_set():
             self._actors.start_broker(options)

@@ -21,7 +21,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from rayqueue._internal.error_text import first_line
 from rayqueue.actors.deployment.nodes import NodeReport, runtime_env
 from rayqueue.actors.deployment.portable import Portable
-from rayqueue.actors.process import set_up_process
+from rayqueue.actors.process import setting_up_process
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout, UnsupportedVersion
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.health import ProcessReport
@@ -36,11 +36,13 @@ from rayqueue.ray_api.named_actors import (
     find_each,
     invoke,
     kill,
+    overview,
     result,
 )
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.features import RaiseFeatureLevel
 from rayqueue.server.controller.settings import StartSettings
+from rayqueue.server.data_files import COORDINATORS_FILE, IDENTITY_FILE, BrokerIdentity, KnownCoordinators, read_json
 from rayqueue.server.options import (
     ActorOptions,
     Address,
@@ -58,6 +60,7 @@ log = logging.getLogger(__name__)
 
 REPORT_TIMEOUT_S = 3.0
 JOIN_TIMEOUT_S = 1.0
+CLUSTER_POLL_INTERVAL_S = 0.05
 STOP_TIMEOUT_S = 15.0
 APPLY_SETTINGS_TIMEOUT_S = 60.0
 # `report` must be answered while a slow call such as `stop` is in progress.
@@ -88,11 +91,11 @@ class _RayActor:
 
 class Coordinator(_RayActor):
     def __init__(self, options: CoordinatorOptions, nodes: list[NodeReport]) -> None:
-        from rayqueue.actors import coordinator
-        from rayqueue.actors.deployment import ray_actors
-        from rayqueue.actors.deployment.placer import RayPlacer
+        with setting_up_process(options.log_file, options.log_level):
+            from rayqueue.actors import coordinator
+            from rayqueue.actors.deployment import ray_actors
+            from rayqueue.actors.deployment.placer import RayPlacer
 
-        set_up_process(options.log_file, options.log_level)
         self._server = coordinator.Coordinator(options, partial(RayPlacer, actors=ray_actors, nodes=nodes))
 
     def start_options(self) -> CoordinatorOptions:
@@ -143,9 +146,10 @@ class Coordinator(_RayActor):
 
 class Broker(_RayActor):
     def __init__(self, options: BrokerOptions) -> None:
-        from rayqueue.actors import broker
+        with setting_up_process(options.log_file, options.log_level):
+            from rayqueue.actors import broker
 
-        set_up_process(options.log_file, options.log_level)
+        options = _with_cluster(options)
         self._server = broker.Broker(
             options,
             partial(start_replica, options),
@@ -169,26 +173,62 @@ class Broker(_RayActor):
 
 class PartitionReplica(_RayActor):
     def __init__(self, options: BrokerOptions, number: int) -> None:
-        from rayqueue.actors import partition_replica
+        with setting_up_process(options.log_file, options.log_level):
+            from rayqueue.actors import partition_replica
 
-        set_up_process(options.log_file, options.log_level)
+        options = _with_cluster(options)
         self._server = partition_replica.PartitionReplica(options, number)
 
 
 class GroupCoordinator(_RayActor):
     def __init__(self, options: BrokerOptions) -> None:
-        from rayqueue.actors import group_coordinator
+        with setting_up_process(options.log_file, options.log_level):
+            from rayqueue.actors import group_coordinator
 
-        set_up_process(options.log_file, options.log_level)
+        options = _with_cluster(options)
         self._server = group_coordinator.GroupCoordinator(options)
 
 
 class Console(_RayActor):
     def __init__(self, options: BrokerOptions) -> None:
-        from rayqueue.actors import console as actor
+        with setting_up_process(options.log_file, options.log_level):
+            from rayqueue.actors import console as actor
 
-        set_up_process(options.log_file, options.log_level)
+        options = _with_cluster(options)
         self._server = actor.Console(options, private.dashboard_url())
+
+
+def _with_cluster(options: BrokerOptions) -> BrokerOptions:
+    """Adds the cluster id and the coordinators to the options of an actor that was created before its cluster.
+
+    Ray restarts the actor with the same options. It then finds both in the broker's directory.
+    """
+    while not options.cluster_id:
+        try:
+            cluster_id, addresses = _stored_cluster(options) or _running_cluster(options.name)
+        except RayQueueError as error:
+            log.debug("Waiting for the cluster to be created: %s", error)
+            time.sleep(CLUSTER_POLL_INTERVAL_S)
+        else:
+            options = dataclasses.replace(options, cluster_id=cluster_id, coordinators=tuple(addresses))
+    return options
+
+
+def _stored_cluster(options: BrokerOptions) -> tuple[str, list[Address]] | None:
+    try:
+        identity = read_json(options.directory / IDENTITY_FILE, BrokerIdentity)
+        known = read_json(options.directory / COORDINATORS_FILE, KnownCoordinators)
+    except RayQueueError as error:  # The actor reports a damaged directory after it has started.
+        log.debug("Failed to read the cluster from the directory: %s", error)
+        return None
+    return (identity.cluster_id, known.addresses) if identity and known and known.addresses else None
+
+
+def _running_cluster(name: str) -> tuple[str, list[Address]]:
+    cluster: ClusterOverview = overview(name)
+    if not cluster.metadata.cluster_id or not cluster.coordinators:
+        raise BrokerNotAvailable("The first coordinator has not registered yet.")
+    return cluster.metadata.cluster_id, [(record.host, record.port) for record in cluster.coordinators]
 
 
 def _ray_class(methods: type[_RayActor]) -> Any:
@@ -321,7 +361,8 @@ def start_coordinator_through(broker: Any, options: CoordinatorOptions) -> None:
 
 def start_broker(options: BrokerOptions) -> None:
     """Starts a broker, its replica actors and its group coordinator. The broker would start those too, but later."""
-    _start(Broker, broker_name(options.name, options.broker_id), options)
+    if _start(Broker, broker_name(options.name, options.broker_id), options) is None:
+        return  # The existing broker may have other options, and it starts its missing actors.
     for slot in range(options.pool_size):
         start_replica(options, slot)
     start_group_coordinator(options)

@@ -36,6 +36,7 @@ T = TypeVar("T")
 FORMAT_VERSION = 2
 
 IDENTITY_FILE = "identity.json"
+COORDINATORS_FILE = "coordinators.json"
 FEATURE_LEVEL_FILE = "feature-level.json"
 CLIENT_TOKEN_FILE = "token"
 MEMBER_TOKEN_FILE = "member-token"
@@ -47,6 +48,20 @@ class StoredFeatureLevel(msgspec.Struct):
     """The content of `feature-level.json`. It lets a process refuse to start before it has touched any file."""
 
     level: int
+
+
+class BrokerIdentity(msgspec.Struct):
+    """The content of a broker's `identity.json`, which never changes."""
+
+    cluster_id: str
+    broker_id: int
+    directory_id: str
+
+
+class KnownCoordinators(msgspec.Struct):
+    """The content of a broker's `coordinators.json`. The addresses in a restarted actor's options may be outdated."""
+
+    addresses: list[tuple[str, int]]
 
 
 def make_private_directory(path: Path) -> None:

@@ -27,8 +27,6 @@ import rayqueue.aio
 import rayqueue.protocol
 import rayqueue.serve
 from rayqueue import errors
-from rayqueue.actors.actor import KnownCoordinators
-from rayqueue.actors.broker import BrokerIdentity
 from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorIdentity
 from rayqueue.actors.deployment import local_ray, portable, ray_actors
 from rayqueue.actors.partition_replica import ShutdownState
@@ -70,6 +68,7 @@ from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.recovery import QuorumRecovery
 from rayqueue.server.controller.settings import StartSettings
 from rayqueue.server.coordinator_runtime.records import RUNTIME_CODEC
+from rayqueue.server.data_files import BrokerIdentity, KnownCoordinators
 from rayqueue.server.groups import records as group_records
 from rayqueue.server.raft import messages as raft_messages
 from rayqueue.server.raft import storage as raft_storage

@@ -24,7 +24,6 @@ from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from rayqueue.format.batch_header import LOG_APPEND_TIME, OPTIONAL_COLUMNS
 from rayqueue.format.log.batches import Entries
@@ -292,6 +291,8 @@ def convert(array: pa.Array, kind: pa.DataType, rounds_times: bool = False) -> p
     if types.is_null(kind):
         return pa.nulls(len(array))
     if rounds_times and (limit := _time_limit(source)):
+        import pyarrow.compute as pc  # See `parquet_files`.
+
         at_most = pc.min_element_wise(array.view(pa.int64()), limit, skip_nulls=False)
         return pc.max_element_wise(at_most, -limit, skip_nulls=False).view(source).cast(kind, safe=False)
     return array.view(kind) if _is_stored_as_bytes(source) or _is_stored_as_bytes(kind) else array.cast(kind)

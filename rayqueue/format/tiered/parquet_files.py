@@ -6,6 +6,9 @@ page has its own.
 
 The metadata also has the number of NaNs in each float column, which Parquet's statistics lack. It is optional, because
 release 0.2 neither writes nor reads it.
+
+pyarrow's modules for Parquet and for computations are imported on first use, because most processes never open a file.
+The servers use files only on worker threads, so the import does not block an event loop.
 """
 
 from __future__ import annotations
@@ -16,13 +19,12 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter, itemgetter
+from typing import TYPE_CHECKING
 
 import google_crc32c
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
-import pyarrow.parquet as pq
 
 from rayqueue.errors import CorruptRemoteObject, RayQueueError, SchemaMismatch
 from rayqueue.format.batch_header import SPARSE_BATCH
@@ -34,6 +36,9 @@ from rayqueue.format.schema.row_sizes import row_sizes
 from rayqueue.format.tiered.manifests import DataFile, start_offset_of
 from rayqueue.format.tiered.parquet_columns import FileLayout, convert, field_id_of, file_layout
 from rayqueue.format.tiered.store import ObjectStore
+
+if TYPE_CHECKING:
+    import pyarrow.parquet as pq
 
 # The size of a row group in memory. A fetch decodes a whole row group.
 ROW_GROUP_BYTES = 4 << 20
@@ -101,6 +106,8 @@ class FileWriter:
     """
 
     def __init__(self, layout: FileLayout, start_offset: int) -> None:
+        import pyarrow.parquet as pq
+
         self.layout = layout
         self.start_offset = self.end_offset = start_offset
         self.arrow_bytes = 0
@@ -154,6 +161,8 @@ class FileWriter:
         self._buffered, self._buffered_bytes = [], 0
 
     def _count_nans(self, fields: Iterable[pa.Field], columns: Sequence[pa.Array]) -> None:
+        import pyarrow.compute as pc
+
         for field, column in zip(fields, columns, strict=True):
             if pa.types.is_struct(field.type):
                 self._count_nans(field.type, column.flatten())
@@ -203,6 +212,8 @@ class FileFooter:
     """
 
     def __init__(self, store: ObjectStore, key: str, file: DataFile | None) -> None:
+        import pyarrow.parquet as pq
+
         if file is None:
             content = store.read(key)
             self.file_size, footer = len(content), bytes(content[-_footer_size(content) :])
@@ -259,6 +270,8 @@ class FileReader:
         """Returns a row group, with the given columns of the layout or with all of them."""
         schema = self.layout.schema
         fields = [field for field in schema if columns is None or field.name in columns]
+        import pyarrow.parquet as pq
+
         expected = self.row_groups[number].records
         if not expected:
             return pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in fields], schema=pa.schema(fields))
@@ -295,6 +308,8 @@ def describe_file(store: ObjectStore, key: str, schemas: SchemaHistory, created_
         CorruptRemoteObject: The file is missing or corrupt, or it has the columns of none of the schema's versions.
         RemoteStorageError: The store has failed.
     """
+    import pyarrow.parquet as pq
+
     data, name = store.read(key), key.rpartition("/")[2]
     with _corruption(store, key):
         parquet = pq.ParquetFile(pa.BufferReader(pa.py_buffer(data)), page_checksum_verification=True)
@@ -339,6 +354,8 @@ def _leaves(layout: FileLayout) -> dict[str, range]:
 
 def _find_layout(columns: pq.ParquetSchema, schemas: SchemaHistory) -> FileLayout:
     """Returns the newest layout whose files have these columns."""
+    import pyarrow.parquet as pq
+
     for version in range(schemas.latest, 0, -1) if schemas.definition.typed else [schemas.latest]:
         for has_raw_times in (False, True):
             layout = file_layout(schemas.version(version), has_raw_times)

@@ -162,6 +162,15 @@ def least_loaded(choices: Iterable[AnyNode], loaded: Collection[RayNode] = ()) -
     return min(choices, key=lambda n: (per_node[n.node_id], n.kind, per_zone[n.zone], not n.is_head, n.node_id))
 
 
+def first_broker_nodes(nodes: Iterable[AnyNode], selector: Mapping[str, str], count: int | None) -> list[AnyNode]:
+    """Returns the node of each broker of a new cluster, as `Planner.ensure_brokers` would choose them."""
+    choices = [node for node in eligible_nodes(nodes, selector) if node.is_usable]
+    chosen: list[AnyNode] = []
+    while choices and len(chosen) < (count or len(choices)):
+        chosen.append(least_loaded(choices, chosen))
+    return chosen
+
+
 def voters_wanted(coordinators: int, voters_max: int = VOTERS_MAX) -> int:
     """Returns the largest possible odd number of voters. One more voter would not tolerate more failures."""
     size = min(coordinators, voters_max)

@@ -26,9 +26,10 @@ from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import SubscribedTopic
 from rayqueue.server.replication import durability
 from rayqueue.server.replication.context import VerifyTransaction
+from rayqueue.server.transactions.group_participant import GroupTransactions
 from rayqueue.server.transactions.hanging import HangingTransactionDetector, Participant
 from rayqueue.server.transactions.markers import MarkerSender
-from rayqueue.server.transactions.participants import GroupTransactions, LeaderTransactions
+from rayqueue.server.transactions.participants import LeaderTransactions
 from rayqueue.server.transactions.service import TransactionService
 from rayqueue.server.transactions.verifier import TransactionVerifier
 from tests.simulation.framework import Clock

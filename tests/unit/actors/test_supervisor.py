@@ -190,10 +190,11 @@ def test_process_counts_as_running_until_its_last_thread_has_exited(spawn):
 def test_log_files_are_private_and_receive_the_stack_of_a_crash(tmp_path):
     code = """
 import logging, os, resource, sys
-from rayqueue.actors.process import set_up_process
+from rayqueue.actors.process import setting_up_process
 os.umask(0)
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-set_up_process(sys.argv[1], "INFO")
+with setting_up_process(sys.argv[1], "INFO"):
+    pass
 logging.getLogger("rayqueue").handlers[-1].doRollover()
 def crashing_function(): os.abort()
 crashing_function()
