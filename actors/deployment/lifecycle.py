@@ -176,7 +176,7 @@ def _start_first_brokers(coordinator: CoordinatorOptions, reports: list[NodeRepo
     """
     if coordinator.loopback:
         own_address = next(node.address for node in reports if node.node_id == coordinator.node_id)
-        reports = [node for node in reports if node.address == own_address]
+        reports = [node if node.address == own_address else replace(node, is_usable=False) for node in reports]
     chosen = first_broker_nodes(reports, coordinator.settings.node_selector, count)
     for broker_id, node in enumerate(chosen):
         ray_actors.start_broker(nodes.broker_options(coordinator, broker_id, node, chosen.count(node)))

@@ -20,6 +20,7 @@ from benchmarks.workloads import (
     records,
     security,
     share_groups,
+    start,
     tiering,
     transactions,
 )
@@ -28,6 +29,7 @@ from benchmarks.workloads.base import Workload
 WORKLOADS: list[Workload] = [
     calls.WORKLOAD,
     # One broker
+    start.WORKLOAD,
     idle.WORKLOAD,
     kafka_services.EVENTS,
     kafka_services.TYPED,

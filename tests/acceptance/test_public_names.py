@@ -88,6 +88,23 @@ def test_import_does_not_load_unneeded_libraries(statement, unwanted):
     assert unwanted & set(result.stdout.split()) == set()
 
 
+@pytest.mark.parametrize(
+    ("modules", "unwanted"),
+    [
+        ("cluster", "rayqueue.admin pyarrow.compute"),
+        ("actors.coordinator actors.group_coordinator", "rayqueue.server.replication.partition pyarrow.compute"),
+        ("actors.broker", "rayqueue.server.replication.partition rayqueue.server.schema_registry.rest pyarrow.compute"),
+        ("actors.partition_replica", "rayqueue.server.groups.coordinator rayqueue.server.tiering.manager"),
+    ],
+)
+def test_start_imports_only_what_each_process_needs(modules, unwanted):
+    imports = ", ".join(f"rayqueue.{module}" for module in modules.split())
+    result = run_python(f"import sys, {imports}; print(*sys.modules)")
+    assert result.returncode == 0, result.stderr
+    never = {"aiohttp", "kio", "pandas", "pyarrow.dataset", "pyarrow.parquet", "pyiceberg", "rayqueue.console"}
+    assert {*never, *unwanted.split()} & set(result.stdout.split()) == set()
+
+
 def test_actors_cannot_be_imported_as_a_top_level_package():
     """Two names for one module would break pickling."""
     result = run_python("import actors")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from unittest.mock import Mock, call
 
 import pytest
@@ -13,6 +14,7 @@ from rayqueue import errors
 from rayqueue.actors.deployment import lifecycle, ray_actors, rolling
 from rayqueue.actors.supervisor import ProcessLock
 from rayqueue.ray_api import named_actors
+from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT, wait_for_status, wait_until_healthy
 
 pytestmark = pytest.mark.timeout(180)
@@ -49,6 +51,33 @@ def test_interrupted_restart_restarts_the_stopped_coordinator(kill):
     with pytest.raises(KeyboardInterrupt):
         rolling._restart_coordinator("c/coordinator-0", 1.0)
     assert kill.mock_calls == [call("c/coordinator-0", restart=True)]
+
+
+@pytest.mark.slow
+def test_failed_start_leaves_nothing_of_the_brokers_that_started_with_the_coordinator(
+    ray_connection, tmp_path, monkeypatch, caplog
+):
+    actors = []
+
+    def fail_before_formatting(name, *_):
+        actors.extend(named_actors.actor_names(name))
+        raise errors.RequestTimeout("Not ready.")
+
+    monkeypatch.setattr(lifecycle, "_wait_for_coordinator", fail_before_formatting)
+    with pytest.raises(errors.RequestTimeout):
+        rayqueue.start("wave", 1, tmp_path, SMALL)
+    assert actors == ["wave/broker-0", "wave/broker-0/groups", "wave/broker-0/replica-0", "wave/coordinator-0"]
+    assert named_actors.actor_names("wave") == []
+    assert not (tmp_path / "0").exists()
+    assert "Failed to call stop on wave/broker" not in caplog.text
+
+
+def test_restarted_first_actor_finds_its_cluster_without_a_coordinator(tmp_path):
+    with InProcessCluster(tmp_path) as cluster:
+        wait_until((tmp_path / "0" / "coordinators.json").exists)
+        complete = cluster._brokers[0].options
+    found = ray_actors._with_cluster(replace(complete, cluster_id="", coordinators=()))
+    assert (found.cluster_id, found.coordinators) == (complete.cluster_id, complete.coordinators)
 
 
 @pytest.mark.soak
