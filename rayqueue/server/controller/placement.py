@@ -229,7 +229,7 @@ class ReplicaPlacer:
 
     def _leader_cost(self, places: Sequence[int | ActorKey], number: int) -> list[int]:
         """Ranks the brokers or the actors for a partition, of which the first would lead it. `number` breaks ties."""
-        cost = []
+        cost: list[int] = []
         for load in self._peers:
             cost += load.of(places)
         ties = [*self._all.of(places), number]
