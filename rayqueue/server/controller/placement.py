@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from rayqueue.errors import InvalidReplicaAssignment, InvalidReplicationFactor
@@ -75,22 +76,23 @@ class PartitionPlacement(NamedTuple):
 
 
 class _Load:
-    """Counts the preferred leaders and the replicas of a set of partitions, by broker id and by replica actor."""
+    """Counts the preferred leaders and the replicas of a set of partitions, by broker id and by replica actor.
+
+    It also counts the partitions by the slot of their leaders.
+    """
 
     def __init__(self) -> None:
         self.leaders: Counter[int | ActorKey] = Counter()
         self.replicas: Counter[int | ActorKey] = Counter()
+        self.slots: Counter[int] = Counter()
 
     def add(self, leader: ActorKey, replicas: list[ActorKey]) -> None:
         self.leaders[leader] += 1
         self.leaders[leader[0]] += 1
+        self.slots[leader[1]] += 1
         for actor in replicas:
             self.replicas[actor] += 1
             self.replicas[actor[0]] += 1
-
-    def of(self, places: Sequence[int | ActorKey]) -> tuple[int, int]:
-        """Returns the number of leaders in the first of the places, and the number of replicas in all of them."""
-        return self.leaders[places[0]], sum(self.replicas[place] for place in places)
 
 
 class ReplicaPlacer:
@@ -179,7 +181,7 @@ class ReplicaPlacer:
             leaves_no_leader = is_last and self._without_actors.issuperset([*chosen, number])
             last_resort = leaves_no_leader, number in self._state.drains
             if not chosen:
-                return *last_resort, *self._leader_cost([number], number)
+                return *last_resort, *self._leader_cost(number)
             successions = self._successors[chosen[0], number]
             return *last_resort, *self._overlap(number, chosen), *self._follower_cost(number), successions, number
 
@@ -227,26 +229,41 @@ class ReplicaPlacer:
     def _peers_of_single(self, settings: Mapping[str, str]) -> list[_Load]:
         return [self._single_by_kind[topic_kind(settings)], self._single]
 
-    def _leader_cost(self, places: Sequence[int | ActorKey], number: int) -> list[int]:
-        """Ranks the brokers or the actors for a partition, of which the first would lead it. `number` breaks ties."""
+    def _leader_cost(self, broker_id: int) -> list[int]:
         cost: list[int] = []
         for load in self._peers:
-            cost += load.of(places)
-        ties = [*self._all.of(places), number]
-        # Applications create topics in pairs, such as a busy one and an idle one for its errors. Every second pass
-        # over the places runs backwards, so that the first topics of the pairs do not always get the same places.
-        if self._single in self._peers and self._single.leaders[places[0]] % 2:
-            ties = [-value for value in ties]
-        return cost + ties
+            cost += load.leaders[broker_id], load.replicas[broker_id]
+        return cost + self._ties(broker_id, [self._all.leaders[broker_id], self._all.replicas[broker_id], broker_id])
+
+    def _slot_cost(self, replicas: list[int], slot: int) -> list[int]:
+        actors = [self._actor(broker_id, slot) for broker_id in replicas]
+        leader = actors[0]
+        cost: list[int] = []
+        for load in self._peers:
+            cost.append(load.leaders[leader])
+            if self._single in self._peers:
+                cost.append(sum(load.replicas[actor] for actor in actors))
+            else:  # Counting a topic's replicas here would leave too few ties to balance the load of many topics.
+                cost.append(load.slots[leader[1]])
+        # The load of the leader's actor has as much weight as that of all replicas.
+        total = sum(self._all.leaders[leader] + self._all.replicas[actor] for actor in actors)
+        return cost + self._ties(leader, [total, slot])
+
+    def _ties(self, leader: int | ActorKey, values: list[int]) -> list[int]:
+        """Returns the values that decide between brokers or actors with equal numbers of peers.
+
+        Applications create topics in pairs, such as a busy one and an idle one for its errors. For single partitions,
+        every second pass runs backwards, so that the first topics of the pairs do not always get the same leaders.
+        """
+        if self._single in self._peers and self._single.leaders[leader] % 2:
+            return [-value for value in values]
+        return values
 
     def _follower_cost(self, broker_id: int) -> list[int]:
         return [load.replicas[broker_id] for load in (*self._peers, self._all)]
 
     def _choose_slot(self, replicas: list[int]) -> int:
-        def cost(slot: int) -> list[int]:
-            return self._leader_cost([self._actor(broker_id, slot) for broker_id in replicas], slot)
-
-        slot = min(self._slots, key=cost)
+        slot = min(self._slots, key=partial(self._slot_cost, replicas))
         # The partitions of one actor get different slots, so that a larger pool divides them among its actors.
         neighbours = self._peers[0] if self._single in self._peers else self._all
         position = neighbours.leaders[self._actor(replicas[0], slot)] + replicas[0]

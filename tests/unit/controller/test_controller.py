@@ -215,7 +215,7 @@ def test_creation_waits_for_leaders_only(cluster: Harness) -> None:
     call = cluster.send(create(spec("a", 2)))
     end = len(cluster.log)
     cluster.step(Applied("a0/0.0", end - 1))
-    cluster.step(Applied("a1/0.0", end))
+    cluster.step(Applied("a1/1.0", end))
     assert call not in cluster.responses
     cluster.step(Applied("a0/0.0", end))
     assert cluster.responses[call].results == [NamedError("a")]

@@ -164,6 +164,17 @@ def test_topics_with_companions_are_spread(broker_count: int, pool: int, setting
     assert_leaders_are_even(state, busy, tolerance=0)
 
 
+@pytest.mark.parametrize(("broker_count", "pool", "count"), [(3, 2, 3), (4, 2, 6), (6, 2, 6)])
+def test_many_replicated_topics_keep_the_actors_even(broker_count: int, pool: int, count: int) -> None:
+    state = cluster_of([(number, pool) for number in range(broker_count)])
+    partitions = []
+    for number in range(24):
+        added = add_topic(state, f"t{number}", count, 3)
+        assert spread(Counter(partition.slot % pool for partition in added), pool) <= 1
+        partitions += added
+    assert_leaders_are_even(state, partitions, tolerance=3)
+
+
 def test_load_of_other_topics_breaks_ties() -> None:
     state = cluster_of([(0, 1)])
     add_topic(state, "old", 4, 1)
