@@ -1,12 +1,14 @@
 """The functions that the fuzzer calls, and their first inputs.
 
 The first byte of an input selects a target. The target repairs the checksums and the lengths that would reject nearly
-every mutation, and passes the result to the checks in `tests.codec.twins`. Any exception is a finding.
+every mutation, and passes the result to the checks in `tests.codec.twins` or `tests.kafka.produce_twins`. Any
+exception is a finding.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import struct
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
@@ -17,7 +19,7 @@ import pyarrow as pa
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import CorruptRecord, InvalidRecord, RayQueueError, RecordTooLarge
+from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RayQueueError, RecordTooLarge
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     ENTRY_SIZE,
@@ -32,16 +34,20 @@ from rayqueue.format.log.batches import encode_batch, with_offsets
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema, SchemaHistory
 from rayqueue.format.schema.schema_changes import ROOT_ID, AddField, DropField, RenameField, SchemaUpdate, WidenField
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, serialize_schema
-from rayqueue.protocol.kafka import records
+from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.json_records import JsonCodec
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.log_validator import LogValidator
 from tests.codec import twins
 from tests.codec.json_samples import SAMPLES
 from tests.codec.twins import NO_LIMIT, NOW_MS, header_of, kafka_payload
+from tests.kafka import produce_twins
+from tests.kafka.produce_twins import TwinServers, check_decoding, decode_request, produce_frame
+from tests.kafka.support import build_batch
 from tests.schemas import typed_definition, typed_history
 
 _MAX_BYTES = 1 << 16
+_MAX_FRAMES = 8
 _BROKER = BrokerConfig.parse({})
 _STRICT = TopicConfig.parse({})
 _COMPACTED = TopicConfig.parse({"cleanup.policy": "compact"})
@@ -165,6 +171,56 @@ def _kafka_batch_seeds() -> Iterator[bytes]:
     # For this much input, the extension releases the GIL and reuses a buffer.
     large = pa.compress(kafka_payload(keys, [b" " * 40_000 + b"{}", b"{}", None], headers), "lz4", asbytes=True)
     yield struct.pack(">B?Bqi", 1, False, records.CODECS.index("lz4"), 1000, len(keys)) + large
+
+
+# Kafka's Produce request
+
+
+@functools.cache
+def twin_servers() -> TwinServers:
+    """Starts the two clusters at the first call."""
+    return TwinServers()
+
+
+def fuzz_produce_requests(data: bytes) -> int:
+    """Sends the frames that the extension accepts to a server with the fast path, and to one without it.
+
+    Returns the number of frames that the fast path has handled. The input has two bytes for the size of each frame.
+    """
+    frames = []
+    while data and len(frames) < _MAX_FRAMES:
+        size, rest = _split(">H", data)
+        frame, data = bytearray(struct.pack(">i", len(rest[:size])) + rest[:size]), rest[size:]
+        check_decoding(_exact(frame))
+        _repair_batches(frame)
+        if check_decoding(_exact(frame)):
+            frames.append(bytes(frame))
+    return twin_servers().compare(frames) if frames else 0
+
+
+def _repair_batches(frame: bytearray) -> None:
+    """Gives each batch of a Produce request the right CRC."""
+    _, _, version, _, _, rest = _split(">ihhih", frame)
+    if not rest or not apis.PRODUCE.min_version <= version <= apis.PRODUCE.max_version:
+        return
+    with contextlib.suppress(ProtocolError):
+        for topic in decode_request(frame)["topic_data"]:
+            for entry in topic["partition_data"]:
+                if len(batch := entry["records"] or b"") >= records.HEADER_SIZE:
+                    struct.pack_into(">I", batch, 17, google_crc32c.value(bytes(batch[21:])))
+
+
+def _produce_request_seeds() -> Iterator[bytes]:
+    def frame(version: int, topics: list[str], sequence: int) -> bytes:
+        values, headers = [b'{"id":1,"text":"a"}', None], [("h", b"1")]
+        batch = build_batch(
+            values, key=b"k", headers=headers, timestamp=produce_twins.NOW_MS, producer=(7, 0, sequence)
+        )
+        body = produce_frame(version, [(name, {0: batch, 1: batch}) for name in topics])[4:]
+        return struct.pack(">H", len(body)) + body
+
+    for version, name in zip([3, 5, 8, 9, 12, 13], "abcdeg", strict=True):
+        yield frame(version, [name, "a"], 0) + frame(version, [name], 2)
 
 
 # Record messages and stored batches
@@ -339,6 +395,32 @@ def _produced_message_seeds() -> Iterator[bytes]:
 # Key hashing
 
 
+def _field_of(data: bytes) -> object:
+    """Returns a key, a value or a part of a header. The first byte selects its type, and a `str` may be invalid."""
+    kind, content = _split("B", data)
+    return [content, content.decode(errors="surrogateescape"), None, bytearray(content)][kind % 4]
+
+
+def fuzz_record_buffer(data: bytes) -> None:
+    """Appends one record for each line to a producer's buffer. Commas separate the fields."""
+    room, lines = _split("<H", data)
+    appended = []
+    for line in lines.split(b"\n"):
+        flags, timestamp, max_size, text = _split("<BqH", line)
+        value, key, *parts = map(_field_of, (text + b",").split(b","))
+        pairs = list(zip(parts[::2], parts[1::2], strict=False))
+        named = {name: content for name, content in pairs if not isinstance(name, bytearray)}
+        headers = [None, pairs, tuple(pairs), named][flags % 4]
+        partition, on_delivery = flags >> 4 if flags & 4 else None, print if flags & 8 else None
+        appended.append((value, key, partition, headers, timestamp, on_delivery, max_size))
+    twins.check_record_buffer(appended, room)
+
+
+def _record_buffer_seeds() -> Iterator[bytes]:
+    fields = b"\0value,\1k\xc3\xa9y,\1name,\0content,\1other,\2"
+    yield struct.pack("<H", 1000) + b"\n".join(struct.pack("<BqH", flags, 1 << 40, 99) + fields for flags in (0, 1, 31))
+
+
 def fuzz_murmur2(data: bytes) -> None:
     """Hashes one key, and a column of keys with any offsets."""
     *offsets, keys = _split("<4q", data)
@@ -357,15 +439,35 @@ TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
     fuzz_json_values: _json_value_seeds,
     fuzz_produced_message: _produced_message_seeds,
     fuzz_murmur2: _murmur2_seeds,
+    fuzz_produce_requests: _produce_request_seeds,
+    fuzz_record_buffer: _record_buffer_seeds,
 }
+
+
+# The targets that run, by the first byte of their inputs.
+_selected = dict(enumerate(TARGETS))
+
+
+def select(name: str) -> None:
+    """Makes `run_input` and `seeds` ignore all other targets.
+
+    Raises:
+        ValueError: No target has that name.
+    """
+    names = [target.__name__ for target in TARGETS]
+    if name not in names:
+        raise ValueError(f"There is no target {name!r}. The targets are {', '.join(names)}.")
+    for number, other in enumerate(names):
+        if other != name:
+            del _selected[number]
 
 
 def run_input(data: bytes) -> None:
     """Passes an input to the target that its first byte selects."""
-    if data and data[0] < len(TARGETS):
-        list(TARGETS)[data[0]](data[1:])
+    if data and data[0] in _selected:
+        _selected[data[0]](data[1:])
 
 
 def seeds() -> list[bytes]:
-    """Returns valid inputs for all targets."""
-    return [bytes([number]) + seed for number, create in enumerate(TARGETS.values()) for seed in create()]
+    """Returns valid inputs for the targets."""
+    return [bytes([number]) + seed for number, target in _selected.items() for seed in TARGETS[target]()]

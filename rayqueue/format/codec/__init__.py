@@ -1,8 +1,10 @@
 """The loops over the bytes of each record: Arrow messages of records, Kafka's records, JSON, and key hashing.
 
-Each function exists twice. The optional extension `_compiled` is fast and releases the GIL for large inputs. Its twin
-in `plain` is simple, needs no C compiler, and documents the function. Both return the same bytes and raise the same
-errors, so processes with and without the extension work together. The twin of `JsonConverter` is `json_columns`.
+Each function, and the `RecordBuffer` that collects a producer's records, exists twice. The optional extension
+`_compiled` is fast and releases the GIL for large inputs. Its twin in `plain` is simple, needs no C compiler, and
+documents the function. Both return the same bytes and raise the same errors, so processes with and without the
+extension work together. The twin of `JsonConverter` is `json_columns`, and the twin of `ProduceRequest` is the
+server's general path for Kafka's requests.
 
 The environment variable `RAYQUEUE_CODEC` selects an implementation. It is `plain`, or `compiled` to fail without the
 extension. By default, a process uses the extension if it can load it.
@@ -12,7 +14,7 @@ from __future__ import annotations
 
 import importlib
 import os
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from rayqueue.errors import ConfigError
 from rayqueue.format.codec import plain
@@ -50,13 +52,19 @@ NAME: Literal["compiled", "plain"] = "plain" if _implementation is plain else "c
 SMALL_BATCH_RECORDS: int = _implementation.SMALL_BATCH_RECORDS
 SMALL_BATCH_BYTES = 256 << 10
 
+if TYPE_CHECKING:
+    RecordBuffer = plain.RecordBuffer
+else:
+    RecordBuffer = _implementation.RecordBuffer
 write_message = _selected(plain.write_message)
+write_buffers = _selected(plain.write_buffers)
 read_message = _selected(plain.read_message)
 check_message = _selected(plain.check_message)
 count_intact_batches = _selected(plain.count_intact_batches)
 from_kafka = _selected(plain.from_kafka)
 to_kafka = _selected(plain.to_kafka)
 json_converter = _selected(plain.json_converter)
+read_produce_request = _selected(plain.read_produce_request)
 murmur2 = _selected(plain.murmur2)
 murmur2_column = _selected(plain.murmur2_column)
 
