@@ -241,9 +241,9 @@ class ReplicaPlacer:
         cost: list[int] = []
         for load in self._peers:
             cost.append(load.leaders[leader])
-            if self._single in self._peers:
+            if load.leaders[leader] or self._single in self._peers:
                 cost.append(sum(load.replicas[actor] for actor in actors))
-            else:  # Counting a topic's replicas here would leave too few ties to balance the load of many topics.
+            else:  # Counting the replicas of a small topic would leave too few ties to balance many such topics.
                 cost.append(load.slots[leader[1]])
         # The load of the leader's actor has as much weight as that of all replicas.
         total = sum(self._all.leaders[leader] + self._all.replicas[actor] for actor in actors)

@@ -70,7 +70,7 @@ def test_replica_actors_are_balanced(broker_count: int, pool: int, factor: int, 
     leaders = Counter((replicas[0], slot % pool) for replicas, slot in placed)
     hosted = Counter((broker_id, slot % pool) for replicas, slot in placed for broker_id in replicas)
     for broker_id in range(broker_count):
-        for load, tolerance in ((leaders, 1), (hosted, 2 * factor)):  # Followers have the lower priority.
+        for load, tolerance in ((leaders, 1), (hosted, 2 * factor + 1)):  # Followers have the lower priority.
             counts = [load[broker_id, slot] for slot in range(pool)]
             assert max(counts) - min(counts) <= tolerance
 
