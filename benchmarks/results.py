@@ -17,7 +17,6 @@ import psutil
 
 import rayqueue
 from benchmarks.metrics import Figure
-from rayqueue.actors.cpus import usable_cpus
 
 
 @dataclass
@@ -65,7 +64,7 @@ def describe_environment() -> dict[str, Any]:
     return {
         "date": datetime.date.today().isoformat(),
         "cpu": model[1] if model else platform.machine(),
-        "cores": usable_cpus(),
+        "cores": psutil.cpu_count(),
         "memory_gib": round(psutil.virtual_memory().total / 2**30),
         "os": f"{platform.system()} {platform.release().partition('-')[0]}",
         "commit": _git_commit(),

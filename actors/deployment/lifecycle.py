@@ -164,7 +164,11 @@ def _start_coordinators(request: StartRequest, data_dir: str) -> ClusterOverview
     log.info("%s in %s...", "Creating a new cluster" if is_new else "Loading the existing data", plans[0].data_dir)
     created, *_ = [ray_actors.start_coordinator(options, reports) for options in plans]
     if created is not None and not any(report.has_data for report in reports):
-        request = replace(request, brokers=_start_first_brokers(plans[0], reports, request.brokers))
+        try:
+            request = replace(request, brokers=_start_first_brokers(plans[0], reports, request.brokers))
+        except BaseException:  # The actors would wait forever for the cluster to be created.
+            shut_down_cluster(request.name)
+            raise
     return _wait_for_start(request, created, is_new)
 
 

@@ -245,7 +245,9 @@ def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
         return dataclasses.replace(node, error=UnsupportedVersion(f"On node {node}: {unsupported}"), **result)
     if version == rayqueue.__version__ and not import_error:
         return dataclasses.replace(node, is_usable=True, **result)
-    finding = f"cannot import rayqueue ({import_error})" if import_error else f"has rayqueue {version}"
+    finding = f"has rayqueue {version}"  # Another release may lack a module that the probe imports.
+    if version in ("", rayqueue.__version__):
+        finding = f"cannot import rayqueue ({import_error})"
     advice = f"Install rayqueue=={rayqueue.__version__} on that node, or add it to the job's runtime_env."
     return dataclasses.replace(node, error=ConfigError(f"Node {node} {finding}. {advice}"), **result)
 

@@ -123,7 +123,7 @@ def test_small_compressed_batches_are_stored_uncompressed_and_mix_with_large_one
 
 
 @ALL_CODECS
-def test_event_loop_converts_only_small_compressed_batches_that_expand_little(codec):
+def test_event_loop_converts_only_compressed_batches_that_stay_small(codec):
     def convert(value):
         batch = records.read_batch(memoryview(compressed_batch([value], codec)))
         return conversion.from_kafka_inline(batch, UNTYPED_SCHEMA, TopicConfig.parse({}), 0)
@@ -131,7 +131,8 @@ def test_event_loop_converts_only_small_compressed_batches_that_expand_little(co
     noise = random.Random(0).randbytes(4000)
     assert convert(noise[:1500]).attributes == 0
     assert convert(noise) is None
-    assert convert(bytes(1500)) is None
+    assert convert(b"").attributes == 0
+    assert convert(bytes(4000)) is None
     assert convert(bytes(10 << 20)) is None
 
 

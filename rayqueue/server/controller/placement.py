@@ -137,6 +137,7 @@ class ReplicaPlacer:
         self._single = _Load()  # The topics with a single partition.
         self._single_by_kind: defaultdict[frozenset[str], _Load] = defaultdict(_Load)
         self._peers = [_Load()]  # The peers of the next partition, with the closest ones first.
+        self._is_single_partition = False  # Whether the next partition is the only one of its topic.
         self._successors: Counter[tuple[int, int]] = Counter()  # By first and second replica.
         for topic in state.topics.values():
             loads = [self._all]
@@ -154,7 +155,8 @@ class ReplicaPlacer:
             count: Its number of partitions, including the new ones.
             existing: The partitions that it already has.
         """
-        if count == 1:
+        self._is_single_partition = count == 1
+        if self._is_single_partition:
             self._peers = self._peers_of_single(settings)
             return
         self._peers = [_Load()]
@@ -241,7 +243,7 @@ class ReplicaPlacer:
         cost: list[int] = []
         for load in self._peers:
             cost.append(load.leaders[leader])
-            if load.leaders[leader] or self._single in self._peers:
+            if load.leaders[leader] or self._is_single_partition:
                 cost.append(sum(load.replicas[actor] for actor in actors))
             else:  # Counting the replicas of a small topic would leave too few ties to balance many such topics.
                 cost.append(load.slots[leader[1]])
@@ -255,7 +257,7 @@ class ReplicaPlacer:
         Applications create topics in pairs, such as a busy one and an idle one for its errors. For single partitions,
         every second pass runs backwards, so that the first topics of the pairs do not always get the same leaders.
         """
-        if self._single in self._peers and self._single.leaders[leader] % 2:
+        if self._is_single_partition and self._single.leaders[leader] % 2:
             return [-value for value in values]
         return values
 
@@ -265,7 +267,7 @@ class ReplicaPlacer:
     def _choose_slot(self, replicas: list[int]) -> int:
         slot = min(self._slots, key=partial(self._slot_cost, replicas))
         # The partitions of one actor get different slots, so that a larger pool divides them among its actors.
-        neighbours = self._peers[0] if self._single in self._peers else self._all
+        neighbours = self._peers[0] if self._is_single_partition else self._all
         position = neighbours.leaders[self._actor(replicas[0], slot)] + replicas[0]
         return slot + position * self._slot_period
 
