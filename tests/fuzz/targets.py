@@ -222,8 +222,8 @@ def _produce_request_seeds() -> Iterator[bytes]:
         body = produce_frame(version, [(name, {0: batch, 1: batch}) for name in topics])[4:]
         return struct.pack(">H", len(body)) + body
 
-    for version, name in zip([3, 5, 8, 9, 12, 13], "abcdeg", strict=True):
-        yield frame(version, [name, "a"], 0) + frame(version, [name], 2)
+    for version, name in zip([3, 5, 8, 9, 12, 13], "abdega", strict=True):
+        yield frame(version, [name, "c"], 0) + frame(version, [name], 2)
     for codec in KAFKA_CODECS[1:]:
         yield frame(9, ["a"], 0, codec) + frame(9, ["d"], 0, codec)
 
