@@ -124,15 +124,18 @@ def test_small_compressed_batches_are_stored_uncompressed_and_mix_with_large_one
 
 @ALL_CODECS
 def test_event_loop_converts_only_compressed_batches_that_stay_small(codec):
-    def convert(value):
+    def convert(value, batches_in_request=1, config=None):
         batch = records.read_batch(memoryview(compressed_batch([value], codec)))
-        return conversion.from_kafka_inline(batch, UNTYPED_SCHEMA, TopicConfig.parse({}), 0)
+        return conversion.from_kafka_inline(
+            batch, UNTYPED_SCHEMA, TopicConfig.parse(config or {}), 0, batches_in_request
+        )
 
-    noise = random.Random(0).randbytes(4000)
-    assert convert(noise[:1500]).attributes == 0
+    noise = random.Random(0).randbytes(200_000)
+    assert convert(b"").attributes == convert(noise[:1500], batches_in_request=100).attributes == 0
+    assert convert(bytes(4000)).attributes != 0
+    assert convert(bytes(4000), batches_in_request=100) is None
+    assert convert(bytes(4000), config={"cleanup.policy": "compact"}) is None
     assert convert(noise) is None
-    assert convert(b"").attributes == 0
-    assert convert(bytes(4000)) is None
     assert convert(bytes(10 << 20)) is None
 
 

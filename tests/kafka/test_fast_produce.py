@@ -56,9 +56,12 @@ def test_duplicates_gaps_and_old_epochs_of_an_idempotent_producer(twins, version
 
 
 @pytest.mark.parametrize("codec_name", KAFKA_CODECS[1:])
-def test_small_compressed_batch(twins, codec_name):
-    data = compress_batch(batch(b'{"id":1}', b'{"text":"a"}'), codec_name)
-    frame = produce_frame(PRODUCE_VERSION, [("a", {0: data}), ("d", {0: data})])
+def test_small_compressed_batches(twins, codec_name):
+    tiny = compress_batch(batch(b'{"id":1}', b'{"text":"a"}'), codec_name)
+    larger = compress_batch(batch(bytes(10_000)), codec_name)
+    frame = produce_frame(
+        PRODUCE_VERSION, [("a", {0: tiny, 1: larger}), ("d", {0: tiny}), ("f", {0: batch(), 1: larger})]
+    )
     assert check_decoding(memoryview(frame))
     assert twins.compare([frame]) == 1
 
@@ -73,7 +76,7 @@ DECLINED_BATCHES = {
     "large compressed batch": ("a", 0, compress_batch(batch(bytes(100_000)), "zstd")),
     "invalid compressed batch": ("a", 0, replace_payload(batch(), attributes=KAFKA_CODECS.index("lz4"))),
     "unknown codec": ("a", 0, replace_payload(batch(), attributes=len(KAFKA_CODECS))),
-    "compressed topic": ("f", 0, batch()),
+    "compressed batch for a typed topic": ("d", 0, compress_batch(batch(*[b'{"id":1}'] * 1000), "lz4")),
     "unknown topic": ("z", 0, batch()),
     "unknown partition": ("a", 3, batch()),
     "wrong CRC": ("a", 0, batch()[:-1] + b"?"),
@@ -136,7 +139,7 @@ def test_response_waits_for_the_followers_and_for_earlier_responses(start_cluste
     with env.cluster.cut_broker_link(env.leader(topic), follower):
         expiring, waiting, only_leader = send(-1, 1), send(-1, 600_000), send(1, 600_000)
         assert receive(expiring) == (errors.RequestTimeout.code, -1)
-        assert memory.held_bytes
+        wait_until(lambda: memory.held_bytes, TIMEOUT)
     assert [receive(waiting), receive(only_leader)] == [(0, 2), (0, 3)]
     wait_until(lambda: not memory.held_bytes, TIMEOUT)
 

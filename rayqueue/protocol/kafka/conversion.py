@@ -47,6 +47,8 @@ _INLINE_NULL_FACTOR = 32
 # Arrow compresses each buffer of a message separately. For a message up to this size, that takes longer than the rest
 # of the request and saves little space or none. Such a message is not compressed unless the topic requires it.
 _SMALL_MESSAGE_BYTES = 3072
+# The event loop decompresses and compresses this much of one request itself. It is faster than two thread switches.
+_INLINE_COMPRESSION_BYTES = 128 << 10 if codec.NAME == "compiled" else 8 << 10
 # Arrow's cost for each run is fixed, so the size of the batches does not bound the time for decompressing them.
 MAX_DECOMPRESSED_RUNS = 1000
 _KAFKA_CODECS = {attributes: name for name, attributes in CODEC_ATTRIBUTES.items()}
@@ -104,23 +106,30 @@ def from_kafka(
         converter = schema.conversion(_create_converter, schema)
         converted = converter and converter.from_kafka(*arguments, config.compacted, MAX_NULL_BYTES)
         records = converted or _parse_json(codec.from_kafka(*arguments), schema, config)
-    codec_name = _codec_for(batch, len(records.message), config)
-    if codec_name == "none":
-        return ProducedBatch(records, records.message, records.crc, records.optional_columns)
-    rows = pa.ipc.read_record_batch(records.message, schema.stored(records.optional_columns))
-    message = serialize_batch(rows, STORED_CODECS[codec_name])
-    attributes = records.optional_columns | CODEC_ATTRIBUTES[codec_name]
-    return ProducedBatch(records, message, ipc.wire_crc_of(message), attributes)
+    return _compress(records, schema, _codec_for(batch, len(records.message), config))
 
 
-def from_kafka_inline(batch: KafkaBatch, schema: LogSchema, config: TopicConfig, now_ms: int) -> ProducedBatch | None:
-    """Works like `from_kafka` if the work is proportional to the size of the batch. Otherwise it returns None."""
+def from_kafka_inline(
+    batch: KafkaBatch, schema: LogSchema, config: TopicConfig, now_ms: int, batches_in_request: int = 1
+) -> ProducedBatch | None:
+    """Works like `from_kafka` if the work is small or proportional to the batch's size. Otherwise it returns None.
+
+    It compresses only for an untyped topic that is not compacted. The leader must decompress the batches of other
+    topics again in order to check them. The batches of a request share one limit for that work.
+    """
+    max_compressed_bytes = 0
+    if not schema.typed and not config.compacted:
+        max_compressed_bytes = min(_INLINE_COMPRESSION_BYTES // batches_in_request, config.max_message_bytes)
+
+    def needs_thread(size: int) -> bool:
+        return size > max_compressed_bytes and _codec_for(batch, size, config) != "none"
+
     data: ipc.Bytes = batch.payload
-    if _codec_for(batch, len(data), config) != "none":
+    if needs_thread(len(data)):
         return None
     if batch.codec != "none":
         try:
-            data = decompress(batch, _SMALL_MESSAGE_BYTES)
+            data = decompress(batch, max(_SMALL_MESSAGE_BYTES, max_compressed_bytes))
         except RecordTooLarge:
             return None
     arguments = data, batch.record_count, batch.base_timestamp, now_ms, _uses_append_time(config)
@@ -129,9 +138,19 @@ def from_kafka_inline(batch: KafkaBatch, schema: LogSchema, config: TopicConfig,
         records = codec.from_kafka(*arguments)
     elif (converter := schema.cached_conversion(_create_converter, schema)) is not None:
         records = converter.from_kafka(*arguments, config.compacted, _INLINE_NULL_FACTOR * len(batch.payload))
-    if records is None or (batch.codec != "none" and _codec_for(batch, len(records.message), config) != "none"):
+    if records is None or needs_thread(len(records.message)):
         return None
-    return ProducedBatch(records, records.message, records.crc, records.optional_columns)
+    return _compress(records, schema, _codec_for(batch, len(records.message), config))
+
+
+def _compress(records: ArrowBatch, schema: LogSchema, codec_name: str) -> ProducedBatch:
+    """Returns converted records in the codec with Kafka's name for it, which may be "none"."""
+    if codec_name == "none":
+        return ProducedBatch(records, records.message, records.crc, records.optional_columns)
+    rows = pa.ipc.read_record_batch(records.message, schema.stored(records.optional_columns))
+    message = serialize_batch(rows, STORED_CODECS[codec_name])
+    attributes = records.optional_columns | CODEC_ATTRIBUTES[codec_name]
+    return ProducedBatch(records, message, ipc.wire_crc_of(message), attributes)
 
 
 def _uses_append_time(config: TopicConfig) -> bool:

@@ -74,7 +74,7 @@ class FastProduce:
         converted_bytes = 0
         for topic, index, batch in request.batches:
             try:
-                append = self._validate(connection.peer.caller, topic, index, batch, now_ms)
+                append = self._validate(connection.peer.caller, topic, index, batch, now_ms, len(request.batches))
             except RayQueueError:  # The general path reports the error.
                 return False
             # The columns of a batch depend on those of the batch before it, which must therefore be queued already.
@@ -100,7 +100,13 @@ class FastProduce:
         return True
 
     def _validate(
-        self, caller: Caller | None, key: str | bytes, index: int, source: KafkaBatch, now_ms: int
+        self,
+        caller: Caller | None,
+        key: str | bytes,
+        index: int,
+        source: KafkaBatch,
+        now_ms: int,
+        batches_in_request: int,
     ) -> ValidatedAppend | None:
         """Converts and validates the batch for one partition. Returns None if the general path must do that.
 
@@ -116,7 +122,7 @@ class FastProduce:
         if topic.name in INTERNAL_TOPICS or (partition.remote is not None and partition.remote.is_read_only):
             return None
         schema = partition.topic.schemas.current
-        produced = conversion.from_kafka_inline(source, schema, partition.config, now_ms)
+        produced = conversion.from_kafka_inline(source, schema, partition.config, now_ms, batches_in_request)
         if produced is None:
             return None
         batch = produce.describe_batch(partition, source, schema, produced)

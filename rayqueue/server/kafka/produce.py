@@ -143,7 +143,9 @@ class ProduceApi:
         for append in appends:
             schema = append.partition.topic.schemas.current
             try:
-                produced = conversion.from_kafka_inline(append.source, schema, append.partition.config, now_ms)
+                produced = conversion.from_kafka_inline(
+                    append.source, schema, append.partition.config, now_ms, len(appends)
+                )
             except RayQueueError:  # `_convert_all` reports the error.
                 return None
             if produced is None:
