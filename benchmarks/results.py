@@ -60,7 +60,7 @@ class Results:
 def describe_environment() -> dict[str, Any]:
     """Returns the date, a description of this machine, and the versions of the software."""
     model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    packages = ("rayqueue", "ray", "pyarrow", "confluent-kafka")
+    packages = ("ray", "pyarrow", "confluent-kafka")
     return {
         "date": datetime.date.today().isoformat(),
         "cpu": model[1] if model else platform.machine(),
@@ -70,6 +70,7 @@ def describe_environment() -> dict[str, Any]:
         "commit": _git_commit(),
         "versions": {
             "Python": platform.python_version(),
+            "rayqueue": rayqueue.__version__,  # The metadata of an editable installation can be outdated.
             **{package: importlib.metadata.version(package) for package in packages},
         },
     }
