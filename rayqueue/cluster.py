@@ -324,6 +324,9 @@ def start(
     a GPU node. Other nodes are used only if there is no stable one. Nodes that join later get no broker, so the
     autoscaler can remove them. A node that has a broker's directory always gets that broker back.
 
+    Several processes can call the function at the same time, and then share one cluster. Ctrl-C stops the processes of
+    a cluster that this call has started.
+
     Args:
         name: The name of the cluster. One Ray cluster can host several rayqueue clusters.
         brokers: The minimum number of brokers, which are spread over the zones and nodes. They share nodes if
