@@ -11,7 +11,7 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.protocol.kafka import apis
-from rayqueue.server.kafka import fetch
+from rayqueue.server.kafka import fetch, record_reader
 from rayqueue.server.network.turns import Turns
 from rayqueue.server.replication import disk_operations
 from rayqueue.server.replication.client_reads import ClientReadQueue
@@ -156,3 +156,19 @@ def test_job_that_hangs_does_not_hold_up_the_consumer_of_another_partition(start
                 entry = env.connect_to_leader(topic).fetch(topic, 0, partition=index)
                 assert [record.value for record in parse_records(entry["records"])] == [b"%d" % index]
         assert blocked.result(TIMEOUT) == [[b"0"], [b"1"], [b"2"], [b"3"]]
+
+
+def test_consumer_that_waits_for_the_job_of_another_one_is_charged(start_cluster, monkeypatch):
+    """Otherwise any number of consumers could wait for one large read, and then all build their responses."""
+    monkeypatch.setattr(record_reader, "MAX_JOIN_S", 3600)
+    env = start_cluster(config={"log.io.timeout.ms": 600_000})
+    topic, memory = filled_topic(env), env.cluster._replicas[0, 0].server.memory
+    consumers = [env.connect_to_leader(topic) for _ in range(3)]
+    jobs = count_calls(monkeypatch, ClientReadQueue, "submit")
+    with hanging_read(env, topic, 0, monkeypatch):
+        sent = [consumer.send(apis.FETCH, fetch_request(topic, 0), FETCH_VERSION) for consumer in consumers]
+        wait_until(lambda: memory.response_bytes == len(consumers) << 20, TIMEOUT, "each limit to be charged")
+    for consumer, correlation_id in zip(consumers, sent, strict=True):
+        (entry,) = consumer.receive(apis.FETCH, FETCH_VERSION, correlation_id)["responses"][0]["partitions"]
+        assert [record.value for record in parse_records(entry["records"])] == [b"0"]
+    assert len(jobs) == 1

@@ -214,7 +214,12 @@ class FetchApi:
             return
         if self._reader.is_being_read(read) and not first.has_joined:
             first.has_joined = True
-            if (converted := await self._reader.join(read)) is not None:
+            charges.add_response(read.limit)  # The records are shared, but each response has a copy of them.
+            try:
+                converted = await self._reader.join(read)
+            finally:
+                charges.add_response(-read.limit)
+            if converted is not None:
                 self._add_result(fetch, unread.popleft(), read, converted)
             return
         reads = self._plan_job(fetch, read, unread)
