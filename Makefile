@@ -21,7 +21,7 @@
 #   make bench           Run the benchmarks
 #   make bench-multihost Run the benchmarks on three hosts in network namespaces (requires root)
 #   make lint            Check the style and the import rules
-#   make format          Format the code
+#   make format          Format the code, and update the generated references in docs/
 #   make types           Check the types
 #   make wheel           Build the wheel and the sdist in dist/
 #   make clean           Delete build output
@@ -100,6 +100,7 @@ $(TUTORIAL): $(DEV)
 install: $(DEV)
 
 docs: $(DOCS)
+	$(BIN)/python docs/generate.py --check
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 	@echo "Open build/site/index.html in a browser. To use the search box, run $(BIN)/mkdocs serve instead."
 
@@ -131,7 +132,7 @@ test-slow: $(DEV)
 # The first list tests the clients. The second one tests the servers, so only `make soak` repeats it with the asyncio
 # clients. The other acceptance files test the command line, Ray, or the asyncio clients directly.
 ASYNCIO_TESTS := admin connections consumer consumer_concurrency consumer_faults group_admin group_faults group_offsets \
-  groups network_faults pandas producer topic_changes
+  groups network_faults pandas producer producer_reports topic_changes
 ASYNCIO_TESTS += schema_evolution transactions typed_records
 ASYNCIO_SOAK_TESTS := compaction coordinators corruption disk_faults quarantine reassignment replication retention
 test-asyncio: $(DEV)
@@ -204,6 +205,7 @@ lint: $(DEV)
 format: $(DEV)
 	$(BIN)/ruff check --no-cache --fix .
 	$(BIN)/ruff format --no-cache .
+	$(BIN)/python docs/generate.py
 
 wheel: $(DEV)
 	rm -rf dist

@@ -4,7 +4,7 @@ site_dir: build/site
 use_directory_urls: false  # The built site then also works from the file system.
 strict: true
 exclude_docs: |
-  hooks.py
+  generate.py
   __pycache__
 
 validation:
@@ -34,8 +34,6 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}
-
-hooks: [docs/hooks.py]
 
 plugins:
   - search

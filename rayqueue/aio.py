@@ -1217,8 +1217,13 @@ class Producer(BaseProducer[AsyncioDriver]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Flushes and closes the producer. After a cancellation, it waits at most three seconds for the flush."""
-        await self.close(INTERRUPTED_FLUSH_S if kind is not None and not issubclass(kind, Exception) else None)
+        """Flushes and closes the producer. After a cancellation, it waits at most three seconds for the flush.
+
+        Raises:
+            RayQueueError: The block has ended normally, but records have failed unnoticed. See `rayqueue.Producer`.
+        """
+        with self._leaving_block(kind) as timeout:
+            await self.close(timeout)
 
 
 def _warn_if_undelivered(driver: AsyncioDriver, core: ProducerCore) -> None:

@@ -104,7 +104,8 @@ class BaseProducer(ABC, Generic[DriverT]):
             partition: The partition to write to. By default the partitioner chooses it.
             headers: A dict or a list of pairs. Names are `str`, and values are `bytes` or `str`.
             timestamp: Milliseconds since the epoch, or a `datetime`. A naive `datetime` is in local time. The default
-                is the current time.
+                is the current time. The producer logs a warning, once for each topic, if the timestamp is older than
+                the topic's `retention.ms`.
             on_delivery: A function that the producer calls as `on_delivery(error, metadata)` on its callback thread.
                 `error` is `None` on success. After an error, `metadata.offset` is -1.
 
@@ -205,6 +206,28 @@ class BaseProducer(ABC, Generic[DriverT]):
                 raise
             log.warning("Failed to abort the transaction of %r: %s", transactions.transactional_id, error)
 
+    @contextmanager
+    def _leaving_block(self, kind: type[BaseException] | None) -> Iterator[float | None]:
+        """Surrounds the `close` at the end of a `with` block, and yields its timeout.
+
+        Args:
+            kind: The type of the exception that has ended the block, or None.
+
+        Raises:
+            RayQueueError: The block has ended normally, but records have failed unnoticed.
+        """
+        if kind is not None:
+            yield None if issubclass(kind, Exception) else INTERRUPTED_FLUSH_S
+            return
+        core = self._core
+        core.logs_failures = False
+        try:
+            yield None
+        finally:
+            core.logs_failures = True  # A close that was cancelled or could not wait continues in the background.
+        if not self._driver.forked and (error := core.context.failures.as_error()) is not None:
+            raise error
+
     def metrics(self) -> dict[str, float | None]:
         """Returns the producer's metrics by name, without waiting. You can also call it after `close`.
 
@@ -255,6 +278,9 @@ class Producer(BaseProducer[BlockingDriver]):
     A producer is thread-safe. It connects when you produce the first record. Use it in a `with` block or call `close`.
     If it is garbage collected or the process exits first, it delivers its records for at most `request.timeout.ms`,
     and then fails the remaining ones and logs their number.
+
+    The end of a `with` block raises the delivery error if a record has failed and you had no way to notice. That is the
+    case unless the record has a callback, you have inspected its future, or its transaction was aborted.
 
     `len(producer)` is the number of records that have no outcome yet. You can pickle a producer, which copies only its
     settings, and you can keep using it in a forked child. Only the parent sends the records from before the fork.
@@ -499,6 +525,9 @@ class Producer(BaseProducer[BlockingDriver]):
         An open transaction is aborted. Ctrl-C ends the wait like an expired timeout. In callbacks and signal handlers,
         the rules of `flush` apply.
 
+        Unlike the end of a `with` block, this method raises no delivery error. It logs an error if a record has failed
+        that had no callback and whose future you have not inspected.
+
         Args:
             timeout: The maximum time to wait for the flush, in seconds. `None` means no limit.
 
@@ -531,8 +560,14 @@ class Producer(BaseProducer[BlockingDriver]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Flushes and closes the producer. After Ctrl-C, it waits at most three seconds for the flush."""
-        self.close(INTERRUPTED_FLUSH_S if kind is not None and not issubclass(kind, Exception) else None)
+        """Flushes and closes the producer. After Ctrl-C, it waits at most three seconds for the flush.
+
+        Raises:
+            RayQueueError: The block has ended normally, but a record has failed that had no callback and whose future
+                was not inspected. The error has the type of the delivery error.
+        """
+        with self._leaving_block(kind) as timeout:
+            self.close(timeout)
 
     def __del__(self) -> None:
         if hasattr(self, "_driver") and self._core.sender.error is None and (undelivered := len(self)):

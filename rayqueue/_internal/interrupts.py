@@ -1,7 +1,8 @@
-"""Defers Ctrl-C during a step that must not be left incomplete."""
+"""Defers Ctrl-C during a step that must not be left incomplete, and detects a call from a signal handler."""
 
 from __future__ import annotations
 
+import inspect
 import signal
 import threading
 from collections.abc import Iterator
@@ -25,3 +26,23 @@ def deferred_interrupts() -> Iterator[None]:
     finally:
         for pending in dict.fromkeys(received):
             signal.raise_signal(pending)
+
+
+def is_in_signal_handler() -> bool:
+    """Returns whether a signal handler is on the caller's stack.
+
+    Python has no function for this. A handler can be recognized by its argument, which is the frame that called it.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_back is not None:
+        parameters = inspect.getargvalues(frame)
+        arguments = [parameters.locals.get(name) for name in parameters.args]
+        further_arguments = parameters.locals.get(parameters.varargs or "")
+        if isinstance(further_arguments, tuple):
+            arguments += further_arguments
+        frame = frame.f_back
+        if any(argument is frame for argument in arguments):
+            return True
+    return False

@@ -227,8 +227,10 @@ def consume(
         "basic.auth.user.info": schema_registry_url and schema_registry_user_info,
         "schema.registry.ssl.ca.location": schema_registry_ca_location,
         "schema.registry.ssl.certificate.location": schema_registry_certificate_location,
-        "auto.offset.reset": {"start": "earliest", "end": "latest"}.get(position.kind, "none"),
     }
+    # By default, a consumer starts at the end, and continues at the oldest record if retention overtakes it.
+    if position.kind != "end":
+        consumer_settings["auto.offset.reset"] = "earliest" if position.kind == "start" else "none"
     # Lines are committed as they are written. A Parquet file is unreadable until it is closed, so it is committed then.
     commit_on_close = group is not None and output_format == "parquet"
     if group is not None:

@@ -555,14 +555,19 @@ class DeserializingConfig(CommonConfig, kind="client"):
 
 @dataclass(frozen=True)
 class ConsumerConfig(DeserializingConfig, kind="consumer"):
-    """The settings of a consumer."""
+    """The settings of a consumer.
+
+    Attributes:
+        has_reset_policy: Whether the user has set `auto.offset.reset`.
+    """
 
     auto_offset_reset: str = setting(
         "latest",
         offset_reset,
         "Where to start if there is no committed offset or the offset is out of range. `earliest` is the start of the "
         "log, `latest` is its end, and `none` raises an error. `by_duration:PT1H` or a `timedelta` starts that far in "
-        "the past (KIP-1106).",
+        "the past (KIP-1106). If you omit the setting, a consumer whose next record has been deleted continues at the "
+        "oldest record.",
     )
     max_poll_records: int = setting(
         500,
@@ -668,6 +673,7 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
         "gives each member the same partition numbers in every topic.",
         aliases=["group.remote.assignor", "partition.assignment.strategy"],
     )
+    has_reset_policy: bool = False
 
     @property
     def read_committed(self) -> bool:
@@ -683,7 +689,7 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
                 heartbeat interval is too long for the session timeout.
         """
         values = cls.normalize(given)
-        config = cls(**cls.defaults() | values)
+        config = cls(**cls.defaults() | values, has_reset_policy="auto_offset_reset" in values)
         if config.group_id is None:
             for attribute in _GROUP_ONLY:
                 # A consumer without a group never commits, so `enable.auto.commit=false` is accurate.

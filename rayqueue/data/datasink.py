@@ -20,6 +20,7 @@ from rayqueue._internal.error_text import causes
 from rayqueue.client.conversion.coercion import CONVERSION_ERRORS, exact_array
 from rayqueue.client.conversion.decoding import to_declared
 from rayqueue.client.producer.accumulator import ProducerTopic
+from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.data.connection import connect
 from rayqueue.data.transaction import TransactionPlan, WriteTransaction
@@ -70,6 +71,8 @@ def write_topic(
     still open in the same partition. Until then, the write also holds back the later records of other producers. An
     exception or Ctrl-C aborts the write. If the driver dies, the cluster aborts it after `transaction.timeout.ms`.
 
+    The call logs a warning if rows have timestamps that are older than the topic's `retention.ms`.
+
     Through Ray Client (`ray://`), a task on the head node executes the dataset.
 
     Args:
@@ -113,10 +116,12 @@ def write_dataset(
     settings: Mapping[str, Any],
     keep_partitions: bool | None = False,
     omitted: frozenset[str] = frozenset(),
+    expiry_warnings: ExpiryWarnings | None = None,
 ) -> TopicWrite:
     """Implements `write_topic` and `TopicStream.write`.
 
-    `options` contains the arguments of `write_datasink`, and `omitted` names columns that are not written.
+    `options` contains the arguments of `write_datasink`, and `omitted` names columns that are not written. A stream
+    passes the same `expiry_warnings` for all its datasets, so that it warns only once.
     """
     if not isinstance(dataset, Dataset):
         raise ConfigError(
@@ -154,6 +159,10 @@ def write_dataset(
             failure = WriteFailed(f"Write {write_id} to topic {topic!r} failed: {_describe_cause(error)}. {advice}.")
             failure.write_id = write_id
             raise failure from error
+        expiry_warnings = expiry_warnings or ExpiryWarnings()
+        for result in results:
+            if result.expiry_warning:
+                expiry_warnings.add(topic, result.expiry_warning)
         try:
             written = find_written(client, info, write_id, starts)
         except RayQueueError as error:
@@ -248,10 +257,11 @@ def _describe_cause(error: BaseException) -> str:
 
 
 class TaskResult(NamedTuple):
-    """The producer id under which a run of a task has written its rows, and the number of those rows."""
+    """The producer id under which a run of a task has written its rows, their number, and its `expiry_warning`."""
 
     producer_id: int
     rows: int
+    expiry_warning: str
 
 
 class TopicDatasink(Datasink[TaskResult]):
@@ -308,7 +318,8 @@ class TopicDatasink(Datasink[TaskResult]):
                 producer_id = task_producer_id(self._write_id, ctx.task_idx)
             else:
                 producer_id = writer.join(self._transaction)
-            return TaskResult(producer_id, writer.write(producer_id, tables))
+            rows = writer.write(producer_id, tables)
+            return TaskResult(producer_id, rows, writer.expiry_warning)
 
     def on_write_complete(self, write_result: WriteResult[TaskResult]) -> None:
         self.results = list(write_result.write_returns)

@@ -29,6 +29,7 @@ from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.subscription_state import TopicPartitionState
 from rayqueue.client.conversion.tables import TopicLayout
+from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
 from rayqueue.consumer import InternalConsumer
@@ -226,6 +227,7 @@ class TopicStream(Generic[T]):
     ) -> None:
         self._source = source  # As it was when the stream was created.
         self._omitted_columns: set[str] = set()
+        self._expiry_warnings = ExpiryWarnings()
         self._join = join
         self._read = read
         self._consumer: RangeConsumer | None = None
@@ -329,7 +331,15 @@ class TopicStream(Generic[T]):
                 plan = TransactionPlan.for_stream(consumer.progress_after(offsets))
                 omitted = self._columns_to_omit(topic)
                 result = write_dataset(
-                    dataset, topic, key_column, plan, producer_config, options, self._connection, omitted=omitted
+                    dataset,
+                    topic,
+                    key_column,
+                    plan,
+                    producer_config,
+                    options,
+                    self._connection,
+                    omitted=omitted,
+                    expiry_warnings=self._expiry_warnings,
                 )
             except RayQueueError as error:
                 consumer.core.report_failure(error)

@@ -276,9 +276,14 @@ class WriteTarget(NamedTuple):
 
 
 class RowWriter:
-    """Writes rows to a topic. One thread at a time may write, and any thread may call `stop`."""
+    """Writes rows to a topic. One thread at a time may write, and any thread may call `stop`.
+
+    Attributes:
+        expiry_warning: The warning for rows that were already older than the topic's retention, or an empty string.
+    """
 
     def __init__(self, target: WriteTarget) -> None:
+        self.expiry_warning = ""
         self._target = target
         self._config = ProducerConfig.parse(target.connection)
         self._driver = BlockingDriver(self._config, "rayqueue-writer")
@@ -323,6 +328,7 @@ class RowWriter:
                 outcome = attempt.write(rows)
             finally:
                 attempt.close(0)
+            self.expiry_warning = attempt.core.expiry_warnings.messages.get(self._target.topic, self.expiry_warning)
             if isinstance(outcome, int):
                 return outcome
             if identity.transactional_id and attempt.exceeded_producer_limit():

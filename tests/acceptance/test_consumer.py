@@ -306,6 +306,44 @@ def test_value_outside_pythons_range_affects_only_its_record(env: Env):
     assert (first.value["at"].second, last.value["at"].second) == (0, 1)
 
 
+@pytest.mark.parametrize(("settings", "position"), [({}, 6), ({"auto_offset_reset": "latest"}, 10)])
+@pytest.mark.parametrize("resumes", [False, True], ids=["seek", "group"])
+def test_overtaken_consumer_continues_at_the_oldest_record_by_default(
+    env: Env, group, mapped_reads, caplog, settings, position, resumes
+):
+    topic = env.topic()
+    env.fill(topic, 10)
+    if resumes:
+        env.admin.reset_group_offsets(group, {(topic, 0): 2})
+        settings = settings | {"group_id": group}
+    env.admin.delete_records({(topic, 0): 6})
+    with Consumer(topic, bootstrap_servers=env.servers, mapped_reads=mapped_reads, **settings) as consumer:
+        if not resumes:
+            consumer.seek(TopicPartition(topic, 0, 2))
+        received = []
+
+        def has_reached_the_end() -> bool:
+            received.extend(consumer.consume(timeout=0.01))
+            return bool(consumer.assignment()) and consumer.position(TopicPartition(topic, 0)) == 10
+
+        wait_until(has_reached_the_end, TIMEOUT)
+    assert numbers(received) == list(range(position, 10))
+    assert any(record.levelname == "WARNING" and topic in record.getMessage() for record in caplog.records)
+
+
+def test_position_beyond_the_log_moves_to_its_end_by_default(env: Env):
+    topic = env.topic()
+    env.fill(topic, 3)
+    with Consumer(topic, bootstrap_servers=env.servers) as consumer:
+        consumer.seek(TopicPartition(topic, 0, 50))
+
+        def has_moved() -> bool:
+            assert consumer.consume(timeout=0.01) == []
+            return consumer.position(TopicPartition(topic, 0)) == 3
+
+        wait_until(has_moved, TIMEOUT)
+
+
 def test_topic_with_an_unknown_time_zone_is_rejected(env: Env):
     env.topic(schema=pa.schema([(zone, pa.timestamp("s", zone)) for zone in ("Europe/Berlin", "+02:00")]))
     with pytest.raises(errors.SchemaMismatch, match="Europe/Berln"):

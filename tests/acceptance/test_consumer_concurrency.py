@@ -307,6 +307,31 @@ def test_signal_handler_can_end_a_waiting_loop(env: Env, topic, group, method):
 
 
 @pytest.mark.blocking_only
+def test_close_in_a_signal_handler_commits_the_current_record_when_it_is_finished(env: Env, topic, group):
+    consumer, offsets = env.consumer(topic, group_id=group), []
+    with signal_handler(consumer.close):
+        for message in consumer:
+            if message.offset == 4:
+                signal.raise_signal(signal.SIGUSR1)
+                signal.raise_signal(signal.SIGUSR1)
+            offsets.append(message.offset)
+    assert (offsets, committed(env, group), member_count(env, group)) == (list(range(5)), [5], 0)
+
+
+@pytest.mark.blocking_only
+def test_signal_handler_that_closes_and_exits_does_not_skip_the_current_record(env: Env, topic, group):
+    def shut_down() -> None:
+        consumer.close()
+        raise SystemExit
+
+    with signal_handler(shut_down), pytest.raises(SystemExit), env.consumer(topic, group_id=group) as consumer:
+        for message in consumer:
+            if message.offset == 4:
+                signal.raise_signal(signal.SIGUSR1)
+    assert (committed(env, group), member_count(env, group)) == ([4], 0)
+
+
+@pytest.mark.blocking_only
 def test_close_in_a_signal_handler_at_a_random_time_skips_no_record(env: Env, group, soak):
     topic, total, random = env.topic(), 20_000, Random(0)
     for start in range(0, total, 50):

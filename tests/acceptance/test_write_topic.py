@@ -54,6 +54,15 @@ def numbered(then: Callable[[int], None], tasks: int) -> ray.data.Dataset:
 
 
 @pytest.mark.slow
+def test_expired_rows_cause_one_warning_in_the_driver(env: Env, caplog: pytest.LogCaptureFixture) -> None:
+    topic = env.topic(config={"retention.ms": "7d"})
+    table = pa.table({"value": [b"1"], "timestamp": pa.array([1_357_000_000_000], pa.timestamp("ms"))})
+    assert rayqueue.write_topic(ray.data.from_arrow([table] * 3), topic, bootstrap_servers=env.servers).records == 3
+    (message,) = [record.getMessage() for record in caplog.records if record.name == "rayqueue.producer"]
+    assert topic in message and "retention.ms" in message
+
+
+@pytest.mark.slow
 def test_killed_worker_causes_no_duplicates(env: Env, tmp_path: Path) -> None:
     topic, servers, mark = env.topic(3), env.servers, tmp_path / "killed"
 

@@ -662,9 +662,18 @@ class Fetcher:
         elif self._out_of_range_reset == "none":
             self.fail(state, OffsetOutOfRange(f"Offset {state.position} is outside {_range_of(state)}. {_SEEK_ADVICE}"))
         else:
-            strategy = self._out_of_range_reset
-            self._warn(f"Offset {state.position} is outside {_range_of(state)}. Resetting to {strategy}.")
-            self.seek(state, strategy)
+            self._reset_position(state, state.position)
+
+    def _reset_position(self, state: TopicPartitionState, position: int) -> None:
+        """Moves a position that is outside its log."""
+        problem = f"Offset {position} is outside {_range_of(state)}."
+        strategy = self._out_of_range_reset
+        if position < state.log_start:
+            problem += f" The records before offset {state.log_start} were deleted before this consumer read them."
+            if not self._config.has_reset_policy:
+                strategy = "earliest"  # The default of "latest" would also skip all records that remain.
+        self._warn(f"{problem} Resetting to {strategy}.")
+        self.seek(state, strategy)
 
     # Looking up positions
 

@@ -43,6 +43,7 @@ from rayqueue.client.conversion.serialization import (
 )
 from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.network.scheduler import Future
+from rayqueue.client.producer.expiry import age_limit_ms
 from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
 from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, Partitioner, Rows
 from rayqueue.config.clients import ProducerConfig
@@ -110,6 +111,7 @@ class ProducerTopic:
         accepts_bytes: Whether keys and values of type `bytes` need neither a conversion nor a partitioner function.
         max_record_size: The size of the largest record that the topic and the buffer accept, in bytes.
         max_batch_size: The size at which a topic batch is full, in bytes.
+        age_limit_ms: The age at which a record's timestamp makes it expire, or -1.
         queues: The queue of each partition.
         pending: The topic batches that have not been partitioned, in order.
         open_batch: The last of `pending` if it still accepts records, or None.
@@ -160,6 +162,7 @@ class ProducerTopic:
         self.max_record_size = min(self.max_message_bytes, config.buffer_memory)
         batches = min(config.batch_size * self.partition_count, max(config.batch_size, MAX_TOPIC_BATCH_BYTES))
         self.max_batch_size = min(batches, config.buffer_memory // 4)
+        self.age_limit_ms = age_limit_ms(settings)
         codec = settings.get("compression.type", "producer")
         self.codec: str = config.compression_type if codec == "producer" else codec
         strategy = config.partitioner if isinstance(config.partitioner, str) else settings.get("partitioner", "default")
@@ -260,6 +263,7 @@ class BatchSlice(msgspec.Struct, eq=False):
         layout: The layout of the records. Only slices with the same layout are joined.
         base_offset: The offset of the first record. It is -1 after an error and with `acks=0`.
         append_time: The timestamp that the leader assigned, or -1.
+        is_counted_as_failure: Whether `UnnoticedFailures` has counted the slice.
     """
 
     batch: TopicBatch | None
@@ -272,6 +276,7 @@ class BatchSlice(msgspec.Struct, eq=False):
     base_offset: int = -1
     append_time: int = -1
     error: RayQueueError | None = None
+    is_counted_as_failure: bool = False
 
 
 class TopicBatch:
@@ -300,11 +305,12 @@ class TopicBatch:
         timestamps: The timestamp of each record in milliseconds, once the buffer has been sealed.
         callbacks: The `on_delivery` of each record, or None if no record has one.
         waiters: Functions to call once, each with the row number that it waits for, or `ALL_ROWS`.
+        noticed_rows: The row numbers whose failure the application notices, or None. See `UnnoticedFailures`.
     """
 
     __slots__ = (
-        "_locations", "any_partition", "callbacks", "completed", "context", "count", "created", "destination", "queued",
-        "records", "size", "slices", "source", "timestamps", "topic", "topic_id", "waiters",
+        "_locations", "any_partition", "callbacks", "completed", "context", "count", "created", "destination",
+        "noticed_rows", "queued", "records", "size", "slices", "source", "timestamps", "topic", "topic_id", "waiters",
     )  # fmt: skip
 
     def __init__(
@@ -325,6 +331,7 @@ class TopicBatch:
         self.timestamps: Sequence[int] = ()
         self.callbacks: list[OnDelivery | None] | None = None
         self.waiters: dict[Callable[[], object], int] = {}
+        self.noticed_rows: set[int] | None = None
         self._locations: tuple[Int64Array, Int64Array] | None = None
 
     @property
@@ -424,10 +431,12 @@ class TopicBatch:
         piece = slices[self._locations[0][row]]
         return (piece, int(self._locations[1][row])) if piece.batch is None else None
 
-    def reject(self, error: RayQueueError) -> None:
-        """Fails all records of a batch that the accumulator has not accepted."""
-        self.slices = [BatchSlice(None, -1, range(self.count), None, 0, error=error)]
+    def reject(self, error: RayQueueError) -> BatchSlice:
+        """Fails all records of a batch that the accumulator has not accepted, and returns their slice."""
+        piece = BatchSlice(None, -1, range(self.count), None, 0, error=error)
+        self.slices = [piece]
         self.completed = self.count
+        return piece
 
     def is_done(self, row: int) -> bool:
         """Returns whether a record, or `ALL_ROWS`, has an outcome."""
@@ -546,6 +555,7 @@ class RecordAccumulator:
     Args:
         config: The producer's settings.
         callbacks: Runs the delivery callbacks.
+        on_failure: Called with each slice that has failed, and its topic batch.
 
     Attributes:
         incomplete: The topic batches with records that have no outcome, from oldest to newest.
@@ -556,7 +566,9 @@ class RecordAccumulator:
         failed_records: The number of records that have failed.
     """
 
-    def __init__(self, config: ProducerConfig, callbacks: CallbackExecutor) -> None:
+    def __init__(
+        self, config: ProducerConfig, callbacks: CallbackExecutor, on_failure: Callable[[TopicBatch, BatchSlice], None]
+    ) -> None:
         self.incomplete: dict[TopicBatch, None] = {}
         self.active_topics: dict[ProducerTopic, None] = {}
         self.ready: dict[PartitionQueue, None] = {}
@@ -564,6 +576,7 @@ class RecordAccumulator:
         self.memory_waiters: dict[Future[None], int] = {}
         self.failed_records = 0
         self._callbacks = callbacks
+        self._on_failure = on_failure
 
     def append(self, batch: TopicBatch, now: float) -> None:
         """Adds a batch after all other records of its topic. The caller has checked that it fits into the memory."""
@@ -646,6 +659,7 @@ class RecordAccumulator:
                 self.available_memory += piece.size
                 if error is not None:
                     self.failed_records += count
+                    self._on_failure(batch, piece)
                 if batch.callbacks is not None:
                     self._callbacks.submit_calls(batch.delivery_calls(piece, batch.callbacks))
                 if batch.completed == batch.count:

@@ -37,6 +37,7 @@ from rayqueue.client.producer.accumulator import (
     RecordAccumulator,
     TopicBatch,
 )
+from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.client.producer.futures import FutureContext
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.partitioner import Int64Array, key_to_bytes
@@ -94,11 +95,14 @@ class ProducerCore:
         config: The producer's settings.
         metadata: The client's metadata cache.
         lock: The reentrant lock that protects the client.
-        context: The callback executor and the wait check for futures.
-        identity: A fixed identity, or None to request a producer id from the cluster.
+        context: The parts of the producer that its futures need.
+        identity: A fixed identity, or None to request a producer id from the cluster. The owner of a fixed identity
+            reports the failures and the expired records itself.
 
     Attributes:
         topics: The topics that accept records, by name.
+        expiry_warnings: The warnings about records that were already older than their topic's retention.
+        logs_failures: Whether `close` logs the failures that the application has not noticed.
 
     Raises:
         ConfigError: A serializer setting is invalid.
@@ -112,12 +116,16 @@ class ProducerCore:
         context: FutureContext,
         identity: FixedIdentity | None = None,
     ) -> None:
-        self.accumulator = RecordAccumulator(config, context.callbacks)
+        self.accumulator = RecordAccumulator(config, context.callbacks, context.failures.add)
+        self.expiry_warnings = ExpiryWarnings(logs=identity is None)
+        self.logs_failures = True
         on_failure = None
         if config.transactional_id is not None:
             on_failure = self._fail_transaction
             identity = FixedIdentity(NO_PRODUCER, {})  # The transaction coordinator assigns the real one.
-        self.sender = Sender(config, metadata, self.accumulator, identity, on_failure)
+        if identity is not None:
+            context.failures.stop_counting()  # A failed record fails the whole transaction or the whole write.
+        self.sender = Sender(config, metadata, self.accumulator, self.expiry_warnings, identity, on_failure)
         self._transactions: TransactionManager | None = None
         if config.transactional_id is not None:
             self._transactions = TransactionManager(config, metadata, self.sender, partial(self.flush, None, False))
@@ -277,7 +285,7 @@ class ProducerCore:
         try:
             yield
         except RayQueueError as error:
-            batch.reject(error)
+            self.context.failures.add(batch, batch.reject(error))
             if self._transactions is not None:
                 self._scheduler.call_soon(partial(self._transactions.fail, error))
 
@@ -473,12 +481,19 @@ class ProducerCore:
                 limit = MAX_ABORT_WAIT_S if timeout is None else min(MAX_ABORT_WAIT_S, timeout + CALLBACK_GRACE_S)
                 await self._transactions.close(limit)
             await self.flush(timeout, wait_for_callbacks=False)
+            self.context.failures.stop_counting()  # The result of this call covers the remaining records.
             self._abort()
             if wait_for_callbacks:
                 await self._wait_for_callbacks(deadline + CALLBACK_GRACE_S)
         finally:
+            self._log_failures()
             self._scheduler.stop()
         return self._aborted_records
+
+    def _log_failures(self) -> None:
+        if self.logs_failures and (error := self.context.failures.as_error()) is not None:
+            self.logs_failures = False  # Several threads can close the producer at the same time.
+            log.error("%s: %s", type(error).__name__, error)
 
     async def flush_at_exit(self) -> None:
         """Flushes when the process exits. After a timeout, it closes the producer so that the exit waits only once."""
@@ -495,7 +510,7 @@ class ProducerCore:
         undelivered = self.accumulator.undelivered()
         if undelivered:
             self._aborted_records += undelivered
-            log.warning("Closed a producer with %d undelivered records", undelivered)
+            log.error("Closed a producer with %d undelivered records", undelivered)
             self.sender.abort(ClientClosed("The producer was closed before the record was acknowledged."))
 
     def _watch_scheduler(self) -> None:

@@ -12,8 +12,9 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Generator
+from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
@@ -21,21 +22,25 @@ from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.drivers import WAIT_SLICE_S, resolve
 from rayqueue.client.producer.accumulator import ALL_ROWS, BatchSlice, CallbackExecutor, TopicBatch
+from rayqueue.client.producer.failures import UnnoticedFailures
 from rayqueue.client.producer.sender import explain_delay
 from rayqueue.errors import DeliveryTimeout, RayQueueError, RequestTimeout
 from rayqueue.types import RecordMetadata
 
 
-class FutureContext(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class FutureContext:
     """The parts of a producer that its futures need.
 
     Attributes:
         callbacks: Runs the functions of `add_done_callback`.
         prepare_wait: Raises an error if the caller would wait forever, for example in a forked child.
+        failures: Learns which futures the application has inspected.
     """
 
     callbacks: CallbackExecutor
     prepare_wait: Callable[[], object]
+    failures: UnnoticedFailures = field(default_factory=UnnoticedFailures)
 
 
 def _wait(batch: TopicBatch, row: int, timeout: float | None, started: float) -> None:
@@ -111,6 +116,10 @@ class _DeliveryFuture(msgspec.Struct, frozen=True, gc=False, eq=False):
     def _first_incomplete(self) -> tuple[TopicBatch, int] | None:
         """Returns a topic batch and a row number for which the future still waits, or None if it is done."""
 
+    @abstractmethod
+    def _mark_inspected(self) -> None:
+        """Leaves a failure of this future's records to the application, so that the producer does not report it."""
+
     def done(self) -> bool:
         """Returns whether all records of this future have been acknowledged or have failed."""
         return self._first_incomplete() is None
@@ -121,6 +130,7 @@ class _DeliveryFuture(msgspec.Struct, frozen=True, gc=False, eq=False):
         The function runs on the producer's callback thread, or on the event loop of an asyncio producer. If the future
         is already done, it runs immediately on the calling thread.
         """
+        self._mark_inspected()
         while (incomplete := self._first_incomplete()) is not None:
             batch, row = incomplete
             callbacks = batch.context.callbacks
@@ -201,16 +211,29 @@ class RecordFuture(_DeliveryFuture, frozen=True):
         return self._batch.metadata(self._row, *self._outcome(timeout))
 
     def _outcome(self, timeout: float | None) -> tuple[BatchSlice, int]:
+        """Returns the record's slice and its position in the slice. Every inspection of the future calls it."""
         batch = self._batch
-        if batch.completed != batch.count:
-            _wait(batch, self._row, timeout, time.monotonic())
-        return batch.outcome(self._row)  # type: ignore[return-value]
+        outcome = batch.outcome(self._row)
+        if outcome is None or outcome[0].error is not None:
+            self._mark_inspected()
+        if outcome is None:
+            self._wait_for_outcome(timeout)
+            outcome = batch.outcome(self._row)
+        return outcome  # type: ignore[return-value]
+
+    def _wait_for_outcome(self, timeout: float | None) -> None:
+        _wait(self._batch, self._row, timeout, time.monotonic())
+
+    def _mark_inspected(self) -> None:
+        self._batch.context.failures.notice(self._batch, self._row)
 
     def _first_incomplete(self) -> tuple[TopicBatch, int] | None:
         return None if self._batch.is_done(self._row) else (self._batch, self._row)
 
     def __repr__(self) -> str:
-        state = (repr(self.exception() or self.metadata())) if self.done() else "pending"
+        state = "pending"
+        if (outcome := self._batch.outcome(self._row)) is not None:
+            state = repr(outcome[0].error or self._batch.metadata(self._row, *outcome))
         return f"<{type(self).__name__} for {self._batch.topic.name}: {state}>"
 
 
@@ -250,6 +273,7 @@ class BatchFuture(_DeliveryFuture, frozen=True):
     def exception(self, timeout: float | None = None) -> RayQueueError | None:
         """Waits like `result`, and returns the first delivery error, or `None` on success."""
         started = time.monotonic()
+        self._mark_inspected()
         while (incomplete := self._first_incomplete()) is not None:
             _wait(*incomplete, timeout, started)
         slices = self._slices()
@@ -262,6 +286,10 @@ class BatchFuture(_DeliveryFuture, frozen=True):
         error = type(cause)(f"{cause} ({written} of the {total} records of this call were written)")
         error.__cause__ = cause
         return error
+
+    def _mark_inspected(self) -> None:
+        for batch in self._batches:
+            batch.context.failures.notice(batch, ALL_ROWS)
 
     def _slices(self) -> list[BatchSlice]:
         return [piece for batch in self._batches for piece in batch.slices or ()]
@@ -290,20 +318,20 @@ class AsyncRecordFuture(RecordFuture, frozen=True):
     """
 
     def __await__(self) -> Generator[Any, None, RecordMetadata]:
-        yield from _wait_on_loop(self._batch, self._row)
+        if not self._batch.is_done(self._row):
+            self._mark_inspected()
+            yield from _wait_on_loop(self._batch, self._row)
         return self.result()
 
-    def _outcome(self, timeout: float | None) -> tuple[BatchSlice, int]:
-        outcome = self._batch.outcome(self._row)
-        if outcome is None:
-            _check_done(self)
-        return outcome  # type: ignore[return-value]
+    def _wait_for_outcome(self, timeout: float | None) -> None:
+        _check_done(self)
 
 
 class AsyncBatchFuture(BatchFuture, frozen=True):
     """The result of `aio.Producer.produce_batch`. It can be awaited like an `AsyncRecordFuture`."""
 
     def __await__(self) -> Generator[Any, None, list[tuple[int, int, int]]]:
+        self._mark_inspected()
         for batch in self._batches:
             yield from _wait_on_loop(batch, ALL_ROWS)
         return self.result()

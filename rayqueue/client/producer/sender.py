@@ -20,6 +20,7 @@ from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import ScheduledTask, Timer
 from rayqueue.client.producer.accumulator import PartitionQueue, ProducerTopic, RecordAccumulator, TopicBatch
+from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.client.producer.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch, SequenceState
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import (
@@ -95,6 +96,7 @@ class Sender:
         config: The producer's settings.
         metadata: The client's metadata cache.
         accumulator: The records.
+        expiry_warnings: Checks the timestamps of each batch.
         identity: A fixed identity, or None to request a producer id from the cluster.
         on_failure: Called with the error of a failed record if the producer has a fixed identity. It must fail all
             other records. The default is `abort`.
@@ -110,6 +112,7 @@ class Sender:
         config: ProducerConfig,
         metadata: ClusterMetadata,
         accumulator: RecordAccumulator,
+        expiry_warnings: ExpiryWarnings,
         identity: FixedIdentity | None = None,
         on_failure: Callable[[RayQueueError], None] | None = None,
     ) -> None:
@@ -123,6 +126,7 @@ class Sender:
         self._network = metadata.network
         self._scheduler = metadata.scheduler
         self._accumulator = accumulator
+        self._expiry_warnings = expiry_warnings
         self._identity = identity
         self._linger = config.linger_ms / 1000
         self._producer_id, self._producer_epoch = NO_PRODUCER, 0
@@ -511,6 +515,8 @@ class Sender:
             if transactional_id:
                 header.transactional_id, header.adds_partition = transactional_id, True
             headers.append(header)
+            topic = queue.topic
+            self._expiry_warnings.check(topic.name, topic.age_limit_ms, batch.min_timestamp, batch.max_timestamp)
             batch.open_attempts += 1
             counters.batches += 1
             counters.records += batch.record_count

@@ -1,13 +1,16 @@
-"""MkDocs hook that generates the references of the CLI, the settings, the metrics and the Kafka APIs from the code.
+"""Writes the references of the CLI, the settings, the metrics and the Kafka APIs into their pages, from the code.
 
-It replaces each `<!-- generated: NAME -->` comment in a page with the Markdown that `GENERATORS[NAME]` returns.
+A page marks such a part with `<!-- generated: NAME -->` and `<!-- end of generated text -->`. This program replaces the
+text between them with the result of `GENERATORS[NAME]`. The pages are committed, so they can be read in a checkout.
+`make format` updates them, and `make docs` fails if one is outdated.
 """
 
 from __future__ import annotations
 
 import re
+import textwrap
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from pathlib import Path
 
 import click
 
@@ -19,6 +22,10 @@ from rayqueue.config.settings import INT32_MAX, INT64_MAX, Config, Scope, Settin
 from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES, Family
 from rayqueue.errors import ConfigError
 from rayqueue.protocol.kafka.apis import SUPPORTED
+
+DOCS = Path(__file__).parent
+END = "<!-- end of generated text -->"
+GENERATED_PART = re.compile(rf"<!-- generated: (.+?) -->.*?{END}", re.DOTALL)
 
 DURATION_UNITS = [("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000), ("seconds", 1_000)]
 SIZE_UNITS = [("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)]
@@ -51,8 +58,19 @@ def settings_reference(config: type[Config], exclude: Iterable[str] = ()) -> str
             facts = f"Default: {_default(setting)}.{_valid_values(setting)}{RESTARTS[setting.scope]}"
             if setting.aliases:
                 facts += f" Aliases: {', '.join(f'`{alias}`' for alias in setting.aliases)}."
-            entries.append(f"`{name}`\n:   {setting.doc}<br><small>{facts}</small>\n")
+            entries.append(_entry(name, setting.doc, facts))
     return "\n".join(entries)
+
+
+def _entry(name: str, description: str, facts: str) -> str:
+    """Returns an item of a list, in Markdown that is readable as plain text and needs no extension."""
+    text = f"**`{name}`**: {description} {facts}"
+    return (
+        textwrap.fill(
+            text, 120, initial_indent="* ", subsequent_indent="  ", break_long_words=False, break_on_hyphens=False
+        )
+        + "\n"
+    )
 
 
 def _default(setting: Setting) -> str:
@@ -89,7 +107,7 @@ def metrics_reference(families: Iterable[Family]) -> str:
     entries = []
     for family in families:
         labels = f" Labels: {', '.join(f'`{label}`' for label in family.labels)}." if family.labels else ""
-        entries.append(f"`{family.name}`\n:   {family.help}<br><small>Type: {family.type}.{labels}</small>\n")
+        entries.append(_entry(family.name, family.help, f"Type: {family.type}.{labels}"))
     return "\n".join(entries)
 
 
@@ -108,5 +126,26 @@ GENERATORS: dict[str, Callable[[], str]] = {
 }
 
 
-def on_page_markdown(markdown: str, **_: Any) -> str:
-    return re.sub(r"<!-- generated: (.+?) -->", lambda match: GENERATORS[match[1]](), markdown)
+def _generate_part(match: re.Match[str]) -> str:
+    return f"<!-- generated: {match[1]} -->\n\n{GENERATORS[match[1]]().strip()}\n\n{END}"
+
+
+@click.command(help=__doc__)
+@click.option("--check", is_flag=True, help="Fail if a page is outdated, instead of updating it.")
+def main(check: bool) -> None:
+    outdated = []
+    for page in sorted(DOCS.rglob("*.md")):
+        current = page.read_text()
+        generated = GENERATED_PART.sub(_generate_part, current)
+        # Releases of click wrap the help differently, so only the words are compared.
+        if current.split() == generated.split():
+            continue
+        outdated.append(str(page.relative_to(DOCS.parent)))
+        if not check:
+            page.write_text(generated)
+    if check and outdated:
+        raise click.ClickException(f"These pages are outdated: {', '.join(outdated)}. Run `make format`.")
+
+
+if __name__ == "__main__":
+    main()

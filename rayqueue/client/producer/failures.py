@@ -1,0 +1,94 @@
+"""Counts the failed records that the application has had no way to notice.
+
+The application notices the outcome of a record if it passes `on_delivery`, or if it inspects the record's future. The
+producer reports the other failures when it closes.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+
+from rayqueue.client.network.client import copy_error
+from rayqueue.client.producer.accumulator import ALL_ROWS, BatchSlice, TopicBatch
+from rayqueue.errors import DeliveryTimeout, RayQueueError
+
+# A topic and a type of error.
+_Kind = tuple[str, type[RayQueueError]]
+
+
+class UnnoticedFailures:
+    """The unnoticed failures of one producer. It is thread-safe.
+
+    It stores a count for each topic and type of error, and no record, so a producer can fail for any length of time.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()  # A signal handler can inspect a future.
+        self._counts: Counter[_Kind] = Counter()
+        self._first_errors: dict[_Kind, RayQueueError] = {}
+        self._is_counting = True
+
+    def stop_counting(self) -> None:
+        """Ignores all later failures, because the application learns of them in another way."""
+        self._is_counting = False
+
+    def add(self, batch: TopicBatch, piece: BatchSlice) -> None:
+        """Counts the records of a failed slice, except those that have a callback or whose future was inspected."""
+        assert piece.error is not None
+        with self._lock:
+            noticed = _noticed_rows(batch)
+            if not self._is_counting or ALL_ROWS in noticed:
+                return
+            if batch.callbacks is not None:
+                noticed.update(int(row) for row in piece.rows if batch.callbacks[row] is not None)
+            count = len(piece.rows)
+            if noticed:
+                count -= len(noticed.intersection(piece.rows))
+            kind = (batch.topic.name, type(piece.error))
+            self._first_errors.setdefault(kind, piece.error)
+            self._counts[kind] += count
+            piece.is_counted_as_failure = True
+
+    def notice(self, batch: TopicBatch, row: int) -> None:
+        """Records that the application has asked for the outcome of a record, or of `ALL_ROWS` of a table."""
+        with self._lock:
+            noticed = _noticed_rows(batch)
+            if row in noticed:
+                return
+            noticed.add(row)
+            if row == ALL_ROWS:
+                for piece in batch.slices or ():
+                    self._subtract(batch, piece, len(piece.rows))
+            elif (outcome := batch.outcome(row)) is not None:
+                self._subtract(batch, outcome[0], 1)
+
+    def _subtract(self, batch: TopicBatch, piece: BatchSlice, count: int) -> None:
+        if piece.error is not None and piece.is_counted_as_failure:
+            self._counts[batch.topic.name, type(piece.error)] -= count
+
+    def as_error(self) -> RayQueueError | None:
+        """Returns an error that describes the unnoticed failures, or None if there are none.
+
+        The error has the type of a delivery error. It is a `DeliveryTimeout` if any record may have been written.
+        """
+        with self._lock:
+            counts = +self._counts  # This drops the kinds whose count is zero.
+            errors = [self._first_errors[kind] for kind in counts]
+        if not errors:
+            return None
+        cause = next((error for error in errors if isinstance(error, DeliveryTimeout)), errors[0])
+        topics = ", ".join(sorted({repr(topic) for topic, _ in counts}))
+        records = "1 record" if counts.total() == 1 else f"{counts.total()} records"
+        error = copy_error(cause)
+        error.args = (
+            f"The producer failed to deliver {records} to {topics}. To handle such a failure when it occurs, pass "
+            f"on_delivery or call result() on the future. The error was: {cause}",
+        )
+        return error
+
+
+def _noticed_rows(batch: TopicBatch) -> set[int]:
+    if batch.noticed_rows is None:
+        batch.noticed_rows = set()
+    return batch.noticed_rows
