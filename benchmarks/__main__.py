@@ -23,6 +23,7 @@ from benchmarks.metrics import Metric
 from benchmarks.report import format_number, format_report
 from benchmarks.results import Results, describe_environment
 from benchmarks.session import Options, Session
+from benchmarks.summary import format_summary
 from benchmarks.systems import kafka_install
 from benchmarks.workloads import WORKLOADS
 from benchmarks.workloads.base import Workload
@@ -32,8 +33,10 @@ _PACKAGE = Path(__file__).parent
 _DOCS = _PACKAGE.parent / "docs"
 _PAGES = (_DOCS / "performance.md", _DOCS / "development" / "benchmarks.md")
 _CHART = _DOCS / "images" / "benchmark.png"
-_CHARTED_RESULTS = _PACKAGE / "results" / "published.json"
+_README = _PACKAGE.parent / "README.md"
+_PUBLISHED_RESULTS = _PACKAGE / "results" / "published.json"
 _TABLE = re.compile(r"(<!-- report: (.+?) -->\n).*?(<!-- end of report -->)", re.DOTALL)
+_SUMMARY = re.compile(r"(<!-- benchmark summary -->\n).*?(<!-- end of summary -->)", re.DOTALL)
 _RESULTS_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
 _baseline_option = click.option("--baseline", type=_RESULTS_FILE, help="Add a column that compares with these results.")
 
@@ -159,7 +162,7 @@ def report(file: Path, names: Sequence[str], baseline: Path | None, targets: boo
 
 @main.command()
 def publish() -> None:
-    """Update the tables and the chart in the documentation from the files in benchmarks/results.
+    """Update the tables and the chart in the documentation and the README from the files in benchmarks/results.
 
     A table follows a comment with the arguments of the report command, such as <!-- report: published.json cpu -->.
     """
@@ -172,8 +175,12 @@ def publish() -> None:
     with contextlib.chdir(_PACKAGE / "results"):
         for page in _PAGES:
             page.write_text(_TABLE.sub(replace, page.read_text()))
-    _draw_chart(Results.load(_CHARTED_RESULTS), (), _CHART)
-    click.echo(f"Updated {', '.join(path.name for path in (*_PAGES, _CHART))}. Check the text that quotes figures.")
+    published = Results.load(_PUBLISHED_RESULTS)
+    summary = format_summary(published, _metrics())
+    _README.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{summary}\n\n{match[2]}", _README.read_text()))
+    _draw_chart(published, (), _CHART)
+    names = ", ".join(path.name for path in (*_PAGES, _README, _CHART))
+    click.echo(f"Updated {names}. Check the text that quotes figures.")
 
 
 def _format_file(file: Path, names: Sequence[str], baseline: Path | None, targets: bool) -> str:

@@ -1068,4 +1068,6 @@ def _reset_timestamp(strategy: str | None) -> int:
 
 
 def _range_of(state: TopicPartitionState) -> str:
+    if state.log_start == state.readable_end:
+        return f"{state}, which is empty and continues at offset {state.log_start}"
     return f"{state}, which has offsets {state.log_start} to {state.readable_end - 1}"
