@@ -10,8 +10,6 @@ from contextlib import closing
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-import pyarrow as pa
-
 from rayqueue.client.admin.core import AdminCore, admin_settings, hash_password
 from rayqueue.client.admin.descriptions import (
     BrokerDescription,
@@ -35,6 +33,8 @@ from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.client.admin.subjects import SubjectDescription, SubjectSummary, SubjectVersionDescription
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import PartitionLike, PartitionMap
+from rayqueue.client.conversion.schema_arguments import SchemaLike
+from rayqueue.client.kafka_names import methods_reject_kafka_names
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
@@ -45,7 +45,7 @@ from rayqueue.health.stages import StageDescription
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
 from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.acls import Acl
-from rayqueue.types import TopicPartition
+from rayqueue.types import Duration, TopicPartition
 
 __all__ = [
     "AdminClient",
@@ -82,6 +82,7 @@ STATUS_TIMEOUT_MS = 3_000
 STATUS_MAX_GROUPS = 100
 
 
+@methods_reject_kafka_names
 class AdminClient:
     """Manages topics, partitions, groups, queues, transactions and leaders.
 
@@ -148,7 +149,7 @@ class AdminClient:
         partitions: int = 1,
         replication_factor: int | None = None,
         config: Mapping[str, Any] | None = None,
-        schema: pa.Schema | None = None,
+        schema: SchemaLike | None = None,
         key_column: str | None = None,
         exist_ok: bool = False,
     ) -> None:
@@ -160,9 +161,10 @@ class AdminClient:
             replication_factor: The number of replicas of each partition. The default is the cluster's
                 `default.replication.factor`.
             config: Topic settings, such as `{"retention.ms": "7d"}`.
-            schema: The columns of a typed topic, as a `pyarrow.Schema` or the schema of a Ray dataset. Consumers
-                receive the same types, including extension types. Without a schema, the topic is untyped and
-                stores keys, values and headers as bytes.
+            schema: The columns of a typed topic, as a `pyarrow.Schema`, the schema of a Ray dataset, a dataclass, or
+                a dict such as `{"city": str, "km": pa.float32(), "stops": "list<string>"}`. Consumers receive the same
+                types, including extension types. Without a schema, the topic is untyped and stores keys, values and
+                headers as bytes.
             key_column: The column of `schema` that serves as the record key.
             exist_ok: Whether to succeed if an identical topic already exists.
 
@@ -343,7 +345,7 @@ class AdminClient:
         drop: Iterable[FieldPath] | None = None,
         widen: Mapping[FieldPath, FieldType] | None = None,
         make_optional: Iterable[FieldPath] | None = None,
-        schema: pa.Schema | None = None,
+        schema: SchemaLike | None = None,
         dry_run: bool = False,
     ) -> SchemaVersion:
         """Changes the schema of a typed topic while its producers and consumers run.
@@ -822,7 +824,7 @@ class AdminClient:
         """
         self._run(AdminCore.scale_stage, name, concurrency)
 
-    def stop_stage(self, name: str, timeout: float = STOP_TIMEOUT_S) -> StageDescription:
+    def stop_stage(self, name: str, timeout: Duration = STOP_TIMEOUT_S) -> StageDescription:
         """Stops a stage, and returns its description when its workers have ended. The stage keeps its progress.
 
         A stage that has failed or is not running also becomes `"stopped"`, so that the status no longer reports it.
@@ -855,11 +857,11 @@ class AdminClient:
         name: str,
         maxsize: int | None = None,
         max_deliveries: int | None = None,
-        retry_delay: float | None = None,
-        lock_timeout: float | None = None,
+        retry_delay: Duration | None = None,
+        lock_timeout: Duration | None = None,
         exist_ok: bool = False,
         *,
-        time_limit: float | None = None,
+        time_limit: Duration | None = None,
         format: str | None = None,
     ) -> None:
         """Creates a queue with its dead-letter queue. The arguments are those of `rayqueue.Queue`.

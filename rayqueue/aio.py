@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, NoReturn, ParamSpec
 
 import pyarrow as pa
 
+from rayqueue._internal.renamed import renamed_argument
 from rayqueue.client.admin.core import AdminCore, admin_settings, hash_password
 from rayqueue.client.admin.descriptions import (
     ClusterDescription,
@@ -61,7 +62,6 @@ from rayqueue.client.consumer.core import (
     ConsumerCore,
     RebalanceCallback,
     parse_callbacks,
-    parse_format,
     parse_offsets,
     parse_partitions,
     parse_seek,
@@ -71,7 +71,10 @@ from rayqueue.client.consumer.core import (
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.recipient import Recipient, notes_caller
 from rayqueue.client.consumer.subscription_state import Subscription
+from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
+from rayqueue.client.conversion.schema_arguments import SchemaLike
 from rayqueue.client.conversion.serialization import Headers
+from rayqueue.client.kafka_names import methods_reject_kafka_names, rejects_kafka_names
 from rayqueue.client.network.drivers import AsyncioDriver, resolve
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.producer.accumulator import Calls, OnDelivery
@@ -87,7 +90,7 @@ from rayqueue.health.status import ClusterStatus
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
 from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.acls import Acl
-from rayqueue.types import ConsumerGroupMetadata, RecordMetadata, TopicPartition, Watermarks
+from rayqueue.types import ConsumerGroupMetadata, Duration, RecordMetadata, TopicPartition, Watermarks
 
 if TYPE_CHECKING:
     from rayqueue.async_queue import Queue
@@ -110,6 +113,7 @@ _closing_tasks: set[asyncio.Task[None]] = set()
 _enclosing_callbacks: ContextVar[tuple[asyncio.Future[None], ...]] = ContextVar("rebalance callbacks", default=())
 
 
+@methods_reject_kafka_names
 class AdminClient:
     """Manages topics, partitions, groups, queues and leaders, like `rayqueue.AdminClient`.
 
@@ -175,7 +179,7 @@ class AdminClient:
         partitions: int = 1,
         replication_factor: int | None = None,
         config: Mapping[str, Any] | None = None,
-        schema: pa.Schema | None = None,
+        schema: SchemaLike | None = None,
         key_column: str | None = None,
         exist_ok: bool = False,
     ) -> None:
@@ -244,7 +248,7 @@ class AdminClient:
         drop: Iterable[FieldPath] | None = None,
         widen: Mapping[FieldPath, FieldType] | None = None,
         make_optional: Iterable[FieldPath] | None = None,
-        schema: pa.Schema | None = None,
+        schema: SchemaLike | None = None,
         dry_run: bool = False,
     ) -> SchemaVersion:
         """Changes the schema of a typed topic. See `rayqueue.AdminClient.alter_topic_schema`."""
@@ -424,7 +428,7 @@ class AdminClient:
         """Changes the number of a stage's workers. See `rayqueue.AdminClient.scale_stage`."""
         await self._run(AdminCore.scale_stage, name, concurrency)
 
-    async def stop_stage(self, name: str, timeout: float = STOP_TIMEOUT_S) -> StageDescription:
+    async def stop_stage(self, name: str, timeout: Duration = STOP_TIMEOUT_S) -> StageDescription:
         """Stops a stage, which keeps its progress. See `rayqueue.AdminClient.stop_stage`."""
         return await self._run(AdminCore.stop_stage, name, timeout)
 
@@ -439,11 +443,11 @@ class AdminClient:
         name: str,
         maxsize: int | None = None,
         max_deliveries: int | None = None,
-        retry_delay: float | None = None,
-        lock_timeout: float | None = None,
+        retry_delay: Duration | None = None,
+        lock_timeout: Duration | None = None,
         exist_ok: bool = False,
         *,
-        time_limit: float | None = None,
+        time_limit: Duration | None = None,
         format: str | None = None,
     ) -> None:
         """Creates a queue with its dead-letter queue. See `rayqueue.AdminClient.create_queue`."""
@@ -510,7 +514,7 @@ class Consumer:
         ConfigError: A setting is unknown, is invalid, or contradicts another setting.
     """
 
-    def __init__(self, *topics: Any, stop_at: Literal["latest"] | None = None, **settings: Any) -> None:
+    def __init__(self, *topics: Any, stop_at: Literal["latest", "end"] | None = None, **settings: Any) -> None:
         names, given = split_arguments(topics, settings)
         self._stop_at = parse_stop_at(stop_at, allow_offsets=False)
         self._config = ConsumerConfig.parse({"mapped_reads": False} | ConsumerConfig.normalize(given))
@@ -531,11 +535,12 @@ class Consumer:
             await self._driver.run(self._core.start_deferred_subscription(None))
         return await self._driver.run(method(*arguments))
 
-    async def _run_within(self, timeout: float | None, method: Callable[..., Operation[T]], *arguments: Any) -> T:
+    async def _run_within(self, timeout: Duration | None, method: Callable[..., Operation[T]], *arguments: Any) -> T:
         return await self._driver.run(self._core.within(timeout_seconds(timeout), method, *arguments))
 
     # Subscribing and assigning
 
+    @rejects_kafka_names
     async def subscribe(
         self,
         topics: Any,
@@ -602,19 +607,19 @@ class Consumer:
     # Reading
 
     @notes_caller
-    async def poll(self, timeout: float | None = 1.0) -> Message | None:
+    async def poll(self, timeout: Duration | None = 1.0) -> Message | None:
         """Returns the next record, or `None` after `timeout` seconds. See `rayqueue.Consumer.poll`."""
         return await self._read(self._core.fetcher.take_message, timeout)
 
     @notes_caller
-    async def consume(self, num_messages: int | None = None, timeout: float | None = 1.0) -> list[Message]:
+    async def consume(self, num_messages: int | None = None, timeout: Duration | None = 1.0) -> list[Message]:
         """Returns a list of records as soon as at least one is available. See `rayqueue.Consumer.consume`."""
         count = self._config.max_poll_records if num_messages is None else positive_int(num_messages, "num_messages")
         return await self._read(partial(self._core.fetcher.take_messages, count), timeout) or []
 
     @notes_caller
     async def consume_arrow(
-        self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
+        self, max_records: int | None = None, timeout: Duration | None = 1.0, columns: Sequence[str] | None = None
     ) -> pa.Table:
         """Returns the available records as an Arrow table. See `rayqueue.Consumer.consume_arrow`."""
         table = await self._read(self._core.table_taker(max_records, columns), timeout)
@@ -624,15 +629,17 @@ class Consumer:
         """Yields records from the current position, until the consumer is closed or has reached its `stop_at`."""
         return _Iteration(self, self._core.fetcher.take_message, self._stop_at)
 
+    @renamed_argument("format", "batch_format")
     def iter_batches(
         self,
-        format: Literal["arrow", "pandas"] = "arrow",
+        batch_format: BatchFormat = "pyarrow",
         columns: Sequence[str] | None = None,
         max_records: int | None = None,
-        stop_at: Literal["latest"] | PartitionMap[int] | None = None,
+        stop_at: Literal["latest", "end"] | PartitionMap[int] | None = None,
     ) -> AsyncIterator[Any]:
-        """Yields non-empty tables or DataFrames for `async for`. See `rayqueue.Consumer.iter_batches`."""
-        take, convert = self._core.table_taker(max_records, columns), parse_format(format)
+        """Yields non-empty batches for `async for`. See `rayqueue.Consumer.iter_batches`."""
+        take = self._core.table_taker(max_records, columns)
+        convert = optional_converter(batch_format)
         return _Iteration(self, take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
 
     def wakeup(self) -> None:
@@ -642,7 +649,7 @@ class Consumer:
     async def _read(
         self,
         take: Callable[[], T | None],
-        timeout: float | None,
+        timeout: Duration | None,
         bounded: bool = False,
         convert: Callable[[T], T] | None = None,
     ) -> T | None:
@@ -770,16 +777,16 @@ class Consumer:
         self._driver.check_usable()
         return self._core.paused()
 
-    async def position(self, partition: PartitionLike, timeout: float | None = None) -> int:
+    async def position(self, partition: PartitionLike, timeout: Duration | None = None) -> int:
         """Returns the offset of the next record from a partition. See `rayqueue.Consumer.position`."""
         return await self._run_within(timeout, self._core.position, topic_partition(partition))
 
-    async def get_watermark_offsets(self, partition: PartitionLike, timeout: float | None = None) -> Watermarks:
+    async def get_watermark_offsets(self, partition: PartitionLike, timeout: Duration | None = None) -> Watermarks:
         """Returns the log start offset and the high watermark. See `rayqueue.Consumer.get_watermark_offsets`."""
         return await self._run_within(timeout, self._core.watermarks, topic_partition(partition))
 
     async def offsets_for_times(
-        self, times: PartitionMap[int | datetime] | Sequence[TopicPartition], timeout: float | None = None
+        self, times: PartitionMap[int | datetime] | Sequence[TopicPartition], timeout: Duration | None = None
     ) -> Any:
         """Finds the first record at or after a time in each partition. See `rayqueue.Consumer.offsets_for_times`."""
         as_dict = isinstance(times, Mapping)
@@ -826,7 +833,7 @@ class Consumer:
             self._core.store_offsets(given)
 
     async def committed(
-        self, partitions: Iterable[PartitionLike] | PartitionLike | None = None, timeout: float | None = None
+        self, partitions: Iterable[PartitionLike] | PartitionLike | None = None, timeout: Duration | None = None
     ) -> Any:
         """Returns the group's committed offsets. See `rayqueue.Consumer.committed`."""
         self._core.require_group("committed")
@@ -836,7 +843,7 @@ class Consumer:
 
     # Closing
 
-    async def close(self, timeout: float | None = None, commit: bool = True) -> None:
+    async def close(self, timeout: Duration | None = None, commit: bool = True) -> None:
         """Runs `on_revoke`, commits, leaves the group and disconnects. See `rayqueue.Consumer.close`.
 
         The latest records are not committed if the task that received them was cancelled or has raised an exception.
@@ -1125,7 +1132,7 @@ class Producer(BaseProducer[AsyncioDriver]):
                 await asyncio.to_thread(pa.array, [])
                 self._arrow_is_loaded = True
 
-    async def init_transactions(self, timeout: float | None = None) -> None:
+    async def init_transactions(self, timeout: Duration | None = None) -> None:
         """Prepares the producer for transactions. See `rayqueue.Producer.init_transactions`."""
         await self._driver.run(self._transactions().initialize(timeout_seconds(timeout)))
 
@@ -1134,19 +1141,19 @@ class Producer(BaseProducer[AsyncioDriver]):
         await self._driver.run(self._transactions().begin())
 
     async def send_offsets_to_transaction(
-        self, offsets: Any, group_metadata: ConsumerGroupMetadata | str, timeout: float | None = None
+        self, offsets: Any, group_metadata: ConsumerGroupMetadata | str, timeout: Duration | None = None
     ) -> None:
         """Adds a group's offsets to the transaction. See `rayqueue.Producer.send_offsets_to_transaction`."""
         await self._driver.run(self._sending_offsets(offsets, group_metadata, timeout))
 
-    async def commit_transaction(self, timeout: float | None = None) -> None:
+    async def commit_transaction(self, timeout: Duration | None = None) -> None:
         """Commits the transaction. See `rayqueue.Producer.commit_transaction`.
 
         If you cancel the call, the transaction may still commit. Call this method again to learn its outcome.
         """
         await self._driver.run(self._transactions().commit(timeout_seconds(timeout)))
 
-    async def abort_transaction(self, timeout: float | None = None) -> None:
+    async def abort_transaction(self, timeout: Duration | None = None) -> None:
         """Aborts the transaction. See `rayqueue.Producer.abort_transaction`."""
         await self._driver.run(self._transactions().abort(timeout_seconds(timeout)))
 
@@ -1170,11 +1177,11 @@ class Producer(BaseProducer[AsyncioDriver]):
                     await self._driver.run(self._aborting_block(transactions, block, core, error))
             raise
 
-    async def flush(self, timeout: float | None = None) -> int:
+    async def flush(self, timeout: Duration | None = None) -> int:
         """Waits for all accepted records, and returns how many are still in flight. See `rayqueue.Producer.flush`."""
         return await self._finish(self._core.flush, timeout_seconds(timeout))
 
-    async def close(self, timeout: float | None = None) -> int:
+    async def close(self, timeout: Duration | None = None) -> int:
         """Flushes and closes the producer, and returns the number of undelivered records.
 
         If you cancel the call, the producer continues to deliver its records in the background for up to three
@@ -1259,16 +1266,16 @@ class ShareConsumer:
         """Returns the names of the subscribed topics."""
         return list(self._core.topics)
 
-    async def poll(self, timeout: float | None = 1.0) -> Message | None:
+    async def poll(self, timeout: Duration | None = 1.0) -> Message | None:
         """Locks and returns one record, or returns `None` after the timeout. See `rayqueue.ShareConsumer.poll`."""
         return next(iter(await self.consume(1, timeout)), None)
 
-    async def consume(self, num_messages: int | None = None, timeout: float | None = 1.0) -> list[Message]:
+    async def consume(self, num_messages: int | None = None, timeout: Duration | None = 1.0) -> list[Message]:
         """Locks and returns records of one topic. See `rayqueue.ShareConsumer.consume`."""
         return await self._read(self._core.demand(num_messages, "num_messages"), timeout, self._core.messages)
 
     async def consume_arrow(
-        self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
+        self, max_records: int | None = None, timeout: Duration | None = 1.0, columns: Sequence[str] | None = None
     ) -> pa.Table:
         """Locks and returns records as one table. See `rayqueue.ShareConsumer.consume_arrow`."""
         to_table = partial(self._core.table, column_names(columns))
@@ -1280,7 +1287,7 @@ class ShareConsumer:
             while (message := await self.poll(None)) is not None:
                 yield message
 
-    async def _read(self, demand: Demand, timeout: float | None, decode: Callable[[Demand], T]) -> T:
+    async def _read(self, demand: Demand, timeout: Duration | None, decode: Callable[[Demand], T]) -> T:
         try:
             await self._driver.run(self._core.poll(demand, timeout_seconds(timeout)))
             return decode(demand)
@@ -1293,7 +1300,7 @@ class ShareConsumer:
         records: Message | Iterable[Message] | pa.Table,
         type: Literal["accept", "release", "reject", "renew"] = "accept",
         error: str | BaseException | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Reports the outcome for locked records. See `rayqueue.ShareConsumer.acknowledge`."""
         calls = self._core.prepare_acknowledgement(records, type, error)
@@ -1303,7 +1310,7 @@ class ShareConsumer:
         """Makes the call that is waiting for records raise `Wakeup`. If there is none, the next such call raises it."""
         self._driver.submit(self._core.wakeup())
 
-    async def close(self, timeout: float | None = None) -> None:
+    async def close(self, timeout: Duration | None = None) -> None:
         """Leaves the group and disconnects. See `rayqueue.ShareConsumer.close`."""
         with suppress(ClientClosed):
             await self._driver.run(self._core.close(timeout_seconds(timeout)))

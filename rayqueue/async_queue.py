@@ -11,6 +11,7 @@ import ray
 from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run_async
 from rayqueue.dead_letters import DeadLetterCalls
+from rayqueue.types import Duration
 
 
 class Queue:
@@ -26,9 +27,9 @@ class Queue:
         *,
         name: str | None = None,
         max_deliveries: int | None = None,
-        retry_delay: float | None = None,
-        lock_timeout: float | None = None,
-        time_limit: float | None = None,
+        retry_delay: Duration | None = None,
+        lock_timeout: Duration | None = None,
+        time_limit: Duration | None = None,
         format: Literal["pickle", "json", "bytes"] | None = None,
         **settings: Any,
     ) -> None:
@@ -72,7 +73,7 @@ class Queue:
         return 0 < response.max_size <= response.size
 
     async def put(
-        self, item: Any, block: bool = True, timeout: float | None = None, *, delay: float | None = None
+        self, item: Any, block: bool = True, timeout: Duration | None = None, *, delay: Duration | None = None
     ) -> None:
         """Adds an item. See `rayqueue.Queue.put`. A cancelled call may still add the item."""
         await run_async(
@@ -87,7 +88,7 @@ class Queue:
         """Adds all items, or raises `Full` and adds none."""
         await run_async(self._handle.put(items, False, None))
 
-    async def get(self, block: bool = True, timeout: float | None = None) -> Any:
+    async def get(self, block: bool = True, timeout: Duration | None = None) -> Any:
         """Removes and returns the oldest item. See `rayqueue.Queue.get`. A cancelled call loses no item."""
         return (await run_async(self._handle.get(1, block, timeout)))[0]
 
@@ -99,7 +100,7 @@ class Queue:
         """Removes and returns exactly `num_items` items, or raises `Empty` and removes none."""
         return await run_async(self._handle.get(item_count(num_items), False, None))
 
-    def receive(self, block: bool = True, timeout: float | None = None) -> _Receiving:
+    def receive(self, block: bool = True, timeout: Duration | None = None) -> _Receiving:
         """Locks the oldest item. See `rayqueue.Queue.receive`. Await the result, or use it in an `async with` block.
 
         ```python
@@ -117,7 +118,7 @@ class Queue:
         result = await calls.run_async(lambda client: client.resend(self.name, count, None))
         return result.resent
 
-    async def join(self, timeout: float | None = None) -> None:
+    async def join(self, timeout: Duration | None = None) -> None:
         """Waits until no item is waiting, delayed or in flight. See `rayqueue.Queue.join`."""
         await run_async(self._handle.join(timeout))
 

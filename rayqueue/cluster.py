@@ -18,8 +18,10 @@ from rayqueue._internal.progress import progress_bar
 from rayqueue.actors.deployment import lifecycle, local_ray, rolling
 from rayqueue.actors.deployment import upgrade as upgrades
 from rayqueue.actors.deployment.status import collect_status
+from rayqueue.client.arguments import to_seconds
 from rayqueue.client.network import discovery
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
+from rayqueue.config.environment import BOOTSTRAP_VARIABLE
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.settings import byte_size
 from rayqueue.errors import ConfigError, NotEnoughReplicas, RequestTimeout
@@ -32,6 +34,7 @@ from rayqueue.server.controller.planner import check_selector
 from rayqueue.server.controller.recovery import QuorumRecovery
 from rayqueue.server.controller.settings import StartSettings
 from rayqueue.server.options import ClusterOverview
+from rayqueue.types import Duration
 
 __all__ = [
     "Cluster",
@@ -115,7 +118,7 @@ class Cluster:
         """Returns the cluster's current state, like `rayqueue.status`."""
         return status(self.name)
 
-    def shutdown(self, timeout_s: float = UPLOAD_TIMEOUT_S) -> None:
+    def shutdown(self, timeout_s: Duration = UPLOAD_TIMEOUT_S) -> None:
         """Stops the cluster and keeps its data, like `rayqueue.shutdown`."""
         shutdown(self.name, timeout_s)
 
@@ -144,7 +147,9 @@ class Cluster:
             log.warning("Broker %d shares its node with another broker, so both fail together.", broker_id)
         return broker_id
 
-    def remove_broker(self, broker_id: int, throttle: int | str | None = None, timeout_s: float | None = None) -> None:
+    def remove_broker(
+        self, broker_id: int, throttle: int | str | None = None, timeout_s: Duration | None = None
+    ) -> None:
         """Moves a broker's replicas and its coordinator's vote to other nodes, and then stops its processes.
 
         Producers and consumers continue meanwhile. If standard error is a terminal, it shows a progress bar. The
@@ -183,7 +188,7 @@ class Cluster:
         with ray_session.attached():
             lifecycle.request_removal(self.name, RemoveBroker(_check_broker_id(broker_id), cancel=True))
 
-    def rebalance(self, throttle: int | str | None = None, timeout_s: float | None = None) -> int:
+    def rebalance(self, throttle: int | str | None = None, timeout_s: Duration | None = None) -> int:
         """Spreads the replicas and the leaders evenly over the brokers, and waits until the partitions have moved.
 
         Each partition is spread over zones and nodes first. Then each broker gets the same number of replicas and
@@ -293,8 +298,8 @@ def _parse_throttle(throttle: int | str | None) -> int | None:
         raise ConfigError(f"throttle must be {error}, not {throttle!r}.") from None
 
 
-def _deadline(timeout_s: float | None) -> float:
-    return float("inf") if timeout_s is None else time.monotonic() + timeout_s
+def _deadline(timeout_s: Duration | None) -> float:
+    return float("inf") if timeout_s is None else time.monotonic() + to_seconds(timeout_s, "timeout_s")
 
 
 def _time_left(deadline: float) -> float:
@@ -373,7 +378,20 @@ def start(
             local_ray.stop_if_started()
         raise
     _warn_about_few_nodes(overview, brokers or DEFAULT_REPLICAS_MAX)
+    _warn_about_other_cluster(overview)
     return Cluster(overview)
+
+
+def _warn_about_other_cluster(overview: ClusterOverview) -> None:
+    """Warns if clients without settings would not reach the default cluster, which the caller has just started."""
+    servers = os.environ.get(BOOTSTRAP_VARIABLE) or "auto"
+    addresses = f"{overview.bootstrap_servers},{overview.external_bootstrap_servers}".split(",")
+    if overview.options.name == DEFAULT_NAME and set(servers.split(",")).isdisjoint(["auto", *addresses]):
+        log.warning(
+            f"{BOOTSTRAP_VARIABLE} is {servers}, which is not an address of the cluster {DEFAULT_NAME!r}. Clients "
+            f"connect to that address by default. To use this cluster, unset the variable or pass "
+            f"cluster={DEFAULT_NAME!r}."
+        )
 
 
 def _warn_about_few_nodes(overview: ClusterOverview, brokers: int) -> None:
@@ -420,7 +438,7 @@ def status(name: str = DEFAULT_NAME) -> ClusterStatus:
         return with_transactions(with_groups(found, settings), settings)
 
 
-def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, timeout_s: float = 600.0) -> list[int]:
+def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, timeout_s: Duration = 600.0) -> list[int]:
     """Restarts the brokers one at a time, while producers and consumers continue.
 
     Each broker hands its partitions to other replicas, restarts, and catches up before the next one stops. If all
@@ -441,14 +459,15 @@ def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, time
         RequestTimeout: The cluster did not become healthy in time. The remaining brokers were not restarted.
     """
     named_actors.check_cluster_name(name)
+    seconds = to_seconds(timeout_s, "timeout_s")
     with ray_session.attached():
-        restarted = rolling.rolling_restart(name, brokers, timeout_s)
+        restarted = rolling.rolling_restart(name, brokers, seconds)
         with rayqueue.AdminClient(cluster=name) as admin:
             admin.elect_leaders()
     return restarted
 
 
-def upgrade(name: str = DEFAULT_NAME, timeout_s: float = 600.0) -> list[str]:
+def upgrade(name: str = DEFAULT_NAME, timeout_s: Duration = 600.0) -> list[str]:
     """Recreates the processes one at a time with the release of this process, while producers and consumers continue.
 
     The release must be installed on the nodes, or be in the `runtime_env` of this job. The coordinators come first.
@@ -476,8 +495,9 @@ def upgrade(name: str = DEFAULT_NAME, timeout_s: float = 600.0) -> list[str]:
         RayQueueError: A process failed to start with this release. The remaining processes keep their release.
     """
     named_actors.check_cluster_name(name)
+    seconds = to_seconds(timeout_s, "timeout_s")
     with ray_session.attached():
-        recreated = upgrades.upgrade_cluster(name, timeout_s)
+        recreated = upgrades.upgrade_cluster(name, seconds)
         with rayqueue.AdminClient(cluster=name) as admin:
             admin.elect_leaders()
     return recreated
@@ -537,7 +557,7 @@ def recover_quorum(
     return None if overview is None else Cluster(overview)
 
 
-def shutdown(name: str = DEFAULT_NAME, timeout_s: float = UPLOAD_TIMEOUT_S) -> bool:
+def shutdown(name: str = DEFAULT_NAME, timeout_s: Duration = UPLOAD_TIMEOUT_S) -> bool:
     """Stops a cluster and waits until its processes have exited. The data stays on disk.
 
     If `start` started the Ray instance and no other rayqueue cluster uses it, this function stops Ray too.
@@ -558,9 +578,10 @@ def shutdown(name: str = DEFAULT_NAME, timeout_s: float = UPLOAD_TIMEOUT_S) -> b
         StorageError: A process did not exit.
     """
     named_actors.check_cluster_name(name)
+    seconds = to_seconds(timeout_s, "timeout_s")
     if not ray_session.try_attach():
         return False
-    lifecycle.upload_remaining(name, timeout_s)
+    lifecycle.upload_remaining(name, seconds)
     discovery.forget(name)
     was_running = lifecycle.shut_down_cluster(name)
     if not lifecycle.cluster_names():

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, overload
 
 import pyarrow as pa
 
+from rayqueue._internal.renamed import renamed_argument
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
@@ -33,7 +34,6 @@ from rayqueue.client.consumer.core import (
     ConsumerCore,
     RebalanceCallback,
     parse_callbacks,
-    parse_format,
     parse_offsets,
     parse_partitions,
     parse_seek,
@@ -43,11 +43,13 @@ from rayqueue.client.consumer.core import (
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
 from rayqueue.client.consumer.subscription_state import Subscription
+from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
+from rayqueue.client.kafka_names import rejects_kafka_names
 from rayqueue.client.network.drivers import BlockingDriver, CallbackThread
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import ClientClosed, RayQueueError, RequestTimeout
-from rayqueue.types import ConsumerGroupMetadata, OffsetAndTimestamp, TopicPartition, Watermarks
+from rayqueue.types import ConsumerGroupMetadata, Duration, OffsetAndTimestamp, TopicPartition, Watermarks
 
 __all__ = ["Consumer", "Message", "OffsetAndTimestamp"]
 
@@ -79,7 +81,7 @@ class Consumer:
         UnknownTopicOrPartition: A topic does not exist.
     """
 
-    def __init__(self, *topics: Any, stop_at: Literal["latest"] | None = None, **settings: Any) -> None:
+    def __init__(self, *topics: Any, stop_at: Literal["latest", "end"] | None = None, **settings: Any) -> None:
         self._open(topics, stop_at, settings, DEFAULT_OPTIONS)
 
     def _open(
@@ -105,12 +107,13 @@ class Consumer:
             driver.close()
             raise
 
-    def _run(self, timeout: float | None, method: Callable[..., Operation[T]], *arguments: Any) -> T:
+    def _run(self, timeout: Duration | None, method: Callable[..., Operation[T]], *arguments: Any) -> T:
         """Runs an operation within the user's timeout, or within `request.timeout.ms`."""
         return self._driver.run(self._core.within(timeout_seconds(timeout), method, *arguments))
 
     # Subscribing and assigning
 
+    @rejects_kafka_names
     def subscribe(
         self,
         topics: Any,
@@ -214,7 +217,7 @@ class Consumer:
 
     # Reading
 
-    def poll(self, timeout: float | None = 1.0) -> Message | None:
+    def poll(self, timeout: Duration | None = 1.0) -> Message | None:
         """Returns the next record, or `None` if no record arrives within the timeout.
 
         An unavailable leader or coordinator is not an error. The consumer reconnects automatically, and
@@ -240,7 +243,7 @@ class Consumer:
             self._restore_late_result(previous, error)
             raise
 
-    def consume(self, num_messages: int | None = None, timeout: float | None = 1.0) -> list[Message]:
+    def consume(self, num_messages: int | None = None, timeout: Duration | None = 1.0) -> list[Message]:
         """Returns a list of records as soon as at least one is available.
 
         It raises the same errors as `poll`. Records that precede an error are returned first.
@@ -261,7 +264,7 @@ class Consumer:
             raise
 
     def consume_arrow(
-        self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
+        self, max_records: int | None = None, timeout: Duration | None = 1.0, columns: Sequence[str] | None = None
     ) -> pa.Table:
         """Returns the available records as an Arrow table as soon as at least one is available.
 
@@ -302,24 +305,27 @@ class Consumer:
         def __aiter__(self) -> NoReturn:
             raise TypeError("rayqueue.Consumer blocks. Use rayqueue.aio.Consumer with `async for`.")
 
+    @renamed_argument("format", "batch_format")
     def iter_batches(
         self,
-        format: Literal["arrow", "pandas"] = "arrow",
+        batch_format: BatchFormat = "pyarrow",
         columns: Sequence[str] | None = None,
         max_records: int | None = None,
-        stop_at: Literal["latest"] | PartitionMap[int] | None = None,
+        stop_at: Literal["latest", "end"] | PartitionMap[int] | None = None,
     ) -> Iterator[Any]:
-        """Yields non-empty tables with the same columns as `consume_arrow`.
+        """Yields non-empty batches with the same columns as `consume_arrow`.
 
         Args:
-            format: `"arrow"` for `pyarrow.Table`, or `"pandas"` for `pandas.DataFrame`. In a DataFrame, integer and
-                boolean columns that contain nulls have pandas' nullable dtypes.
+            batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` for a dict of
+                arrays whose first dimension is the number of records. In a DataFrame, integer and boolean columns that
+                contain nulls have pandas' nullable dtypes. NumPy arrays may be read-only.
             columns: The columns to return, in this order. Other columns are not decoded.
             max_records: The maximum number of rows in each table.
             stop_at: Overrides the consumer's `stop_at`. It can also be a dict with an exclusive end offset for each
                 assigned partition.
         """
-        take, convert = self._core.table_taker(max_records, columns), parse_format(format)
+        take = self._core.table_taker(max_records, columns)
+        convert = optional_converter(batch_format)
         return self._iterate(take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
 
     def wakeup(self) -> None:
@@ -366,7 +372,7 @@ class Consumer:
     def _read(
         self,
         take: Callable[[], T | None],
-        timeout: float | None,
+        timeout: Duration | None,
         bounded: bool = False,
         convert: Callable[[T], T] | None = None,
     ) -> T | None:
@@ -512,7 +518,7 @@ class Consumer:
         self._driver.check_usable()
         return self._core.paused()
 
-    def position(self, partition: PartitionLike, timeout: float | None = None) -> int:
+    def position(self, partition: PartitionLike, timeout: Duration | None = None) -> int:
         """Returns the offset of the next record that the consumer will return from a partition.
 
         Args:
@@ -530,7 +536,7 @@ class Consumer:
         known = self._core.subscriptions.get(target).position
         return self._run(timeout, self._core.position, target) if known is None else known
 
-    def get_watermark_offsets(self, partition: PartitionLike, timeout: float | None = None) -> Watermarks:
+    def get_watermark_offsets(self, partition: PartitionLike, timeout: Duration | None = None) -> Watermarks:
         """Returns the log start offset and the high watermark of a partition.
 
         Args:
@@ -544,16 +550,16 @@ class Consumer:
 
     @overload
     def offsets_for_times(
-        self, times: PartitionMap[int | datetime], timeout: float | None = None
+        self, times: PartitionMap[int | datetime], timeout: Duration | None = None
     ) -> dict[TopicPartition, OffsetAndTimestamp | None]: ...
 
     @overload
     def offsets_for_times(
-        self, times: Sequence[TopicPartition], timeout: float | None = None
+        self, times: Sequence[TopicPartition], timeout: Duration | None = None
     ) -> list[TopicPartition]: ...
 
     def offsets_for_times(
-        self, times: PartitionMap[int | datetime] | Sequence[TopicPartition], timeout: float | None = None
+        self, times: PartitionMap[int | datetime] | Sequence[TopicPartition], timeout: Duration | None = None
     ) -> Any:
         """Finds the first record at or after a given time in each partition (KIP-79).
 
@@ -678,15 +684,15 @@ class Consumer:
             self._core.store_offsets(given)
 
     @overload
-    def committed(self, partitions: PartitionLike, timeout: float | None = None) -> int | None: ...
+    def committed(self, partitions: PartitionLike, timeout: Duration | None = None) -> int | None: ...
 
     @overload
     def committed(
-        self, partitions: Iterable[PartitionLike] | None = None, timeout: float | None = None
+        self, partitions: Iterable[PartitionLike] | None = None, timeout: Duration | None = None
     ) -> list[TopicPartition]: ...
 
     def committed(
-        self, partitions: Iterable[PartitionLike] | PartitionLike | None = None, timeout: float | None = None
+        self, partitions: Iterable[PartitionLike] | PartitionLike | None = None, timeout: Duration | None = None
     ) -> Any:
         """Returns the group's committed offsets.
 
@@ -709,7 +715,7 @@ class Consumer:
 
     # Closing
 
-    def close(self, timeout: float | None = None, commit: bool = True) -> None:
+    def close(self, timeout: Duration | None = None, commit: bool = True) -> None:
         """Runs `on_revoke`, commits the positions if `enable.auto.commit` is set, leaves the group and disconnects.
 
         A call that is waiting for records in another thread returns no records, and a loop over the consumer ends.

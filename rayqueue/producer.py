@@ -24,12 +24,13 @@ from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordF
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.transactions import TransactionManager
 from rayqueue.config.clients import ProducerConfig
+from rayqueue.config.environment import with_environment
 from rayqueue.config.settings import merge
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ClientClosed, ConfigError, RayQueueError
 from rayqueue.format.codec import RecordBuffer
 from rayqueue.protocol.groups import TRANSACTION_MARK
-from rayqueue.types import ConsumerGroupMetadata, TopicPartition
+from rayqueue.types import ConsumerGroupMetadata, Duration, TopicPartition
 
 log = logging.getLogger("rayqueue.producer")
 
@@ -49,7 +50,7 @@ class BaseProducer(ABC, Generic[DriverT]):
     _future_type: type[RecordFuture]
 
     def __init__(self, config: Mapping[str, Any] | None = None, **settings: Any) -> None:
-        self._settings = merge(config, settings)
+        self._settings = with_environment(merge(config, settings))
         self._config = ProducerConfig.parse(self._settings)
         # An invalid serializer must be rejected before the driver starts a thread.
         make_serializer(self._config.key_serializer, "key")
@@ -169,7 +170,7 @@ class BaseProducer(ABC, Generic[DriverT]):
         return self._core.transactions
 
     def _sending_offsets(
-        self, offsets: Any, group: ConsumerGroupMetadata | str, timeout: float | None, only_if_changed: bool = False
+        self, offsets: Any, group: ConsumerGroupMetadata | str, timeout: Duration | None, only_if_changed: bool = False
     ) -> Operation[None]:
         if isinstance(group, str):
             group = ConsumerGroupMetadata(group)
@@ -352,7 +353,7 @@ class Producer(BaseProducer[BlockingDriver]):
                 wait = blocked.wait
             self._driver.run(wait(max(0.0, deadline - time.monotonic()) if bounded else None))
 
-    def init_transactions(self, timeout: float | None = None) -> None:
+    def init_transactions(self, timeout: Duration | None = None) -> None:
         """Prepares a producer with a `transactional.id` for transactions (KIP-98). Further calls have no effect.
 
         The call fences the previous producer with the same id, and waits until its transaction has been aborted or has
@@ -380,7 +381,7 @@ class Producer(BaseProducer[BlockingDriver]):
         self._driver.run(self._transactions().begin())
 
     def send_offsets_to_transaction(
-        self, offsets: Any, group_metadata: ConsumerGroupMetadata | str, timeout: float | None = None
+        self, offsets: Any, group_metadata: ConsumerGroupMetadata | str, timeout: Duration | None = None
     ) -> None:
         """Adds a group's offsets to the transaction, so that they are committed together with its records (KIP-447).
 
@@ -395,7 +396,7 @@ class Producer(BaseProducer[BlockingDriver]):
         """
         self._driver.run(self._sending_offsets(offsets, group_metadata, timeout))
 
-    def commit_transaction(self, timeout: float | None = None) -> None:
+    def commit_transaction(self, timeout: Duration | None = None) -> None:
         """Flushes the producer, and commits the records and offsets of the transaction.
 
         When the call returns, readers with `read_committed` can see the outcome in every partition that is available
@@ -413,7 +414,7 @@ class Producer(BaseProducer[BlockingDriver]):
         """
         self._driver.run(self._transactions().commit(timeout_seconds(timeout)))
 
-    def abort_transaction(self, timeout: float | None = None) -> None:
+    def abort_transaction(self, timeout: Duration | None = None) -> None:
         """Aborts the transaction, so that readers with `read_committed` never see its records.
 
         Records that have not been acknowledged fail with `TransactionAborted`. If you have added a consumer's records
@@ -466,7 +467,7 @@ class Producer(BaseProducer[BlockingDriver]):
                     self._driver.run(self._aborting_block(transactions, block, core, error))
             raise
 
-    def flush(self, timeout: float | None = None) -> int:
+    def flush(self, timeout: Duration | None = None) -> int:
         """Sends all buffered records and waits for their acknowledgements and callbacks.
 
         This method does not raise delivery errors. Check the futures, or use `on_delivery`.
@@ -483,17 +484,17 @@ class Producer(BaseProducer[BlockingDriver]):
         """
         return self._finish(self._core.flush, timeout_seconds(timeout))
 
-    def poll(self, timeout: float = 0) -> int:
+    def poll(self, timeout: Duration = 0) -> int:
         """Returns 0. It exists for compatibility with confluent-kafka, where it runs the callbacks.
 
         With a timeout, the call sleeps for a millisecond if records are in flight. A loop that polls until they have
         been delivered would otherwise never let the I/O thread run under gevent or eventlet.
         """
-        if timeout and len(self):
+        if timeout and timeout_seconds(timeout) != 0 and len(self):
             time.sleep(0.001)
         return 0
 
-    def close(self, timeout: float | None = None) -> int:
+    def close(self, timeout: Duration | None = None) -> int:
         """Flushes the producer and closes its connections. Further calls have no effect.
 
         An open transaction is aborted. Ctrl-C ends the wait like an expired timeout. In callbacks and signal handlers,

@@ -10,6 +10,7 @@ from ray.util.queue import Empty, Full
 
 from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run, run_async
 from rayqueue.dead_letters import DeadLetterCalls
+from rayqueue.types import Duration
 
 __all__ = ["Empty", "Full", "Queue", "Task"]
 
@@ -59,9 +60,9 @@ class Queue:
         *,
         name: str | None = None,
         max_deliveries: int | None = None,
-        retry_delay: float | None = None,
-        lock_timeout: float | None = None,
-        time_limit: float | None = None,
+        retry_delay: Duration | None = None,
+        lock_timeout: Duration | None = None,
+        time_limit: Duration | None = None,
         format: Literal["pickle", "json", "bytes"] | None = None,
         **settings: Any,
     ) -> None:
@@ -118,7 +119,9 @@ class Queue:
 
     # Putting
 
-    def put(self, item: Any, block: bool = True, timeout: float | None = None, *, delay: float | None = None) -> None:
+    def put(
+        self, item: Any, block: bool = True, timeout: Duration | None = None, *, delay: Duration | None = None
+    ) -> None:
         """Adds an item, and returns when it has been replicated.
 
         Args:
@@ -141,7 +144,7 @@ class Queue:
         run(self._handle.put([ray.get(item) if isinstance(item, ray.ObjectRef) else item], block, timeout, delay))
 
     async def put_async(
-        self, item: Any, block: bool = True, timeout: float | None = None, *, delay: float | None = None
+        self, item: Any, block: bool = True, timeout: Duration | None = None, *, delay: Duration | None = None
     ) -> None:
         """Works like `put`, without blocking the event loop. A cancelled call may still add the item."""
         await run_async(
@@ -158,7 +161,7 @@ class Queue:
 
     # Taking
 
-    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+    def get(self, block: bool = True, timeout: Duration | None = None) -> Any:
         """Removes and returns the oldest item. A consumer that dies or is interrupted while it waits loses nothing.
 
         Args:
@@ -175,7 +178,7 @@ class Queue:
         """
         return run(self._handle.get(1, block, timeout))[0]
 
-    async def get_async(self, block: bool = True, timeout: float | None = None) -> Any:
+    async def get_async(self, block: bool = True, timeout: Duration | None = None) -> Any:
         """Works like `get`, without blocking the event loop. A cancelled call loses no item."""
         return (await run_async(self._handle.get(1, block, timeout)))[0]
 
@@ -187,7 +190,7 @@ class Queue:
         """Removes and returns exactly `num_items` items, or raises `Empty` and removes none."""
         return run(self._handle.get(item_count(num_items), False, None))
 
-    def receive(self, block: bool = True, timeout: float | None = None) -> Task:
+    def receive(self, block: bool = True, timeout: Duration | None = None) -> Task:
         """Locks the oldest item, for processing it at least once. The arguments and the errors are those of `get`.
 
         ```python
@@ -200,7 +203,7 @@ class Queue:
         """
         return run(self._handle.receive(block, timeout))
 
-    async def receive_async(self, block: bool = True, timeout: float | None = None) -> Task:
+    async def receive_async(self, block: bool = True, timeout: Duration | None = None) -> Task:
         """Works like `receive`, without blocking the event loop. Use the task in an `async with` block."""
         return await run_async(self._handle.receive(block, timeout))
 
@@ -220,7 +223,7 @@ class Queue:
 
     # Ending
 
-    def join(self, timeout: float | None = None) -> None:
+    def join(self, timeout: Duration | None = None) -> None:
         """Waits until no item is waiting, delayed or in flight. An item that has become a dead letter is finished.
 
         Args:
@@ -242,7 +245,7 @@ class Queue:
         """
         return run(self._handle.purge())
 
-    def shutdown(self, force: bool = False, grace_period_s: int = 5) -> None:
+    def shutdown(self, force: bool = False, grace_period_s: Duration = 5) -> None:
         """Deletes an unnamed queue. A named queue keeps its items, because other processes may open it later.
 
         The arguments are accepted for compatibility with Ray, and have no effect.

@@ -16,6 +16,7 @@ from rayqueue.client.share.core import ShareConsumerCore, subscribed_names
 from rayqueue.client.share.fetcher import Demand
 from rayqueue.config.clients import ShareConsumerConfig
 from rayqueue.errors import ClientClosed
+from rayqueue.types import Duration
 
 __all__ = ["ShareConsumer"]
 
@@ -71,7 +72,7 @@ class ShareConsumer:
         """Returns the names of the subscribed topics."""
         return list(self._core.topics)
 
-    def poll(self, timeout: float | None = 1.0) -> Message | None:
+    def poll(self, timeout: Duration | None = 1.0) -> Message | None:
         """Locks and returns one record, or returns `None` if no record is available within the timeout.
 
         An unavailable leader or coordinator is not an error. The consumer reconnects automatically.
@@ -85,7 +86,7 @@ class ShareConsumer:
         """
         return next(iter(self.consume(1, timeout)), None)
 
-    def consume(self, num_messages: int | None = None, timeout: float | None = 1.0) -> list[Message]:
+    def consume(self, num_messages: int | None = None, timeout: Duration | None = 1.0) -> list[Message]:
         """Locks and returns records of one topic as soon as at least one is available. It raises the errors of `poll`.
 
         Args:
@@ -95,7 +96,7 @@ class ShareConsumer:
         return self._read(self._core.demand(num_messages, "num_messages"), timeout, self._core.messages)
 
     def consume_arrow(
-        self, max_records: int | None = None, timeout: float | None = 1.0, columns: Sequence[str] | None = None
+        self, max_records: int | None = None, timeout: Duration | None = 1.0, columns: Sequence[str] | None = None
     ) -> pa.Table:
         """Works like `consume`, but returns the records as one Arrow table, for processing them as a batch.
 
@@ -118,7 +119,7 @@ class ShareConsumer:
             while (message := self.poll(None)) is not None:
                 yield message
 
-    def _read(self, demand: Demand, timeout: float | None, decode: Callable[[Demand], T]) -> T:
+    def _read(self, demand: Demand, timeout: Duration | None, decode: Callable[[Demand], T]) -> T:
         try:
             self._driver.run(self._core.poll(demand, timeout_seconds(timeout)))
             return decode(demand)
@@ -131,7 +132,7 @@ class ShareConsumer:
         records: Message | Iterable[Message] | pa.Table,
         type: Literal["accept", "release", "reject", "renew"] = "accept",
         error: str | BaseException | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Reports the outcome for locked records, and returns when it has been replicated.
 
@@ -157,7 +158,7 @@ class ShareConsumer:
         """Makes the call that is waiting for records raise `Wakeup`. If there is none, the next such call raises it."""
         self._driver.submit(self._core.wakeup())
 
-    def close(self, timeout: float | None = None) -> None:
+    def close(self, timeout: Duration | None = None) -> None:
         """Leaves the group and disconnects. The records that you have not acknowledged count as failed deliveries.
 
         Args:

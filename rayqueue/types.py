@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import timedelta
 from typing import Any, NamedTuple
+
+# The type of every timeout, delay and interval: seconds, a `timedelta`, or a text with a unit such as "500ms" or "2h".
+Duration = float | timedelta | str
 
 # The special offsets and the timestamp types have the same values as in confluent-kafka and Kafka's record format.
 OFFSET_BEGINNING = -2

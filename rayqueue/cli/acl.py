@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option
+from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.security.acls import (
     CLUSTER_NAME,
@@ -177,7 +177,7 @@ def list_acls(selection: _Selection, as_json: bool, connection: ConnectionOption
 
 @acl_commands.command("delete")
 @_selection_options
-@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @json_option
 @connection_options
 def delete_acls(selection: _Selection, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
@@ -199,7 +199,7 @@ def delete_acls(selection: _Selection, yes: bool, as_json: bool, connection: Con
             raise click.ClickException("No ACL matches. Run 'rayqueue acl list' to see the ACLs.")
         _print(acls, as_json)
         if not yes:
-            confirm("Delete these ACLs?", "Nothing was deleted. Pass --yes to delete the ACLs without confirmation.")
+            confirm("Delete these ACLs?")
         admin.delete_acls(acls)
     output.info(f"Deleted {output.count_text(len(acls), 'ACL')}.")
 

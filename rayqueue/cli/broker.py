@@ -14,10 +14,12 @@ from rayqueue.cli.cluster import show_progress
 from rayqueue.cli.options import (
     ConnectionOptions,
     confirm,
+    confirm_unless_scripted,
     connection_options,
     json_option,
     name_option,
     throttle_option,
+    yes_option,
 )
 from rayqueue.net.addresses import format_address
 
@@ -88,9 +90,10 @@ def add(node: str | None, cluster: str, as_json: bool) -> None:
 @click.argument("broker_id", metavar="ID", type=click.IntRange(min=0))
 @throttle_option
 @click.option("--cancel", is_flag=True, help="Stop a removal and keep the broker. Moves that have started complete.")
+@yes_option
 @name_option
 @json_option
-def remove(broker_id: int, throttle: int | None, cancel: bool, cluster: str, as_json: bool) -> None:
+def remove(broker_id: int, throttle: int | None, cancel: bool, yes: bool, cluster: str, as_json: bool) -> None:
     """Move a broker's replicas and its coordinator's vote to other nodes, and stop it.
 
     Clients can produce and consume during the removal. The command also works for a broker whose node is lost.
@@ -102,6 +105,8 @@ def remove(broker_id: int, throttle: int | None, cancel: bool, cluster: str, as_
         rayqueue broker remove 2 --throttle 50MiB
         rayqueue broker remove 2 --cancel
     """
+    if not (yes or cancel):
+        confirm_unless_scripted(f"Remove broker {broker_id} from the cluster?")
     note = f"The removal continues. To stop it, run 'rayqueue broker remove {broker_id} --cancel'."
     with show_progress():
         from rayqueue import cluster as api
@@ -167,7 +172,7 @@ def quorum_commands() -> None:
     metavar="PATH",
     help="Data directory of the cluster, if it has been shut down. Default: as for 'rayqueue start'.",
 )
-@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @name_option
 def recover(data_dir: str | None, yes: bool, cluster: str) -> None:
     """Bring a cluster back after a majority of its coordinators is lost permanently.
@@ -185,7 +190,7 @@ def recover(data_dir: str | None, yes: bool, cluster: str) -> None:
     def ask(recovery: QuorumRecovery) -> bool:
         output.write(_describe_recovery(recovery))
         if not yes:
-            confirm("Recover the quorum?", "Pass --yes to recover the quorum without a confirmation.")
+            confirm("Recover the quorum?")
         return True
 
     with show_progress():

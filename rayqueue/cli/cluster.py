@@ -16,6 +16,7 @@ import click
 from rayqueue.cli import output
 from rayqueue.cli.options import (
     ConnectionOptions,
+    DurationType,
     config_option,
     connection_options,
     json_option,
@@ -216,11 +217,10 @@ def status(verbose: bool, as_json: bool, connection: ConnectionOptions) -> None:
 )
 @click.option(
     "--timeout",
-    type=click.FloatRange(min=1),
+    type=DurationType(1),
     default=600,
     show_default=True,
-    metavar="SECONDS",
-    help="Maximum time to wait for each restarted broker to be in sync, in seconds.",
+    help="Maximum time to wait for each restarted broker to be in sync.",
 )
 @json_option
 def restart(cluster: str, brokers: tuple[int, ...], timeout: float, as_json: bool) -> None:
@@ -255,11 +255,10 @@ def restart(cluster: str, brokers: tuple[int, ...], timeout: float, as_json: boo
 )
 @click.option(
     "--timeout",
-    type=click.FloatRange(min=1),
+    type=DurationType(1),
     default=600,
     show_default=True,
-    metavar="SECONDS",
-    help="Maximum time to wait for each recreated process to start and then to be in sync, in seconds.",
+    help="Maximum time to wait for each recreated process to start and then to be in sync.",
 )
 @json_option
 def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None:
@@ -318,11 +317,10 @@ def _upgrade(cluster: str, timeout_s: float) -> list[str]:
 @name_option
 @click.option(
     "--timeout",
-    type=click.FloatRange(min=0),
+    type=DurationType(),
     default=60,
     show_default=True,
-    metavar="SECONDS",
-    help="Maximum time to wait for the last uploads of tiered topics, in seconds. 0 skips them.",
+    help="Maximum time to wait for the last uploads of tiered topics. 0 skips them.",
 )
 @json_option
 def shutdown(cluster: str, timeout: float, as_json: bool) -> None:

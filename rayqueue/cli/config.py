@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, parse_setting, unique
+from rayqueue.cli.options import (
+    ConnectionOptions,
+    confirm,
+    connection_options,
+    json_option,
+    parse_setting,
+    unique,
+    yes_option,
+)
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.settings import Scope
 
@@ -16,8 +24,6 @@ if TYPE_CHECKING:
     from rayqueue.admin import AdminClient, ConfigEntry
 
 MAX_LISTED_TOPICS = 20
-
-yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask before a change that deletes records.")
 
 
 @click.group("config")
@@ -115,4 +121,4 @@ def confirm_deletions(admin: AdminClient, changes: Mapping[str, str | None], top
         output.info(f"  {one}")
     if len(affected) > MAX_LISTED_TOPICS:
         output.info(f"  and {len(affected) - MAX_LISTED_TOPICS} more")
-    confirm("Apply the change?", "Nothing was changed. Pass --yes to apply the change without confirmation.")
+    confirm("Apply the change?")

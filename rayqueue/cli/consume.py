@@ -51,10 +51,10 @@ def parse_format(template: str) -> Formatter:
     show_default=True,
     metavar="POSITION",
     callback=parsed_by(parse_position),
-    help="Where to start in each partition: start, end, an offset (42), a number of records before the end (-10), a "
-    "time ago (@-1h), an ISO 8601 time (@2026-01-31T12:00, local unless it has a zone), or Unix milliseconds "
-    "(@1769860800000). With --group, only start and end are allowed, and they apply to partitions without a "
-    "committed offset.",
+    help="Where to start in each partition: start (earliest), end (latest), an offset (42), a number of records before "
+    "the end (-10), a time ago (@-1h), an ISO 8601 time (@2026-01-31T12:00, local unless it has a zone), or Unix "
+    "milliseconds (@1769860800000). With --group, only start and end are allowed, and they apply to partitions without "
+    "a committed offset.",
 )
 @click.option(
     "-n", "--count", type=click.IntRange(min=0), metavar="N", help="Exit after this many records. Default: no limit."

@@ -10,7 +10,7 @@ import click
 from rayqueue._internal.error_text import printable
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option
+from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
 from rayqueue.errors import StageNotFound
 
 if TYPE_CHECKING:
@@ -122,7 +122,7 @@ def _printable(text: str, limit: int) -> str:
     metavar="N",
     help="Maximum number of dead letters to resend. Default: all.",
 )
-@click.option("-y", "--yes", is_flag=True, help="Resend without asking for confirmation.")
+@yes_option
 @json_option
 @connection_options
 def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
@@ -196,4 +196,4 @@ def _confirm_resend(name: str, is_queue: bool, stage: StageDescription | None, t
     elif not is_queue:
         output.info("The records are appended to their topics, so every group that reads those topics receives them.")
     letters = "all dead letters" if total is None else f"up to {output.count_text(total, 'dead letter')}"
-    confirm(f"Resend {letters} of {name}?", "Nothing was resent. Pass --yes to resend without confirmation.")
+    confirm(f"Resend {letters} of {name}?")

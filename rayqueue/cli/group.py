@@ -10,7 +10,16 @@ import click
 from rayqueue.cli import output
 from rayqueue.cli.dead_letters import list_dead_letters, resend
 from rayqueue.cli.offsets import parse_position
-from rayqueue.cli.options import ConnectionOptions, connection_options, json_option, parse_setting, parsed_by, unique
+from rayqueue.cli.options import (
+    ConnectionOptions,
+    confirm_unless_scripted,
+    connection_options,
+    json_option,
+    parse_setting,
+    parsed_by,
+    unique,
+    yes_option,
+)
 from rayqueue.errors import GroupNotFound
 
 if TYPE_CHECKING:
@@ -182,8 +191,8 @@ def _parse_target(text: str) -> str | int:
     "target",
     metavar="POSITION",
     callback=parsed_by(_parse_target),
-    help="Move every partition to start, to end, or to the first record at or after a time such as @-1h or "
-    "@2026-01-31T12:00.",
+    help="Move every partition to start (earliest), to end (latest), or to the first record at or after a time such "
+    "as @-1h or @2026-01-31T12:00.",
 )
 @click.option(
     "--topic",
@@ -193,6 +202,7 @@ def _parse_target(text: str) -> str | int:
     help="Apply --to to this topic. Can be repeated. Default: all topics in which the group has committed offsets.",
 )
 @click.option("--dry-run", is_flag=True, help="Show the new offsets without committing them.")
+@yes_option
 @json_option
 @connection_options
 def seek(
@@ -201,6 +211,7 @@ def seek(
     target: str | int | None,
     topics: tuple[str, ...],
     dry_run: bool,
+    yes: bool,
     as_json: bool,
     connection: ConnectionOptions,
 ) -> None:
@@ -227,6 +238,8 @@ def seek(
             topics = tuple({offset.topic for offset in admin.describe_group(group).offsets})
             if not topics:
                 raise click.UsageError(f"Group {group!r} has no committed offsets. Name a topic with --topic.")
+        if not (yes or dry_run):
+            confirm_unless_scripted(f"Replace the committed offsets of group {group}?")
         changes = admin.reset_group_offsets(group, to, dry_run, topics or None)
     if as_json:
         output.write_json([change.to_dict() for change in changes])
@@ -246,9 +259,10 @@ def seek(
     metavar="TOPIC",
     help="Delete only the committed offsets for this topic, and keep the group. Can be repeated.",
 )
+@yes_option
 @json_option
 @connection_options
-def delete(group: str, topics: tuple[str, ...], as_json: bool, connection: ConnectionOptions) -> None:
+def delete(group: str, topics: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """Delete a group and its committed offsets.
 
     Stop all consumers of the group first. The records in the topics are not affected. A share group also loses its
@@ -258,9 +272,12 @@ def delete(group: str, topics: tuple[str, ...], as_json: bool, connection: Conne
 
     \b
         rayqueue group delete stats
-        rayqueue group delete stats --topic clicks
+        rayqueue group delete stats --topic clicks --yes
     """
     with connection.admin() as admin:
+        if not yes:
+            selection = f"the offsets for {', '.join(topics)} of " if topics else ""
+            confirm_unless_scripted(f"Permanently delete {selection}group {group}?")
         if topics:
             partitions = [(topic, p.partition) for topic in topics for p in admin.describe_topic(topic).partitions]
             admin.delete_group_offsets(group, partitions)

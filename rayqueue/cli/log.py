@@ -18,7 +18,7 @@ import msgspec
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.consume import parse_format
-from rayqueue.cli.options import confirm, json_option, parsed_by
+from rayqueue.cli.options import confirm, json_option, parsed_by, yes_option
 from rayqueue.errors import StorageError
 from rayqueue.server.data_files import check_data_dir
 
@@ -282,7 +282,7 @@ def _segment_json(report: SegmentReport) -> dict[str, Any]:
     metavar="OFFSET",
     help="Give new records at least this offset. Use it if consumers have read records of which no file remains.",
 )
-@click.option("-y", "--yes", is_flag=True, help="Salvage without asking for confirmation.")
+@yes_option
 def salvage(path: Path, min_end_offset: int, yes: bool) -> None:
     """Rebuild a corrupt log from its valid batches.
 
@@ -312,7 +312,7 @@ def salvage(path: Path, min_end_offset: int, yes: bool) -> None:
         plan = inspection.plan_salvage(str(path), min_end_offset)
         _print_plan(plan)
         if not yes:
-            confirm("Salvage the log?", "Nothing was changed. Pass --yes to salvage without confirmation.")
+            confirm("Salvage the log?")
         inspection.salvage(plan)
     output.write("Salvaged the log. You can start the broker now.")
 

@@ -52,6 +52,9 @@ _COMMAND_EQUIVALENTS = {
 }
 _OPTION_HINTS = {
     "--from-beginning": "Use '-o start'.",
+    "--num-partitions": "Use '--partitions'.",
+    "--if-not-exists": "Use '--exist-ok'.",
+    "--broker-list": "Use '--bootstrap-servers'.",
     "--max-messages": "Use '-n COUNT'.",
     "--reset-offsets": "Use 'rayqueue group seek'.",
     "--topic": "Pass the topic name as an argument.",
@@ -162,6 +165,9 @@ def cli() -> None:
     """Manage rayqueue, a partitioned and replicated event log that runs on Ray.
 
     Commands find the cluster through Ray. To connect without Ray, pass --bootstrap-servers.
+
+    A duration is a number of seconds, or has a unit, as in 500ms or 10m. A command that destroys something asks for
+    confirmation, unless you pass --yes.
 
     Results go to standard output, and messages go to standard error. The exit status is 0 on success, 1 on failure, 2
     for incorrect usage, and 130 after Ctrl-C. Set RAYQUEUE_LOG=debug to see log messages and tracebacks.

@@ -12,9 +12,10 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from rayqueue.cli import output
-from rayqueue.config.settings import parse_size
+from rayqueue.config.settings import parse_duration, parse_size
 from rayqueue.errors import BrokerNotAvailable
 from rayqueue.net.addresses import format_address, parse_addresses
 from rayqueue.security.sasl import MECHANISMS
@@ -129,6 +130,29 @@ name_option = click.option(
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 
 
+class DurationType(click.FloatRange):
+    """A number of seconds, or a duration with a unit such as `500ms`. The command receives a number.
+
+    Args:
+        minimum: The lowest value.
+        unit_ms: The unit of that number in milliseconds, if it is not a second.
+    """
+
+    name = "duration"
+
+    def __init__(self, minimum: float = 0, unit_ms: int = 1000) -> None:
+        super().__init__(min=minimum)
+        self._unit_ms = unit_ms
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            has_unit = isinstance(value, str) and value.strip()[-1:].isalpha() and value != "inf"
+            number = parse_duration(value) / self._unit_ms if has_unit else float(value)
+        except ValueError:
+            self.fail(f"Expected a number, or a duration such as 500ms, 30s or 10m, got {value!r}.", param, ctx)
+        return super().convert(number, param, ctx)
+
+
 def parse_rate(context: click.Context, parameter: click.Parameter, text: str | None) -> int | None:
     """Parse the value of an option in bytes per second."""
     if text is None:
@@ -168,8 +192,8 @@ def connection_options(command: F) -> F:
         envvar="RAYQUEUE_BOOTSTRAP",
         default="auto",
         metavar="HOST:PORT,...",
-        help="Broker addresses, as printed by 'rayqueue start'. Default: $RAYQUEUE_BOOTSTRAP, or else the cluster is "
-        "found through Ray.",
+        help="Broker addresses, as printed by 'rayqueue start'. Default: $RAYQUEUE_BOOTSTRAP unless --name is given, "
+        "or else the cluster is found through Ray.",
     )
     @click.option(
         "--token",
@@ -234,6 +258,10 @@ def connection_options(command: F) -> F:
         cluster: str,
         **kwargs: Any,
     ) -> Any:
+        source_of = click.get_current_context().get_parameter_source
+        is_inherited = source_of("bootstrap_servers") is ParameterSource.ENVIRONMENT
+        if is_inherited and source_of("cluster") is ParameterSource.COMMANDLINE:
+            bootstrap_servers = "auto"
         protocol = security_protocol or ("ssl" if ssl_ca_location or ssl_certificate_location else "plaintext")
         connection = ConnectionOptions(
             bootstrap_servers, cluster, token, protocol, ssl_ca_location, ssl_certificate_location, ssl_key_location
@@ -305,17 +333,36 @@ def unescape(text: str) -> bytes:
     return _ESCAPE.sub(expand, os.fsencode(text))
 
 
-def confirm(question: str, no_answer: str) -> None:
-    """Ask for confirmation and abort unless the answer is yes. If the input ends, `no_answer` is the usage error."""
+yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+
+
+def confirm(question: str) -> None:
+    """Ask for confirmation, and abort unless the answer is yes. The end of the input is a usage error."""
     try:
         confirmed = click.confirm(question, err=True)
     except click.Abort as abort:
         output.info("")
         if isinstance(abort.__context__, KeyboardInterrupt):
             raise KeyboardInterrupt from None
-        raise click.UsageError(no_answer) from None
+        raise click.UsageError("Nothing was changed. Pass --yes to continue without confirmation.") from None
     if not confirmed:
         raise click.Abort
+
+
+def confirm_unless_scripted(question: str) -> None:
+    """Like `confirm`, for a command that did not ask in release 0.2. Without a terminal, it warns and continues.
+
+    It must not read the input of a script, which can be a pipe that stays open, or the list of names for a loop.
+    """
+    if is_interactive():
+        confirm(question)
+    else:
+        output.info("Warning: Pass --yes. From rayqueue 0.4 on, this command does not continue without confirmation.")
+
+
+def is_interactive() -> bool:
+    """Return whether a person can see a question and answer it."""
+    return sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def examples(*lines: str) -> str:

@@ -10,8 +10,14 @@ import click
 from rayqueue.cli import output
 from rayqueue.cli.dead_letters import list_dead_letters, resend
 from rayqueue.cli.group import print_settings
-from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, parsed_by
-from rayqueue.config.settings import parse_duration
+from rayqueue.cli.options import (
+    ConnectionOptions,
+    DurationType,
+    confirm,
+    connection_options,
+    json_option,
+    yes_option,
+)
 from rayqueue.config.topic import ITEM_FORMATS
 from rayqueue.errors import TopicAlreadyExists
 
@@ -110,13 +116,6 @@ def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOption
         print_settings(configs[queue.name], as_json=False)
 
 
-def _parse_seconds(text: str) -> float:
-    try:
-        return parse_duration(text) / 1000
-    except ValueError:
-        raise click.BadParameter(f"Expected a duration with a unit, such as 500ms or 30s, got {text!r}.") from None
-
-
 @queue_commands.command()
 @click.argument("name")
 @click.option(
@@ -133,21 +132,18 @@ def _parse_seconds(text: str) -> float:
 )
 @click.option(
     "--retry-delay",
-    metavar="DURATION",
-    callback=parsed_by(_parse_seconds),
+    type=DurationType(),
     help="Time between the first failed delivery of an item and the next one, such as 2s. It doubles with each further "
     "failure. Default: no delay.",
 )
 @click.option(
     "--lock-timeout",
-    metavar="DURATION",
-    callback=parsed_by(_parse_seconds),
+    type=DurationType(),
     help="Time after which the items of a frozen or unreachable consumer are delivered again. Default: 30s.",
 )
 @click.option(
     "--time-limit",
-    metavar="DURATION",
-    callback=parsed_by(_parse_seconds),
+    type=DurationType(),
     help="Time after which a delivery fails although its worker is alive, such as 10m. Default: no limit.",
 )
 @click.option(
@@ -204,7 +200,7 @@ def create(
 
 @queue_commands.command()
 @click.argument("name")
-@click.option("-y", "--yes", is_flag=True, help="Remove the items without asking for confirmation.")
+@yes_option
 @json_option
 @connection_options
 def purge(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
@@ -222,10 +218,7 @@ def purge(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) ->
         queue = admin.describe_queue(name)
     if not yes:
         output.info(f"{name} has {output.count_text(queue.waiting, 'waiting item')}.")
-        confirm(
-            f"Permanently remove the waiting and the delayed items of {name}?",
-            "Nothing was removed. Pass --yes to remove the items without confirmation.",
-        )
+        confirm(f"Permanently remove the waiting and the delayed items of {name}?")
     from rayqueue.client.queue.handle import QueueHandle, run
 
     count = run(QueueHandle(name, "bytes", connection.settings()).purge())
@@ -237,7 +230,7 @@ def purge(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) ->
 
 @queue_commands.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
-@click.option("-y", "--yes", is_flag=True, help="Delete without asking for confirmation.")
+@yes_option
 @json_option
 @connection_options
 def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
@@ -258,10 +251,7 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
             for queue in queues:
                 waiting, letters = output.count_text(queue.waiting, "waiting item"), queue.dead_letters
                 output.info(f"{queue.name} has {waiting} and {output.count_text(letters, 'dead letter')}.")
-            confirm(
-                f"Permanently delete {', '.join(names)} with all items and dead letters?",
-                "Nothing was deleted. Pass --yes to delete without confirmation.",
-            )
+            confirm(f"Permanently delete {', '.join(names)} with all items and dead letters?")
         for name in names:
             admin.delete_queue(name)
             if not as_json:

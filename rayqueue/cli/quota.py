@@ -5,7 +5,14 @@ from __future__ import annotations
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, connection_options, json_option, parse_rate
+from rayqueue.cli.options import (
+    ConnectionOptions,
+    confirm_unless_scripted,
+    connection_options,
+    json_option,
+    parse_rate,
+    yes_option,
+)
 
 _user_option = click.option("--user", metavar="USER", help="A user, or * for a default that applies to each user.")
 _client_option = click.option(
@@ -78,8 +85,9 @@ def list_quotas(as_json: bool, connection: ConnectionOptions) -> None:
 @quota_commands.command("delete")
 @_user_option
 @_client_option
+@yes_option
 @connection_options
-def delete_quota(user: str | None, client_id: str | None, connection: ConnectionOptions) -> None:
+def delete_quota(user: str | None, client_id: str | None, yes: bool, connection: ConnectionOptions) -> None:
     """Remove all limits of a user, a client id, or one client id of a user.
 
     Examples:
@@ -90,6 +98,8 @@ def delete_quota(user: str | None, client_id: str | None, connection: Connection
     with connection.admin() as admin:
         if not any((quota.user, quota.client_id) == (user, client_id) for quota in admin.list_quotas()):
             raise click.ClickException("No quota has this user and client id. Run 'rayqueue quota list' to see them.")
+        if not yes:
+            confirm_unless_scripted("Delete the quota?")
         admin.delete_quota(user=user, client_id=client_id)
     output.info("Deleted the quota.")
 

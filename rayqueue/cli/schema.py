@@ -8,7 +8,7 @@ from typing import IO, TYPE_CHECKING, Any
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, unique
+from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, unique, yes_option
 from rayqueue.errors import ConfigError, GroupNotFound, SchemaMismatch, UnknownSchemaVersion
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ def _pairs(separator: str) -> Any:
     help="Like --schema, with the columns of a Parquet, Arrow or JSON file.",
 )
 @click.option("--dry-run", is_flag=True, help="Check the change and print its result without applying it.")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask before a field is dropped.")
+@yes_option
 @json_option
 @connection_options
 def alter_schema(
@@ -189,7 +189,7 @@ def alter_schema(
                 _describe_drop(admin, name, drop)
             if not dry_run:
                 output.info("\n".join(["The new version would have these changes:", *_indented(result)]))
-                confirm("Apply the change?", "Nothing was changed. Pass --yes to drop fields without confirmation.")
+                confirm("Apply the change?")
         if not dry_run:
             result = admin.alter_topic_schema(name, **edit, schema=columns)
     if as_json:

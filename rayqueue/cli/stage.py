@@ -15,7 +15,7 @@ from click.core import ParameterSource
 from rayqueue._internal.error_text import printable
 from rayqueue.cli import output
 from rayqueue.cli.dead_letters import list_dead_letters, resend
-from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option
+from rayqueue.cli.options import ConnectionOptions, DurationType, confirm, connection_options, json_option, yes_option
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound, UnsupportedVersion
 
 if TYPE_CHECKING:
@@ -200,10 +200,9 @@ def scale(name: str, minimum: int, maximum: int | None, as_json: bool, connectio
 @click.argument("name")
 @click.option(
     "--timeout",
-    type=click.FloatRange(min=0),
+    type=DurationType(),
     default=STOP_TIMEOUT_S,
     show_default=True,
-    metavar="SECONDS",
     help="Time that the workers have to commit their current batches before they are killed.",
 )
 @json_option
@@ -290,7 +289,7 @@ def _explaining_interrupt() -> Iterator[None]:
 
 @stage_commands.command()
 @click.argument("name")
-@click.option("-y", "--yes", is_flag=True, help="Delete without asking for confirmation.")
+@yes_option
 @json_option
 @connection_options
 def delete(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
@@ -311,10 +310,7 @@ def delete(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -
             records = output.count_text(stage.records_in, "record")
             output.info(printable(f"The stage of group {stage.group_id} is {stage.state} after {records}."))
             output.info("If you deploy it again after the deletion, it processes its source from the beginning.")
-            confirm(
-                f"Permanently delete stage {name} with its progress?",
-                "Nothing was deleted. Pass --yes to delete without confirmation.",
-            )
+            confirm(f"Permanently delete stage {name} with its progress?")
         with _explaining_interrupt():
             if stage.concurrency is None and stage.state == "running":  # Only Ray can stop a stage without an entry.
                 _stop(admin, name, STOP_TIMEOUT_S)

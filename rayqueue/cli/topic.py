@@ -10,17 +10,19 @@ from typing import IO, TYPE_CHECKING
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.config import confirm_deletions, yes_option
+from rayqueue.cli.config import confirm_deletions
 from rayqueue.cli.consume import consume
 from rayqueue.cli.options import (
     ConnectionOptions,
     config_option,
     confirm,
+    confirm_unless_scripted,
     connection_options,
     json_option,
     parse_setting,
     throttle_option,
     unique,
+    yes_option,
 )
 from rayqueue.cli.produce import produce
 from rayqueue.cli.restore import list_stored, rebuild_manifests, restore
@@ -305,7 +307,7 @@ def _ids(broker_ids: Iterable[int]) -> str:
 
 @topic_commands.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
-@click.option("-y", "--yes", is_flag=True, help="Delete without asking for confirmation.")
+@yes_option
 @json_option
 @connection_options
 def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
@@ -325,10 +327,7 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
         queues = [name for name in names if admin.describe_topic_config(name)["queue.enable"].value == "true"]
         dead_letter_queues = set(map(dead_letter_queue_name, queues)).intersection(queues)
         if not yes:
-            confirm(
-                f"Permanently delete {', '.join(names)} and all records{' and dead letters' if queues else ''}?",
-                "Nothing was deleted. Pass --yes to delete without confirmation.",
-            )
+            confirm(f"Permanently delete {', '.join(names)} and all records{' and dead letters' if queues else ''}?")
         for name in names:
             try:
                 admin.delete_topic(name)
@@ -588,10 +587,16 @@ def reassignments(as_json: bool, connection: ConnectionOptions) -> None:
     is_flag=True,
     help="Elect any running replica for partitions that have no leader. This can lose acknowledged records.",
 )
+@yes_option
 @json_option
 @connection_options
 def elect_leaders(
-    name: str | None, partitions: tuple[int, ...], unclean: bool, as_json: bool, connection: ConnectionOptions
+    name: str | None,
+    partitions: tuple[int, ...],
+    unclean: bool,
+    yes: bool,
+    as_json: bool,
+    connection: ConnectionOptions,
 ) -> None:
     """Move partition leadership back to the preferred replicas.
 
@@ -611,6 +616,8 @@ def elect_leaders(
         if name is not None:
             numbers = partitions or [p.partition for p in admin.describe_topic(name).partitions]
             selected = [(name, number) for number in numbers]
+        if unclean and not yes:
+            confirm_unless_scripted(f"Elect leaders of {name} that may lack acknowledged records?")
         moved = admin.elect_leaders(selected, unclean)
     if as_json:
         output.write_json({"moved": moved})

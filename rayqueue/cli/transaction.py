@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option
+from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
 
 if TYPE_CHECKING:
     from rayqueue.admin import TransactionDescription
@@ -108,7 +108,7 @@ def _format_transaction(transaction: TransactionDescription) -> str:
 @click.option("--topic", metavar="NAME", help="Abort the hanging transactions in one partition of this topic.")
 @click.option("-p", "--partition", type=click.IntRange(min=0), metavar="N", help="The partition for --topic.")
 @click.option("-g", "--group", metavar="NAME", help="Discard the offsets of this group in hanging transactions.")
-@click.option("-y", "--yes", is_flag=True, help="Abort without asking for confirmation.")
+@yes_option
 @json_option
 @connection_options
 def abort(
@@ -150,10 +150,7 @@ def abort(
         if not yes:
             if transactional_id and (transaction := admin.describe_transaction(transactional_id)).is_abortable:
                 output.info(_format_transaction(transaction))
-            confirm(
-                f"Abort {subject} and discard the records and offsets?",
-                "Nothing was aborted. Pass --yes to abort without confirmation.",
-            )
+            confirm(f"Abort {subject} and discard the records and offsets?")
         admin.abort_transaction(transactional_id, partition=key, group=group)
     if as_json:
         output.write_json({"aborted": transactional_id or aborted})

@@ -9,11 +9,12 @@ from datetime import UTC, datetime, timedelta
 from numbers import Integral, Real
 from typing import Any, TypeVar
 
-from rayqueue.config.names import check_topic_name
+from rayqueue.config.environment import with_environment
+from rayqueue.config.names import check_no_address, check_topic_name
 from rayqueue.config.settings import INT64_MAX, merge, parse_duration, text
 from rayqueue.errors import ConfigError, OffsetOutOfRange
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
-from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, TopicPartition
+from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, Duration, TopicPartition
 
 V = TypeVar("V")
 PartitionLike = TopicPartition | tuple[str, int]
@@ -58,32 +59,43 @@ def check_text(value: Any, name: str) -> str:
         raise ConfigError(f"{name} must be {error}, not {value!r}.") from None
 
 
-def duration_ms(value: Any, name: str, max_ms: int) -> int:
-    """Converts the argument `name` to milliseconds. It is a number of seconds, a `timedelta` or a text such as `"2s"`.
+def to_seconds(value: Any, name: str) -> float:
+    """Converts the argument `name`, which is a `Duration`, to seconds. The caller checks the range.
 
     Raises:
-        ConfigError: The value has none of these forms, is negative, or exceeds `max_ms`.
+        ConfigError: The value is not a duration.
     """
-    seconds = value.total_seconds() if isinstance(value, timedelta) else value
-    if isinstance(value, str) and value.strip()[-1:].isalpha():
+    if isinstance(value, (int, float, Real)) and not isinstance(value, bool) and value == value:
+        return float(value)
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, str):
         with suppress(ValueError):  # The error below describes the valid forms.
-            seconds = parse_duration(value) / 1000
-    if isinstance(seconds, bool) or not isinstance(seconds, Real) or seconds < 0 or not seconds <= max_ms / 1000:
+            return parse_duration(value) / 1000
+    raise ConfigError(
+        f"{name} must be a number of seconds, a timedelta, or a text with a unit such as '500ms', '2s', '10m', '1h' or "
+        f"'7d', not {value!r}."
+    )
+
+
+def duration_ms(value: Any, name: str, max_ms: int) -> int:
+    """Converts the argument `name` to milliseconds, or raises `ConfigError` unless it is from 0 to `max_ms`."""
+    seconds = to_seconds(value, name)
+    if not 0 <= seconds <= max_ms / 1000:
         raise ConfigError(f"{name} must be a number of seconds from 0 to {max_ms // 1000}, not {value!r}.")
-    return round(float(seconds) * 1000)
+    return round(seconds * 1000)
 
 
-def timeout_seconds(timeout: float | None) -> float | None:
+def timeout_seconds(timeout: Duration | None) -> float | None:
     """Returns a timeout in seconds, or `None` for no limit. As in confluent-kafka, a negative timeout has no limit.
 
     Raises:
-        ConfigError: The timeout is not a number.
+        ConfigError: The timeout is not a duration.
     """
     if timeout is None:
         return None
-    if isinstance(timeout, bool) or not isinstance(timeout, (int, float, Real)) or timeout != timeout:
-        raise ConfigError(f"timeout must be a number of seconds, or None to wait indefinitely, not {timeout!r}.")
-    return None if timeout < 0 else min(float(timeout), _MAX_TIMEOUT_S)
+    seconds = timeout if type(timeout) is float and timeout >= 0 else to_seconds(timeout, "timeout")
+    return None if seconds < 0 else min(seconds, _MAX_TIMEOUT_S)
 
 
 def topic_partition(value: Any) -> TopicPartition:
@@ -167,10 +179,11 @@ def topic_list(topics: Any) -> list[str | re.Pattern[str]]:
 def split_arguments(arguments: Sequence[Any], keywords: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
     """Separates the topics from the settings in a call such as `Consumer("a", "b", {...}, key=value)`.
 
-    A `group.id` of `None` is dropped, because it is the default.
+    A `group.id` of `None` is dropped, because it is the default. The settings include those from the environment.
 
     Raises:
         ConfigError: A setting has two different values, or an argument is neither a topic nor a dict of settings.
+        InvalidTopic: A topic is an address.
     """
     topics: list[Any] = []
     settings = dict(keywords)
@@ -182,7 +195,9 @@ def split_arguments(arguments: Sequence[Any], keywords: Mapping[str, Any]) -> tu
     for name in ("group.id", "group_id"):
         if name in settings and settings[name] is None:
             del settings[name]
-    return topics, settings
+    for topic in topics:
+        check_no_address(topic)
+    return topics, with_environment(settings)
 
 
 def column_names(columns: Any) -> tuple[str, ...] | None:

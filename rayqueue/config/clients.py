@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
-from rayqueue.config.names import MAX_ID_CHARACTERS, MAX_TRANSACTIONAL_ID_CHARACTERS
+from rayqueue.config.names import MAX_ID_CHARACTERS, MAX_TRANSACTIONAL_ID_CHARACTERS, is_address
 from rayqueue.config.settings import (
     INT32_MAX,
     INT64_MAX,
@@ -30,7 +30,7 @@ from rayqueue.config.settings import (
     text,
     token,
     unchecked,
-    with_unit,
+    with_time_unit,
 )
 from rayqueue.config.topic import PARTITIONERS
 from rayqueue.errors import ConfigError
@@ -44,11 +44,11 @@ MAX_PASSWORD_CHARACTERS = 512
 # A partition leader keeps the sequence numbers of this many batches per producer to detect duplicates.
 _IDEMPOTENT_MAX_IN_FLIGHT = 5
 _ISO_DURATION = re.compile(r"P(?!$)(?:(\d+)D)?(?:T(?=\d)(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?", re.ASCII)
-_OFFSET_RESETS = {
-    **dict.fromkeys(["earliest", "smallest", "beginning"], "earliest"),
-    **dict.fromkeys(["latest", "largest", "end"], "latest"),
-    **dict.fromkeys(["none", "error"], "none"),
+_LOG_ENDS = {
+    **dict.fromkeys(["earliest", "start", "beginning", "smallest"], "earliest"),
+    **dict.fromkeys(["latest", "end", "largest"], "latest"),
 }
+_OFFSET_RESETS = _LOG_ENDS | dict.fromkeys(["none", "error"], "none")
 # The attributes of the settings that have no effect without `group.id`.
 _GROUP_ONLY = (
     "group_instance_id",
@@ -86,6 +86,10 @@ def _bootstrap_servers(value: Any) -> str:
 def _cluster_name(value: Any) -> str:
     if not isinstance(value, str):  # A common mistake is to pass the handle that `rayqueue.start` returns.
         raise ValueError("the name of a cluster, such as 'default'")
+    if is_address(value):
+        raise ConfigError(
+            f"cluster must be the name of a cluster, not {value!r}. Pass an address as bootstrap_servers."
+        )
     return text(value)
 
 
@@ -155,6 +159,11 @@ def _zero_as_unlimited(value: Any) -> Any:
     return INT32_MAX if str(value) == "0" else value
 
 
+def canonical_position(value: Any) -> Any:
+    """Returns `"earliest"` or `"latest"` for each name of the start or the end of a log, and other values unchanged."""
+    return _LOG_ENDS.get(value.lower(), value) if isinstance(value, str) else value
+
+
 def offset_reset(value: Any) -> str:
     """Returns `earliest`, `latest`, `none` or `by_duration:<milliseconds>`."""
     if isinstance(value, timedelta):
@@ -168,6 +177,8 @@ def offset_reset(value: Any) -> str:
         elif policy == BY_DURATION and (match := _ISO_DURATION.fullmatch(duration.upper())):
             days, hours, minutes, seconds = (float(part or 0) for part in match.groups())
             duration_ms = round(1000 * (seconds + 60 * (minutes + 60 * (hours + 24 * days))))
+        elif policy == BY_DURATION and duration[:1].isdecimal():
+            duration_ms = parse_duration(duration)
         else:
             raise ValueError("earliest, latest, none, by_duration:P1DT2H30M, or a timedelta")
     if not 0 <= duration_ms <= INT64_MAX:
@@ -203,7 +214,7 @@ class CommonConfig(Config, kind="client"):
         "auto",
         _bootstrap_servers,
         "Broker addresses for the initial connection, as `host:port,host:port` or a list. With `auto`, the client "
-        "finds the cluster through Ray.",
+        "finds the cluster through Ray. If neither this setting nor `cluster` is set, `RAYQUEUE_BOOTSTRAP` applies.",
         aliases=["metadata.broker.list"],
     )
     cluster: str = setting(
@@ -344,7 +355,7 @@ class ProducerConfig(CommonConfig, kind="producer"):
     )
     linger_ms: float = setting(
         0.0,
-        with_unit(parse_duration, number(0, 3_600_000)),
+        with_time_unit(number(0, 3_600_000)),
         "Time to wait for more records before sending a batch that is not full, in milliseconds.",
         aliases=["queue.buffering.max.ms"],
     )
@@ -491,8 +502,8 @@ class DeserializingConfig(CommonConfig, kind="client"):
     value_schema: Any = setting(
         None,
         unchecked,
-        "The columns for `value.format`, as a `pyarrow.Schema`. Other fields are dropped. If it is not set, the "
-        "columns come from the registry, or from the JSON values.",
+        "The columns for `value.format`, as a `pyarrow.Schema`, a dict of types or a dataclass. Other fields are "
+        "dropped. If it is not set, the columns come from the registry, or from the JSON values.",
     )
     on_bad_value: str = setting(
         "error",

@@ -21,6 +21,8 @@ INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_
 RESEND_GROUP_PREFIX = "resend."
 
 _NAME = re.compile(rf"[a-zA-Z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
+# The start of a list of addresses, such as "host:9092", "[::1]:9092" or "PLAINTEXT://host:9092".
+_ADDRESS = re.compile(r"\s*(\w+://)?([\w.-]+|\[[\da-fA-F:.]+\]):\d{1,5}\s*(,|$)")
 
 
 def dead_letter_queue_name(queue: str) -> str:
@@ -39,6 +41,19 @@ def is_topic_name(name: str) -> bool:
     return name not in (".", "..") and _NAME.fullmatch(name) is not None
 
 
+def is_address(value: object) -> bool:
+    """Returns whether a value looks like the bootstrap servers of a cluster."""
+    return isinstance(value, str) and _ADDRESS.match(value) is not None
+
+
+def check_no_address(name: object) -> None:
+    """Raises `InvalidTopic` if the caller has passed an address in the place of a topic or a queue."""
+    if is_address(name):
+        raise InvalidTopic(
+            f"{name!r:.200} is an address, and not the name of a topic or a queue. Pass it as bootstrap_servers."
+        )
+
+
 def check_topic_name(name: str) -> None:
     """Raises `InvalidTopic` if the name is not a valid topic name. The rule is the same as in Kafka."""
     if not isinstance(name, str):
@@ -46,6 +61,7 @@ def check_topic_name(name: str) -> None:
     if name in (".", ".."):
         raise InvalidTopic(f"{name!r} is not a valid topic name. Choose a different name.")
     if not _NAME.fullmatch(name):
+        check_no_address(name)
         shown = name if len(name) <= 60 else name[:57] + "..."
         hint = " A subscription pattern must start with '^'." if "*" in name else ""
         raise InvalidTopic(

@@ -16,6 +16,7 @@ import functools
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from fractions import Fraction
 from typing import Any, ClassVar
 
@@ -34,6 +35,11 @@ SIZE_UNITS = {
 _QUANTITY = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+)")
 
 _PASS_TOPIC = "Pass the topic as an argument, as in Consumer('clicks') or produce('clicks', value)."
+_OMIT = "rayqueue's clients do not need it. Omit the setting."
+_PASS_ADDRESSES = "Pass the addresses as 'bootstrap.servers'."
+_READ_METRICS = "Call the client's metrics() method."
+_USE_LOGGING = "The clients log to the logger 'rayqueue'. Configure it with Python's logging module."
+_USE_PEM_FILES = "Pass PEM files as ssl.ca.location, ssl.certificate.location and ssl.key.location."
 # Advice for Kafka settings that have no equivalent. A key that ends with a dot matches every name with that prefix.
 _UNSUPPORTED = {
     "enable.partition.eof": 'Pass stop_at="latest" to end a loop at the end of the log.',
@@ -42,7 +48,22 @@ _UNSUPPORTED = {
     "num.partitions": "Pass partitions to create_topic().",
     "partitions": "Pass partitions to create_topic(), or call create_partitions() to add partitions.",
     "replication.factor": "Pass replication_factor to create_topic(), or call reassign_partitions() to change it.",
-    "brokers": "Pass the addresses as 'bootstrap.servers'.",
+    **dict.fromkeys(["brokers", "broker.list", "servers", "address", "host", "hosts"], _PASS_ADDRESSES),
+    **dict.fromkeys(["api.version", "api.version.", "broker.version.fallback", "broker.address."], _OMIT),
+    **dict.fromkeys(["send.buffer.bytes", "receive.buffer.bytes", "socket.options", "socket.keepalive.enable"], _OMIT),
+    **dict.fromkeys(["socket.send.buffer.bytes", "socket.receive.buffer.bytes", "socket.nagle.disable"], _OMIT),
+    **dict.fromkeys(["connections.max.idle.ms", "loop"], _OMIT),
+    **dict.fromkeys(["statistics.interval.ms", "stats.cb", "metric.reporters", "metrics."], _READ_METRICS),
+    **dict.fromkeys(["debug", "logger", "log.level", "error.cb"], _USE_LOGGING),
+    **dict.fromkeys(["ssl.context", "ssl.truststore.", "ssl.keystore.", "ssl.ca.pem"], _USE_PEM_FILES),
+    **dict.fromkeys(["batch.num.messages", "max.batch.size"], "Set batch.size, in bytes."),
+    **dict.fromkeys(["queued.max.messages.kbytes", "queued.min.messages"], "Set fetch.max.bytes."),
+    "queue.buffering.max.messages": "Set buffer.memory, in bytes.",
+    "reconnect.backoff.ms": "Set retry.backoff.ms.",
+    "reconnect.backoff.max.ms": "Set retry.backoff.max.ms.",
+    "default.topic.config": "Pass its entries directly as settings of the client.",
+    "on.delivery": "Pass on_delivery to produce().",
+    "allow.auto.create.topics": "The cluster's setting auto.create.topics.enable decides that. Omit the setting.",
     "topic": _PASS_TOPIC,
     "topics": _PASS_TOPIC,
     "sasl.": "rayqueue's clients need only sasl.username, sasl.password and sasl.mechanism.",
@@ -275,8 +296,8 @@ def _describe_range(low: float, high: float) -> str:
 
 
 def milliseconds(low: int, high: int = INT64_MAX) -> Validator:
-    """Returns a validator for an integer number of milliseconds, or a duration such as `"30s"`."""
-    return with_unit(parse_duration, integer(low, high))
+    """Returns a validator for an integer number of milliseconds, a `timedelta`, or a text such as `"30s"`."""
+    return with_time_unit(integer(low, high))
 
 
 def byte_size(low: int, high: int = INT64_MAX) -> Validator:
@@ -287,6 +308,12 @@ def byte_size(low: int, high: int = INT64_MAX) -> Validator:
 def with_unit(parse: Callable[[str], int], check: Validator) -> Validator:
     """Returns a validator that converts text with a unit suffix through `parse` before it applies `check`."""
     return lambda value: check(parse(value) if isinstance(value, str) and value.strip()[-1:].isalpha() else value)
+
+
+def with_time_unit(check: Validator) -> Validator:
+    """Returns a validator that converts a `timedelta` or a text with a unit to milliseconds for `check`."""
+    check_text = with_unit(parse_duration, check)
+    return lambda value: check_text(value / timedelta(milliseconds=1) if isinstance(value, timedelta) else value)
 
 
 def parse_duration(value: str) -> int:

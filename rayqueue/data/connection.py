@@ -10,6 +10,7 @@ from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
+from rayqueue.config.environment import with_environment
 from rayqueue.net.addresses import format_addresses
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.controller import Endpoint, TopicInfo
@@ -107,7 +108,8 @@ def connect(settings: Mapping[str, Any]) -> Iterator[tuple[MetadataClient, Conne
         ConfigError: A setting is unknown or invalid.
         ClusterNotRunning: Ray has no cluster with the configured name.
     """
-    connection = AdminConfig.normalize({name: value for name, value in settings.items() if value is not None})
+    given = {name: value for name, value in settings.items() if value is not None}
+    connection = AdminConfig.normalize(with_environment(given))
     with closing(MetadataClient(AdminConfig.parse(connection))) as client:
         endpoints = client.run(client.metadata.bootstrap())
         security = client.metadata.network.security

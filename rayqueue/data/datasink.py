@@ -21,6 +21,7 @@ from rayqueue.client.conversion.coercion import CONVERSION_ERRORS, exact_array
 from rayqueue.client.conversion.decoding import to_declared
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.config.clients import ProducerConfig
+from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import connect
 from rayqueue.data.transaction import TransactionPlan, WriteTransaction
 from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
@@ -123,6 +124,7 @@ def write_dataset(
             f"write_topic takes a ray.data.Dataset, not {type(dataset).__name__}. Use Producer.produce_batch for "
             "tables and lists."
         )
+    check_no_address(topic)
     _check_context(dataset, is_atomic=plan is not None)
     schema = _known_schema(dataset)
     if keep_partitions is None:

@@ -41,6 +41,7 @@ from rayqueue.client.conversion.decoding import column_to_storage, to_declared
 from rayqueue.client.conversion.tables import TopicLayout, allowing_nulls, concat_tables
 from rayqueue.client.producer.partitioner import Int64Array
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
+from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
 from rayqueue.data.topic_range import (
@@ -52,6 +53,7 @@ from rayqueue.data.topic_range import (
     ValueFormat,
     check_available,
     measure,
+    parse_on_missing,
     resolve_range,
 )
 from rayqueue.errors import ConfigError, RangeChanged
@@ -152,6 +154,8 @@ def read_topic(
         RangeChanged: Raised by the dataset's execution if records were removed between two attempts of a read task.
         CorruptRemoteObject: An object of a tiered topic is missing or corrupt. The execution can also raise this error.
     """
+    on_missing = parse_on_missing(on_missing)
+    check_no_address(topic)
     if not ray.is_initialized():
         ray.init()  # Ray Data's own read functions do the same.
     names = column_names(columns)

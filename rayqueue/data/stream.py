@@ -25,11 +25,13 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from rayqueue._internal.error_text import causes, summary
 from rayqueue.client.admin.streams import StreamFailure
-from rayqueue.client.arguments import column_names, positive_int
+from rayqueue.client.arguments import column_names, positive_int, to_seconds
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.subscription_state import TopicPartitionState
 from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
+from rayqueue.config.environment import with_environment
+from rayqueue.config.names import check_no_address
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
 from rayqueue.consumer import InternalConsumer
 from rayqueue.data.connection import connect
@@ -40,9 +42,9 @@ from rayqueue.data.topic_range import (
     OnMissing,
     TopicRange,
     ValueFormat,
-    check_on_missing,
     fetch_watermarks,
     measure,
+    parse_on_missing,
 )
 from rayqueue.data.transaction import TransactionPlan
 from rayqueue.data.writer import TopicWrite
@@ -68,12 +70,12 @@ from rayqueue.errors import (
 )
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.groups import JOIN_EPOCH, STARTED_DATASET_PREFIX, STREAM_MARK
-from rayqueue.types import ConsumerGroupMetadata, TopicPartition
+from rayqueue.types import ConsumerGroupMetadata, Duration, TopicPartition
 
 log = logging.getLogger("rayqueue.stream")
 
 T = TypeVar("T")
-TriggerLike = float | timedelta | Literal["available_now"] | Mapping[str, Any]
+TriggerLike = Duration | Literal["available_now"] | Mapping[str, Any]
 
 # The partitions of a crashed member can arrive in several steps. After this time, a stream assumes that the missing
 # partitions of an unfinished dataset were assigned to another member.
@@ -107,7 +109,7 @@ def stream_topic(
     *,
     value_format: ValueFormat | None = None,
     max_records: int = 10_000_000,
-    auto_offset_reset: Literal["earliest", "latest"] = "earliest",
+    auto_offset_reset: Literal["earliest", "start", "latest", "end"] = "earliest",
     on_missing: OnMissing = "error",
     isolation_level: IsolationLevel = "read_committed",
     override_num_blocks: int | None = None,
@@ -131,7 +133,7 @@ def stream_topic(
     Args:
         topic: The name of the topic.
         group_id: The consumer group that stores the stream's progress.
-        trigger: When to create the next dataset. A number of seconds or a `timedelta` sets an interval. `{"records":
+        trigger: When to create the next dataset. A duration, such as `30` or `"5m"`, sets an interval. `{"records":
             n}` waits for `n` records. `{"seconds": s, "records": n}` waits for whichever comes first. `"available_now"`
             reads the records that exist now and then ends the loop.
         columns: The columns to return, as in `read_topic`.
@@ -161,7 +163,9 @@ def stream_topic(
 
     parsed_trigger = Trigger.parse(trigger)
     positive_int(max_records, "max_records")
-    check_on_missing(on_missing)
+    on_missing = parse_on_missing(on_missing)
+    check_no_address(topic)
+    settings = with_environment(settings)
     member = {name: settings.pop(name) for name in list(settings) if _is_member_setting(name)}
     connection = {name: value for name, value in settings.items() if AdminConfig.find(name)}
     settings = {"value_format": value_format} | ConsumerConfig.normalize(settings)
@@ -388,11 +392,16 @@ def _is_outage(error: RayQueueError) -> bool:
 # Planning
 
 
+def _interval_seconds(value: Any) -> float:
+    seconds: float = number(0, INT32_MAX)(to_seconds(value, "trigger"))
+    return seconds
+
+
 @dataclass(frozen=True)
 class _TriggerConfig(Config, kind="trigger"):
     """The keys of a trigger that is given as a dict."""
 
-    seconds: float | None = setting(None, optional(number(0, INT32_MAX)), "Time between the starts of two datasets.")
+    seconds: float | None = setting(None, optional(_interval_seconds), "Time between the starts of two datasets.")
     records: int | None = setting(None, optional(integer(1)), "Number of new records at which a dataset starts.")
 
 
@@ -414,9 +423,7 @@ class Trigger(NamedTuple):
         """Parses the `trigger` argument of `stream_topic`, or raises `ConfigError`."""
         if isinstance(trigger, str) and trigger == "available_now":
             return cls(available_now=True)
-        if isinstance(trigger, timedelta):
-            trigger = trigger.total_seconds()
-        if isinstance(trigger, (int, float)):
+        if isinstance(trigger, (int, float, timedelta)) or (isinstance(trigger, str) and trigger[:1].isdecimal()):
             trigger = {"seconds": trigger}
         if isinstance(trigger, Mapping):
             values = _TriggerConfig.defaults() | _TriggerConfig.normalize(trigger)
@@ -424,7 +431,7 @@ class Trigger(NamedTuple):
             if seconds is not None or records is not None:
                 return cls(None if seconds is None else round(1000 * seconds), records)
         raise ConfigError(
-            "trigger must be a number of seconds, 'available_now', or a dict with 'seconds', 'records' or both, "
+            "trigger must be a duration such as '30s', 'available_now', or a dict with 'seconds', 'records' or both, "
             f"not {trigger!r}."
         )
 

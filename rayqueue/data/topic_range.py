@@ -16,7 +16,8 @@ from typing import Any, Literal, NamedTuple
 
 from rayqueue.client.arguments import as_int64, positive_int, timestamp_ms
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.config.clients import ConsumerConfig, canonical_position
+from rayqueue.config.names import check_no_address
 from rayqueue.consumer import Consumer
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect, query_leaders
 from rayqueue.errors import ConfigError, OffsetOutOfRange, UnknownTopicOrPartition
@@ -37,10 +38,10 @@ log = logging.getLogger("rayqueue.data")
 
 # A start offset (inclusive) and an end offset (exclusive).
 Interval = tuple[int, int]
-Position = int | datetime | Literal["earliest", "latest", "committed"]
+Position = int | datetime | Literal["earliest", "start", "latest", "end", "committed"]
 Positions = Position | Mapping[Any, Any]
 ValueFormat = Literal["registry", "json"]
-OnMissing = Literal["error", "earliest"]
+OnMissing = Literal["error", "earliest", "start"]
 IsolationLevel = Literal["read_committed", "read_uncommitted"]
 
 _FORMAT = 1
@@ -268,7 +269,7 @@ def topic_range(
     | Position | Meaning |
     |---|---|
     | An `int` | That offset in every partition. |
-    | `"earliest"`, `"latest"` | The current start or end of each partition. |
+    | `"earliest"` or `"start"`, `"latest"` or `"end"` | The current start or end of each partition. |
     | A `datetime` | The first record at or after that time. A naive `datetime` is in local time. |
     | A `pandas.Timestamp` | The same, but a naive value is in UTC. |
     | `"committed"` | The committed offset of `group_id`, or the start if there is none. |
@@ -291,6 +292,8 @@ def topic_range(
         OffsetOutOfRange: The start was deleted or has not been written yet.
         ConfigError: A position is invalid, or is `"committed"` without a `group_id`.
     """
+    on_missing = parse_on_missing(on_missing)
+    check_no_address(topic)
     with connect(settings) as (client, connection):
         connection["isolation_level"] = isolation_level
         return resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)[1]
@@ -317,11 +320,10 @@ def resolve_range(
     `connection` has the settings of the consumers that will read the range. If they read only committed records, the
     result overlaps no open transaction. For a `TopicRange`, the call waits until that is true.
     """
-    check_on_missing(on_missing)
     read_committed = ConsumerConfig.parse(connection).read_committed
     info = client.topic(source.topic if isinstance(source, TopicRange) else source, refresh=True)
     if isinstance(source, TopicRange):
-        if (start_offset, end_offset, group_id) != ("earliest", "latest", None):
+        if (canonical_position(start_offset), canonical_position(end_offset), group_id) != ("earliest", "latest", None):
             raise ConfigError("A TopicRange already specifies the offsets. Omit start_offset, end_offset and group_id.")
         check_topic_id(source, info.topic_id)
         # With the id, a reader also notices if the topic is recreated later.
@@ -392,8 +394,9 @@ def _positions_by_partition(info: TopicInfo, positions: Positions) -> dict[int, 
 def _parse_position(position: Any) -> Position:
     if (offset := as_int64(position)) is not None and offset >= 0:
         return offset
-    if isinstance(position, datetime) or position in ("earliest", "latest", "committed"):
-        return position
+    parsed: Position = canonical_position(position)
+    if isinstance(parsed, datetime) or parsed in ("earliest", "latest", "committed"):
+        return parsed
     raise ConfigError(
         f"A position must be an offset, a datetime, 'earliest', 'latest' or 'committed', not {position!r}."
     )
@@ -483,10 +486,12 @@ async def fetch_watermarks(
     }
 
 
-def check_on_missing(on_missing: Any) -> None:
-    """Raises `ConfigError` if the value is not a valid `on_missing` argument."""
-    if on_missing not in ("error", "earliest"):
+def parse_on_missing(on_missing: Any) -> OnMissing:
+    """Returns `"error"` or `"earliest"` for an `on_missing` argument, or raises `ConfigError`."""
+    policy: OnMissing = canonical_position(on_missing)
+    if policy not in ("error", "earliest"):
         raise ConfigError(f"on_missing must be 'error' or 'earliest', not {on_missing!r}.")
+    return policy
 
 
 def check_available(topic: str, requested: Slice, watermarks: Watermarks, on_missing: OnMissing) -> None:

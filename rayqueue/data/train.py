@@ -38,10 +38,13 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from rayqueue._internal.renamed import renamed_argument
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns, null_error
-from rayqueue.client.conversion.tables import TopicLayout, concat_tables, to_dataframe
+from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS, BatchFormat, parse_batch_format
+from rayqueue.client.conversion.tables import TopicLayout, concat_tables
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
+from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import connect
 from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
 from rayqueue.data.topic_range import (
@@ -52,6 +55,7 @@ from rayqueue.data.topic_range import (
     TopicRange,
     ValueFormat,
     find_gaps,
+    parse_on_missing,
     resolve_range,
 )
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
@@ -59,8 +63,6 @@ from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.log_schema import MetadataColumns
 
 log = logging.getLogger("rayqueue.data")
-
-BatchFormat = Literal["arrow", "pandas", "numpy", "torch"]
 
 _STATE_FORMAT = 1
 # Seeking to a block takes a few milliseconds, which is about the time to read this many records.
@@ -74,6 +76,7 @@ _MAX_SHARDS_PER_RANK = 16
 _CLOSE_TIMEOUT_S = 5.0
 
 
+@renamed_argument("format", "batch_format")
 def train_iterator(
     source: str | TopicRange,
     batch_size: int = 256,
@@ -82,7 +85,7 @@ def train_iterator(
     world_size: int | None = None,
     columns: Sequence[str] | None = None,
     value_format: ValueFormat | None = None,
-    format: BatchFormat = "arrow",
+    batch_format: BatchFormat | Literal["torch"] = "pyarrow",
     collate: Callable[[Any], Any] | None = None,
     shuffle: bool = False,
     seed: int = 0,
@@ -111,11 +114,11 @@ def train_iterator(
         value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
             JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
             `key_format`, `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
-        format: `"arrow"` for a `pyarrow.Table`, `"pandas"` for a DataFrame, or `"numpy"` or `"torch"` for a dict from
-            column name to array. A scalar column has shape `(batch_size,)`, a fixed-size list of length `n` has shape
-            `(batch_size, n)`, and a fixed-shape tensor has shape `(batch_size, *shape)`. Ragged tensors become a NumPy
-            array of arrays, or a list of PyTorch tensors. NumPy arrays may be read-only. PyTorch supports numbers,
-            booleans and times (as int64).
+        batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a DataFrame, or `"numpy"` or `"torch"` for a
+            dict from column name to array. A scalar column has shape `(batch_size,)`, a fixed-size list of length `n`
+            has shape `(batch_size, n)`, and a fixed-shape tensor has shape `(batch_size, *shape)`. Ragged tensors
+            become a NumPy array of arrays, or a list of PyTorch tensors. NumPy arrays may be read-only. PyTorch
+            supports numbers, booleans and times (as int64).
         collate: A function that transforms each batch. It runs on the prefetch thread.
         shuffle: Whether to read the range in a different order in each epoch. The iterator shuffles blocks of a few
             thousand records and mixes up to 16 blocks in each batch.
@@ -142,7 +145,8 @@ def train_iterator(
             "the result to every worker."
         )
     batch_size, prefetch = positive_int(batch_size, "batch_size"), positive_int(prefetch, "prefetch")
-    convert = batch_converter(format)
+    convert, on_missing = batch_converter(batch_format), parse_on_missing(on_missing)
+    check_no_address(source)
     options = ConsumerConfig.normalize(
         {name: settings.pop(name) for name in list(settings) if not AdminConfig.find(name)}
     )
@@ -587,25 +591,20 @@ class Prefetcher:
 # Batch formats
 
 
-def batch_converter(format: BatchFormat) -> Callable[[pa.Table], Any]:
+def batch_converter(batch_format: BatchFormat | Literal["torch"]) -> Callable[[pa.Table], Any]:
     """Returns the function that converts a table to a batch format.
 
     Raises:
         ConfigError: The format is unknown, or it is "torch" and PyTorch is not installed.
     """
-    if format == "arrow":
-        return lambda table: table
-    if format == "pandas":
-        return to_dataframe
-    if format == "numpy":
-        return partial(convert_columns, column_to_numpy)
-    if format == "torch":
-        try:
-            import torch
-        except ImportError as error:
-            raise ConfigError("format='torch' requires PyTorch. Run `pip install torch`.") from error
-        return partial(convert_columns, partial(_to_tensor, torch))
-    raise ConfigError(f"format must be 'arrow', 'pandas', 'numpy' or 'torch', not {format!r}.")
+    name = parse_batch_format(batch_format, ["torch"])
+    if name != "torch":
+        return BATCH_CONVERTERS[name]
+    try:
+        import torch
+    except ImportError as error:
+        raise ConfigError("batch_format='torch' requires PyTorch. Run `pip install torch`.") from error
+    return partial(convert_columns, partial(_to_tensor, torch))
 
 
 def _to_tensor(torch: Any, column: pa.ChunkedArray, kind: ColumnType) -> Any:

@@ -36,6 +36,7 @@ from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, partitions_of_keys
 from rayqueue.client.producer.transactions import add_writer
 from rayqueue.config.clients import ConsumerConfig, ProducerConfig
+from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.data.topic_range import IsolationLevel, TopicRange, range_of
 from rayqueue.errors import (
@@ -446,6 +447,7 @@ def written_by(
         UnknownTopicOrPartition: The topic does not exist.
         ConfigError: The write id is invalid.
     """
+    check_no_address(topic)
     read_committed = ConsumerConfig.parse({"isolation_level": isolation_level}).read_committed
     with connect(settings) as (client, _):
         return find_written(client, client.topic(topic, refresh=True), write_id, {}, read_committed)

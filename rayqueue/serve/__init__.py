@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import pkgutil
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from functools import partial
-from numbers import Real
 from typing import Any, Literal, TypeVar
 
 import msgspec
@@ -23,13 +23,15 @@ from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResu
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.admin import AdminClient
-from rayqueue.client.arguments import duration_ms
+from rayqueue.client.arguments import duration_ms, to_seconds
 from rayqueue.client.queue.core import RESPONSE_MARGIN_S
 from rayqueue.client.queue.handle import QueueHandle, item_count
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.config.clients import AdminConfig
+from rayqueue.config.environment import BOOTSTRAP_VARIABLE, with_environment
 from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT
 from rayqueue.config.names import check_topic_name
+from rayqueue.config.settings import merge
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, RequestTimeout, SerializationError
 from rayqueue.queue import Queue
 from rayqueue.serve.health import add_health_check
@@ -37,6 +39,7 @@ from rayqueue.serve.messages import ArgumentFormat, TaskId, TaskMessage
 from rayqueue.serve.resend import FailedTaskSender
 from rayqueue.serve.result_store import ResultStore, TaskState, TaskStatus
 from rayqueue.serve.worker import TaskQueues, Worker, on_current_queue
+from rayqueue.types import Duration
 
 # Serve stores pickles that name these classes, so they must stay in this module.
 __all__ = ["BacklogAutoscalingPolicy", "QueueAdapter", "QueueAdapterConfig", "TaskStatus"]
@@ -71,29 +74,39 @@ class QueueAdapterConfig:
             keeps running after its limit, the replica fails its health check, so that Serve replaces it.
         shutdown_timeout: The time for which a stopping replica waits for its running tasks, in seconds. Keep it at
             least five seconds below the deployment's `graceful_shutdown_timeout_s`, which is 20 by default.
-        settings: Client settings, such as `bootstrap_servers`, `cluster` or `token`.
+        settings: Client settings, such as `cluster` or `token`.
+        bootstrap_servers: The addresses of the brokers. They become an entry of `settings`.
 
     Raises:
         ConfigError: A value is invalid.
     """
 
     format: Literal["json", "pickle"] = "json"
-    result_ttl: float | None = None
-    retry_delay: float | None = None
-    lock_timeout: float | None = None
-    time_limit: float | None = None
-    shutdown_timeout: float = 10.0
+    result_ttl: Duration | None = None
+    retry_delay: Duration | None = None
+    lock_timeout: Duration | None = None
+    time_limit: Duration | None = None
+    shutdown_timeout: Duration = 10.0
     settings: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    bootstrap_servers: InitVar[str | Sequence[str] | None] = None
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, bootstrap_servers: str | Sequence[str] | None) -> None:
         if self.format not in ("json", "pickle"):
             raise ConfigError(f"format must be 'json' or 'pickle', not {self.format!r}.")
+        # Serve pickles this object, and a replica of release 0.2 expects numbers.
         for name, minimum in {"result_ttl": 0.001, "retry_delay": 0, "lock_timeout": 0.1}.items():
             if getattr(self, name) is not None:
-                _check_seconds(name, getattr(self, name), minimum)
+                object.__setattr__(self, name, _seconds(getattr(self, name), name, minimum))
         if self.time_limit is not None and not duration_ms(self.time_limit, "time_limit", MAX_DELAY_MS):
             raise ConfigError(f"time_limit must be at least a millisecond, or None, not {self.time_limit!r}.")
-        _check_seconds("shutdown_timeout", self.shutdown_timeout, 0)
+        object.__setattr__(self, "shutdown_timeout", _seconds(self.shutdown_timeout, "shutdown_timeout"))
+        settings = dict(self.settings)
+        if bootstrap_servers is not None:
+            settings = merge(settings, {"bootstrap_servers": bootstrap_servers})
+        # The replicas do not inherit this process's environment. Without the variable here, they use their own.
+        if os.environ.get(BOOTSTRAP_VARIABLE):
+            settings = with_environment(settings)
+        object.__setattr__(self, "settings", settings)
         AdminConfig.parse(self.settings)
 
 
@@ -129,8 +142,9 @@ class QueueAdapter(TaskProcessorAdapter):
             raise ConfigError(f"The queues for failures must have another name than {config.queue_name!r}.")
         self._config = config
         self._options = options
+        self._settings = with_environment(options.settings)
         self._arguments = ArgumentFormat(options.format)
-        self._admin = AdminClient(options.settings)
+        self._admin = AdminClient(self._settings)
         self._async_calls = ThreadPoolExecutor(MAX_ASYNC_CALLS, "rayqueue-serve")
         self._handlers: dict[str, Callable[..., Any]] = {}
         self._concurrency = 1
@@ -151,7 +165,7 @@ class QueueAdapter(TaskProcessorAdapter):
         """
         config, options = self._config, self._options
         # The items are JSON, which a new queue stores as its format. The adapter converts them itself.
-        create_queue = partial(Queue, format="json", **options.settings)
+        create_queue = partial(Queue, format="json", **self._settings)
         create_queue(
             name=config.queue_name,
             max_deliveries=MAX_DELIVERY_COUNT if config.max_retries is None else config.max_retries + 1,
@@ -160,11 +174,12 @@ class QueueAdapter(TaskProcessorAdapter):
             time_limit=options.time_limit,
         )
         failures = [
-            QueueHandle(create_queue(name=name).name, "bytes", options.settings) if name else None
+            QueueHandle(create_queue(name=name).name, "bytes", self._settings) if name else None
             for name in (config.failed_task_queue_name, config.unprocessable_task_queue_name)
         ]
-        self._queues = TaskQueues(QueueHandle(config.queue_name, "bytes", options.settings), *failures)
-        self._store = ResultStore(config.queue_name, options.result_ttl, self._admin, options.settings)
+        self._queues = TaskQueues(QueueHandle(config.queue_name, "bytes", self._settings), *failures)
+        ttl_s = None if options.result_ttl is None else to_seconds(options.result_ttl, "result_ttl")
+        self._store = ResultStore(config.queue_name, ttl_s, self._admin, self._settings)
         self._concurrency = consumer_concurrency
 
     def register_task_handle(self, func: Callable[..., Any], name: str | None = None) -> None:
@@ -195,7 +210,7 @@ class QueueAdapter(TaskProcessorAdapter):
             f"{count} of the handlers still run after their time limit. Python cannot stop them. Replace the replica."
         )
 
-    def stop_consumer(self, timeout: float | None = None) -> None:
+    def stop_consumer(self, timeout: Duration | None = None) -> None:
         """Stops receiving tasks, and waits for the running ones. The unfinished tasks keep their attempt and go back.
 
         Serve makes this call on the replica's event loop, which blocks that loop. Asynchronous handlers are then
@@ -205,7 +220,7 @@ class QueueAdapter(TaskProcessorAdapter):
             timeout: The maximum time to wait for the handlers, in seconds. The default is `shutdown_timeout`.
         """
         if self._worker is not None:
-            self._worker.stop(self._options.shutdown_timeout if timeout is None else timeout)
+            self._worker.stop(to_seconds(self._options.shutdown_timeout if timeout is None else timeout, "timeout"))
 
     # The methods for clients
 
@@ -254,7 +269,7 @@ class QueueAdapter(TaskProcessorAdapter):
             result = self._decode_result(data) if state.status is TaskStatus.SUCCESS else data.decode()
         return TaskResult(id=task_id, status=state.status.value, created_at=state.created_at, result=result)
 
-    def wait_for_result(self, task_id: str, timeout: float | None = None) -> TaskResult:
+    def wait_for_result(self, task_id: str, timeout: Duration | None = None) -> TaskResult:
         """Waits until a task has a final status, and returns what `get_task_status_sync` then returns.
 
         A task that has failed or was cancelled raises no error, so check the status. The call also returns for the
@@ -359,7 +374,7 @@ class QueueAdapter(TaskProcessorAdapter):
         """Works like `get_task_status_sync`, without blocking the event loop."""
         return await self._in_thread(partial(self.get_task_status_sync, task_id))
 
-    async def wait_for_result_async(self, task_id: str, timeout: float | None = None) -> TaskResult:
+    async def wait_for_result_async(self, task_id: str, timeout: Duration | None = None) -> TaskResult:
         """Works like `wait_for_result`, without blocking the event loop. A waiting call uses no thread."""
         wait = _Wait(task_id, timeout)
         while True:
@@ -393,11 +408,10 @@ class QueueAdapter(TaskProcessorAdapter):
 class _Wait:
     """The progress of one `wait_for_result`."""
 
-    def __init__(self, task_id: str, timeout: float | None) -> None:
-        if timeout is not None and timeout != math.inf:
-            _check_seconds("timeout", timeout, 0)
+    def __init__(self, task_id: str, timeout: Duration | None) -> None:
+        seconds = math.inf if timeout is None or timeout == math.inf else _seconds(timeout, "timeout")
         self._task_id = task_id
-        self._deadline = math.inf if timeout is None else time.monotonic() + timeout
+        self._deadline = time.monotonic() + seconds
         self._lookups = 0
         self._reason = "The cluster has not responded."
 
@@ -452,9 +466,8 @@ class BacklogAutoscalingPolicy:
         InvalidTopic: The name is invalid.
     """
 
-    def __init__(self, queue_name: str, poll_interval: float = 1.0, **settings: Any) -> None:
+    def __init__(self, queue_name: str, poll_interval: Duration = 1.0, **settings: Any) -> None:
         check_topic_name(queue_name)
-        _check_seconds("poll_interval", poll_interval, 0)
         # Serve pickles the code of this class. After going back, the previous release must find what it refers to.
         monitor_class = pkgutil.resolve_name("rayqueue.client.serve.backlog:BacklogMonitor")
         self._monitor = monitor_class(queue_name, poll_interval, settings)
@@ -469,6 +482,8 @@ class BacklogAutoscalingPolicy:
         return math.ceil(load / context.config.get_target_ongoing_requests()), {"backlog": backlog}
 
 
-def _check_seconds(name: str, value: Any, minimum: float) -> None:
-    if isinstance(value, bool) or not isinstance(value, Real) or not minimum <= float(value) < math.inf:
+def _seconds(value: Duration, name: str, minimum: float = 0) -> float:
+    seconds = to_seconds(value, name)
+    if not minimum <= seconds < math.inf:
         raise ConfigError(f"{name} must be a number of seconds that is at least {minimum}, not {value!r}.")
+    return seconds

@@ -9,7 +9,11 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+from rayqueue.client.arguments import duration_ms
 from rayqueue.client.queue.handle import QueueHandle, run
+from rayqueue.config.environment import with_environment
+from rayqueue.config.settings import INT32_MAX
+from rayqueue.types import Duration
 
 log = logging.getLogger("rayqueue.serve")
 
@@ -25,10 +29,10 @@ class BacklogMonitor:
     Each measurement has its own thread. Serve never stops a policy, so a permanent thread would outlive its deployment.
     """
 
-    def __init__(self, queue_name: str, interval: float, settings: Mapping[str, Any]) -> None:
+    def __init__(self, queue_name: str, interval: Duration, settings: Mapping[str, Any]) -> None:
         self._queue_name = queue_name
-        self._interval = interval
-        self._settings = settings
+        self._interval = duration_ms(interval, "poll_interval", INT32_MAX) / 1000
+        self._settings = with_environment(settings)
         self._handles = self._new_handles()
         self._thread: threading.Thread | None = None
         self._started_at = -math.inf

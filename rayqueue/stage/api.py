@@ -8,8 +8,7 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from datetime import timedelta
-from typing import Any, get_args
+from typing import Any
 
 import ray
 
@@ -22,24 +21,35 @@ from rayqueue.client.arguments import (
     timeout_seconds,
     worker_limits,
 )
+from rayqueue.client.conversion.batch_formats import BatchFormat, parse_batch_format
 from rayqueue.config.clients import AdminConfig, ConsumerConfig, ProducerConfig
+from rayqueue.config.environment import with_environment
 from rayqueue.config.names import MAX_ID_CHARACTERS, check_topic_name
 from rayqueue.config.settings import INT32_MAX
-from rayqueue.data.topic_range import OnMissing, ValueFormat, check_on_missing
+from rayqueue.data.topic_range import OnMissing, ValueFormat, parse_on_missing
 from rayqueue.errors import ConfigError, RequestTimeout, StageFailed, StageNotFound
 from rayqueue.protocol.stages import FINAL_STATES
 from rayqueue.ray_api import ray_session
 from rayqueue.stage.cluster_client import StageClient
 from rayqueue.stage.deployment import POLL_INTERVAL_S, StageIdentity, Supervisor, deploy
 from rayqueue.stage.function import is_async
-from rayqueue.stage.spec import BatchFormat, StageSpec
+from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus, status_from
 from rayqueue.stage.supervisor import StageSupervisor
-
-Duration = float | str | timedelta
+from rayqueue.types import Duration
 
 # These settings would break the guarantee, or are arguments of `map_topic`.
 _RESERVED_SETTINGS = ("enable_auto_commit", "enable_auto_offset_store", "group_instance_id", "transactional_id")
+# The further options of Ray's actors that `map_batches` passes on.
+_ACTOR_OPTIONS = (
+    "accelerator_type",
+    "enable_task_events",
+    "fallback_strategy",
+    "label_selector",
+    "scheduling_strategy",
+)
+# The options of `map_batches` whose job the supervisor does.
+_RESERVED_ACTOR_OPTIONS = ("max_concurrency", "max_restarts", "max_task_retries")
 
 # Ray ends an actor when its last handle is collected, but a stage must run until it is stopped.
 _running: dict[str, Stage] = {}  # By deployment id.
@@ -138,9 +148,11 @@ def map_topic(
             fails. With `"earliest"`, it logs a warning and continues with the oldest record.
         commit_interval: The time for which a worker collects results for one transaction.
         name: Makes the stage outlive this process. Any process can then find it with `get_stage`.
-        ray_remote_args: Further options for the workers' actors, such as `accelerator_type`.
+        ray_remote_args: Further options for the workers' actors, as a dict.
         **settings: Consumer and producer settings, such as `cluster`, `auto_offset_reset` or `compression_type`. A new
-            group starts at the beginning of the source by default.
+            group starts at the beginning of the source by default. As in `map_batches`, you can also pass the actor
+            options `accelerator_type`, `label_selector`, `fallback_strategy`, `scheduling_strategy` and
+            `enable_task_events`.
 
     Returns:
         The handle of the stage. The call does not wait for the workers.
@@ -153,8 +165,15 @@ def map_topic(
         SchemaMismatch: The source does not have one of the columns.
     """
     minimum, maximum = worker_limits(concurrency)
-    connection, consumer_settings, producer_settings = _split_settings({"value_format": value_format, **settings})
+    if reserved := [option for option in _RESERVED_ACTOR_OPTIONS if option in settings]:
+        raise ConfigError(
+            f"A stage has no option {reserved[0]}, because it replaces its workers and repeats their batches itself. "
+            "See max_retries and max_batches_in_flight."
+        )
     optional = {"memory": memory, "resources": resources, "runtime_env": runtime_env}
+    optional |= {option: settings.pop(option) for option in _ACTOR_OPTIONS if option in settings}
+    settings = with_environment({"value_format": value_format, **settings})
+    connection, consumer_settings, producer_settings = _split_settings(settings)
     spec = StageSpec(
         fn=fn,
         source=source,
@@ -162,7 +181,7 @@ def map_topic(
         group_id=check_text(group_id or "", "group_id"),
         name=check_text(name or "", "name"),
         batch_size=positive_int(batch_size, "batch_size"),
-        batch_format=batch_format,
+        batch_format=parse_batch_format(batch_format),
         columns=column_names(columns),
         fn_args=tuple(fn_args),
         fn_kwargs=dict(fn_kwargs or {}),
@@ -173,7 +192,7 @@ def map_topic(
         max_retries=int(_non_negative(max_retries, "max_retries")),
         retry_delay=_seconds(retry_delay, "retry_delay"),
         dead_letter_topic=dead_letter_topic,
-        on_missing=on_missing,
+        on_missing=parse_on_missing(on_missing),
         commit_interval=_seconds(commit_interval, "commit_interval"),
         connection=connection,
         consumer_settings=consumer_settings,
@@ -250,7 +269,7 @@ class Stage:
         with closing(self._connect()) as client:
             return status_from(client.describe(self._stage.group_id))
 
-    def wait(self, timeout: float | None = None, *, until_caught_up: bool = False) -> StageStatus:
+    def wait(self, timeout: Duration | None = None, *, until_caught_up: bool = False) -> StageStatus:
         """Waits until the stage has been stopped or replaced, and returns its status. Ctrl-C ends only the wait.
 
         Args:
@@ -293,7 +312,7 @@ class Stage:
         with closing(self._connect()) as client:
             client.scale(self._stage.group_id, concurrency)
 
-    def stop(self, timeout: float = STOP_TIMEOUT_S) -> StageStatus:
+    def stop(self, timeout: Duration = STOP_TIMEOUT_S) -> StageStatus:
         """Commits the current batches, ends the stage's actors, and returns the final status.
 
         Further calls have no effect. The stage keeps its progress, so you can deploy it again. A stage that has failed
@@ -382,9 +401,6 @@ def _check_arguments(spec: StageSpec) -> None:
         raise ConfigError(f"The first argument must be a function or a class, not {spec.fn!r}.")
     if not isinstance(spec.fn, type) and (spec.fn_constructor_args or spec.fn_constructor_kwargs):
         raise ConfigError("Only a class has constructor arguments. Pass fn_args or fn_kwargs to a function.")
-    if spec.batch_format not in get_args(BatchFormat):
-        raise ConfigError(f"batch_format must be 'pyarrow', 'pandas' or 'numpy', not {spec.batch_format!r}.")
-    check_on_missing(spec.on_missing)
     topics = [spec.source, spec.target, *filter(None, [spec.dead_letter_topic])]
     for topic in topics:
         check_topic_name(topic)

@@ -17,8 +17,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns
-from rayqueue.client.conversion.tables import to_dataframe
+from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS
 from rayqueue.errors import RayQueueError
 from rayqueue.stage.spec import StageSpec
 
@@ -27,11 +26,6 @@ AddResult = Callable[[Any], None]
 # Receives the exception of a call or None, on the same thread.
 OnEnd = Callable[[BaseException | None], None]
 
-_CONVERTERS: dict[str, Callable[[pa.Table], Any]] = {
-    "pyarrow": lambda table: table,
-    "pandas": to_dataframe,
-    "numpy": partial(convert_columns, column_to_numpy),
-}
 # These errors are not derived from the built-in ones, and often have no such cause. Each is a package and a class.
 _EQUIVALENT_ERRORS: dict[type, set[tuple[str, str]]] = {
     ConnectionError: {
@@ -91,7 +85,7 @@ class UserFunction:
 
     def __init__(self, spec: StageSpec) -> None:
         self._spec = spec
-        self._convert = _CONVERTERS[spec.batch_format]
+        self._convert = BATCH_CONVERTERS[spec.batch_format]
         self._function: Any = spec.fn
         self._is_async = is_async(spec.fn)
         self._loop = asyncio.new_event_loop()

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any
 
+from rayqueue.config.environment import without_environment
 from rayqueue.data.topic_range import OnMissing
-
-BatchFormat = Literal["pyarrow", "pandas", "numpy"]
 
 
 @dataclass(frozen=True)
@@ -36,7 +35,7 @@ class StageSpec:
     group_id: str
     name: str = ""
     batch_size: int = 1024
-    batch_format: BatchFormat = "pyarrow"
+    batch_format: str = "pyarrow"
     columns: tuple[str, ...] | None = None
     fn_args: tuple[Any, ...] = ()
     fn_kwargs: Mapping[str, Any] = field(default_factory=dict)
@@ -65,6 +64,10 @@ class StageSpec:
     source_id: bytes = b""
     schema_version: int | None = None
     decoded_schema: bytes | None = None
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Keeps a stage of release 0.2 with its cluster, even if its actors have inherited `RAYQUEUE_BOOTSTRAP`."""
+        vars(self).update(state, connection=without_environment(state["connection"]))
 
     @property
     def label(self) -> str:

@@ -26,6 +26,7 @@ from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.coordinator_directory import CoordinatorIdentity, settings_for_start
 from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, shutdown_file
+from rayqueue.client.arguments import to_seconds
 from rayqueue.config.settings import to_text
 from rayqueue.errors import RequestTimeout
 from rayqueue.format.ipc import PREFIX
@@ -50,6 +51,7 @@ from rayqueue.server.storage.log import Log, marker_path
 from rayqueue.testing.faulty_disk import FaultyDisk
 from rayqueue.testing.faulty_network import CLIENT, FaultyConnector, FaultyNetwork, Node
 from rayqueue.testing.waiting import POLL_INTERVAL_S
+from rayqueue.types import Duration
 
 HOST = "127.0.0.1"
 START_TIMEOUT_S = 20.0
@@ -160,7 +162,7 @@ class InProcessCluster:
 
     # Starting and stopping
 
-    def start(self, timeout_s: float = START_TIMEOUT_S) -> None:
+    def start(self, timeout_s: Duration = START_TIMEOUT_S) -> None:
         """Starts the cluster and waits until it is ready. A `with` statement calls this for you.
 
         Args:
@@ -171,6 +173,7 @@ class InProcessCluster:
             UnsupportedVersion: This release cannot use the data directory. Nothing was changed.
             RequestTimeout: A component did not become ready in time.
         """
+        timeout_s = to_seconds(timeout_s, "timeout_s")
         check_data_dir(self.data_dir)
         self._settings = settings_for_start(str(self.data_dir), 0, self._arguments)
         # A later start of this object must not undo the changes that were made in the meantime.
@@ -200,13 +203,14 @@ class InProcessCluster:
             self._launch_console(self._brokers[0].options)  # The broker would start it up to a second later.
             _wait_until_ready(self._consoles[0], timeout_s)
 
-    def stop(self, timeout_s: float = UPLOAD_TIMEOUT_S) -> None:
+    def stop(self, timeout_s: Duration = UPLOAD_TIMEOUT_S) -> None:
         """Stops the cluster cleanly and keeps its files. You can start it again.
 
         Args:
             timeout_s: The maximum time for which the remaining records of tiered topics are uploaded first, in seconds.
                 With 0, the object store stays as it would be after the loss of the cluster.
         """
+        timeout_s = to_seconds(timeout_s, "timeout_s")
         try:
             if timeout_s > 0:
                 self._upload_remaining(timeout_s)

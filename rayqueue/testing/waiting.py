@@ -6,6 +6,9 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from rayqueue.client.arguments import to_seconds
+from rayqueue.types import Duration
+
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.02
@@ -13,7 +16,7 @@ POLL_INTERVAL_S = 0.02
 LONGEST_POLL_INTERVAL_S = 0.25
 
 
-def wait_until(condition: Callable[[], T], timeout: float = 30.0, description: str = "the condition") -> T:
+def wait_until(condition: Callable[[], T], timeout: Duration = 30.0, description: str = "the condition") -> T:
     """Calls `condition` repeatedly until it returns a true value.
 
     Use it instead of a sleep after a fault, because elections and replication happen in the background.
@@ -27,12 +30,12 @@ def wait_until(condition: Callable[[], T], timeout: float = 30.0, description: s
         The first true value that `condition` returned.
 
     Raises:
-        AssertionError: The condition was still false after `timeout` seconds.
+        AssertionError: The condition was still false after the timeout.
     """
-    started = time.monotonic()
+    seconds, started = to_seconds(timeout, "timeout"), time.monotonic()
     while not (result := condition()):
         waited = time.monotonic() - started
-        if waited >= timeout:
-            raise AssertionError(f"Timed out after {timeout:g} s waiting for {description}.")
+        if waited >= seconds:
+            raise AssertionError(f"Timed out after {seconds:g} s waiting for {description}.")
         time.sleep(min(max(POLL_INTERVAL_S, waited / 10), LONGEST_POLL_INTERVAL_S))
     return result

@@ -276,7 +276,7 @@ def test_training_batches_contain_stacked_tensors(env: Env):
     topic = env.topic(schema=pa.schema({**kinds, "box": ArrowPythonObjectType()}))
     for image in IMAGES:
         write_rows(env, topic, [{**dict.fromkeys(kinds, image), "box": Box(1)}])
-    (batch,) = rayqueue.train_iterator(topic, format="numpy", allow_pickle=True, bootstrap_servers=env.servers)
+    (batch,) = rayqueue.train_iterator(topic, batch_format="numpy", allow_pickle=True, bootstrap_servers=env.servers)
     for name in kinds:
         np.testing.assert_array_equal(np.stack(batch[name]) if "ragged" in name else batch[name], IMAGES, strict=True)
     assert batch["box"].tolist() == [Box(1), Box(1)]

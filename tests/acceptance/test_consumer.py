@@ -178,10 +178,10 @@ def test_iter_batches_returns_arrow_or_pandas(env: Env):
     tables = consumer.iter_batches(columns=["delay"], stop_at="latest", max_records=2)
     assert [table["delay"].to_pylist() for table in tables] == [[1, 2], [3]]
     consumer.seek_to_beginning()
-    (frame,) = consumer.iter_batches(format="pandas", stop_at="latest")
+    (frame,) = consumer.iter_batches(batch_format="pandas", stop_at="latest")
     assert (list(frame["tail"]), list(frame["offset"])) == (["N1", "N2", "N3"], [0, 1, 2])
     with pytest.raises(errors.ConfigError):
-        consumer.iter_batches(format="spreadsheet")
+        consumer.iter_batches(batch_format="spreadsheet")
 
 
 def test_batch_that_pandas_cannot_convert_is_not_skipped(env: Env):
@@ -190,7 +190,7 @@ def test_batch_that_pandas_cannot_convert_is_not_skipped(env: Env):
     env.write_table(topic, table)
     consumer = env.consumer(topic)
     with pytest.raises((pa.ArrowInvalid, errors.RayQueueError)):
-        next(consumer.iter_batches(format="pandas"))
+        next(consumer.iter_batches(batch_format="pandas"))
     assert consumer.consume_arrow(timeout=TIMEOUT).num_rows == 1
 
 
@@ -198,7 +198,7 @@ def test_numpy_integers_are_accepted_as_partitions_and_offsets(env: Env, group):
     topic = env.topic()
     env.write_table(topic, pa.table({"value": [b"v"] * 10}))
     consumer = env.consumer(topic, group_id=group)
-    row = next(consumer.iter_batches(format="pandas")).iloc[4]
+    row = next(consumer.iter_batches(batch_format="pandas")).iloc[4]
     partition = (row.topic, row.partition)
     consumer.seek(partition, row.offset)
     consumer.commit(offsets={partition: row.offset})

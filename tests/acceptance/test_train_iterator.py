@@ -155,11 +155,11 @@ def test_formats(env: Env) -> None:
 
     expected = pa.concat_tables([table, table.slice(0, 1)])
     assert all_of(columns=["s", "x"]).equals(expected.select(["s", "x"]))
-    assert all_of(format="pandas", columns=["n"])["n"].tolist() == [1, 2, 3, 1]
-    arrays = all_of(format="numpy", columns=table.column_names)
+    assert all_of(batch_format="pandas", columns=["n"])["n"].tolist() == [1, 2, 3, 1]
+    arrays = all_of(batch_format="numpy", columns=table.column_names)
     assert arrays["v"].shape == (4, 2) and arrays["v"].dtype == np.float32 and arrays["at"].dtype == "datetime64[us]"
     assert np.isnan(arrays["x"][1]) and arrays["s"].tolist() == ["a", None, "c", "a"]
-    assert all_of(format="numpy", columns=["n"], collate=lambda batch: int(batch["n"].sum())) == 7
+    assert all_of(batch_format="numpy", columns=["n"], collate=lambda batch: int(batch["n"].sum())) == 7
 
 
 def test_tensors(env: Env) -> None:

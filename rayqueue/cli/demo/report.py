@@ -108,7 +108,7 @@ def _check_failover(admin: rayqueue.AdminClient, observed: Observations) -> Chec
 
 def _read_topic(client: Settings, topic: str) -> pa.Table:
     with rayqueue.Consumer(topic, client, auto_offset_reset="earliest", stop_at="latest") as consumer:
-        return pa.concat_tables(consumer.iter_batches(format="arrow"))
+        return pa.concat_tables(consumer.iter_batches())
 
 
 def show(console: Console, checks: list[Check], observed: Observations, data_dir: Path | None) -> None:

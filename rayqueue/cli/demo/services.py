@@ -100,7 +100,7 @@ def worker_producer(client: Settings, name: str) -> rayqueue.Producer:
 def read_tables(client: Settings, topic: str, count: int) -> Iterator[pa.Table]:
     """Yields the records of a topic as Arrow tables, as they arrive, until `count` records have been read."""
     with rayqueue.Consumer(topic, client, auto_offset_reset="earliest") as consumer:
-        for table in consumer.iter_batches(format="arrow"):
+        for table in consumer.iter_batches():
             yield table
             count -= table.num_rows
             if count <= 0:

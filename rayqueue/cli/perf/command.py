@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
+from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, json_option
 from rayqueue.errors import RayQueueError, TopicAlreadyExists
 
 if TYPE_CHECKING:
@@ -60,10 +60,10 @@ _acks_option = click.option(
 def _linger_option(default: float) -> Callable[[F], F]:
     return click.option(
         "--linger",
-        type=click.FloatRange(min=0),
+        type=DurationType(unit_ms=1),
         default=default,
         show_default=True,
-        help="Time that the producer waits for a batch to fill, in milliseconds.",
+        help="Time that the producer waits for a batch to fill. A number without a unit is in milliseconds.",
     )
 
 
@@ -220,7 +220,7 @@ def consume(
 @perf.command()
 @_topic_options(f"{DEFAULT_TOPIC}-e2e")
 @click.option("--rate", type=_POSITIVE_NUMBER, default=1000, show_default=True, help="Records per second.")
-@click.option("--seconds", type=_POSITIVE_NUMBER, default=10, show_default=True, help="Duration of the measurement.")
+@click.option("--seconds", type=DurationType(0.001), default=10, show_default=True, help="Duration of the measurement.")
 @click.option(
     "--size", type=int, default=100, show_default=True, help="Mean size of a value in bytes. The minimum is 16."
 )

@@ -68,7 +68,8 @@ from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery, Se
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config import clients
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.clients import AdminConfig
+from rayqueue.config.clients import AdminConfig, canonical_position
+from rayqueue.config.environment import with_environment
 from rayqueue.config.group import SOURCES_SETTING, GroupConfig
 from rayqueue.config.names import (
     GROUPS_TOPIC,
@@ -1362,7 +1363,7 @@ def admin_settings(config: Any, keywords: Mapping[str, Any]) -> dict[str, Any]:
     """Combines the arguments of an admin client's constructor. `config` may also be just the bootstrap servers."""
     if isinstance(config, (str, list, tuple)):
         config = {"bootstrap.servers": config}
-    return AdminConfig.normalize(merge(config, keywords))
+    return AdminConfig.normalize(with_environment(merge(config, keywords)))
 
 
 def hash_password(password: str) -> list[ScramCredential]:
@@ -1522,6 +1523,7 @@ def _broker_ids(replicas: Any, partition: str) -> list[int] | None:
 
 def _reset_timestamp(to: Any) -> int:
     """Converts the target of an offset reset to the timestamp of a `ListOffsets` request."""
+    to = canonical_position(to)
     if to == "earliest":
         return EARLIEST_TIMESTAMP
     if to == "latest":

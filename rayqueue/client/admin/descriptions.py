@@ -10,6 +10,8 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.client.admin.schema_changes import resolved_columns
+from rayqueue.client.conversion.schema_arguments import SchemaLike
+from rayqueue.client.kafka_names import methods_reject_kafka_names
 from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
@@ -43,6 +45,7 @@ RangeKey = tuple[bytes, int, int, int]
 Skipped = Mapping[RangeKey, int]
 
 
+@methods_reject_kafka_names
 @dataclass(frozen=True)
 class NewTopic:
     """A topic for `AdminClient.create_topics`. The fields are the arguments of `AdminClient.create_topic`."""
@@ -51,7 +54,7 @@ class NewTopic:
     partitions: int = 1
     replication_factor: int | None = None
     config: Mapping[str, Any] | None = None
-    schema: pa.Schema | None = None
+    schema: SchemaLike | None = None
     key_column: str | None = None
 
 

@@ -29,6 +29,7 @@ from rayqueue.errors import ConfigError, UnsupportedVersion
 from rayqueue.format.json.json_columns import bytes_to_json
 from rayqueue.protocol.controller import DeleteTopicsRequest, OpenQueueRequest, TopicInfo
 from rayqueue.protocol.share import SharePartitionSummary
+from rayqueue.types import Duration
 
 # The stored progress of share groups by group id. A group is missing if its share coordinator did not respond.
 ShareProgress = Mapping[str, Sequence[SharePartitionSummary]]
@@ -269,10 +270,10 @@ def open_queue_request(
     name: str,
     maxsize: int | None,
     max_deliveries: int | None,
-    retry_delay: float | None,
-    lock_timeout: float | None,
+    retry_delay: Duration | None,
+    lock_timeout: Duration | None,
     expiration_ms: int | None = None,
-    time_limit: float | None = None,
+    time_limit: Duration | None = None,
     format_name: str | None = None,
 ) -> OpenQueueRequest:
     """Validates the arguments of `rayqueue.Queue`, and returns the request that creates or changes the queue.

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 import pyarrow as pa
 
 from rayqueue.client.conversion.decoding import resolve
-from rayqueue.client.conversion.tables import pandas_field
+from rayqueue.client.conversion.schema_arguments import arrow_field, arrow_schema
 from rayqueue.errors import ConfigError, IncompatibleSchema, SchemaMismatch
 from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.fields import FieldTree, SchemaField, check_widening, child_fields, incompatible
@@ -29,13 +29,12 @@ from rayqueue.format.schema.schema_changes import (
     WidenField,
 )
 from rayqueue.format.schema.schemas import leaf_types, opaque_columns, serialize_schema
-from rayqueue.format.schema.type_text import parse_type
 from rayqueue.protocol.controller import TopicInfo
 
 # A field's name, or the names from the column down to a nested field, either joined by dots or as a tuple.
 FieldPath = str | tuple[str, ...]
-# An Arrow type, its text form such as "list<int32>", or a field whose name is ignored.
-FieldType: TypeAlias = "pa.DataType | pa.Field | str"
+# An Arrow type, its text form such as "list<int32>", a Python type, or a field whose name is ignored.
+FieldType: TypeAlias = "pa.DataType | pa.Field | str | type"
 
 
 @dataclass(frozen=True)
@@ -82,17 +81,7 @@ def declared_columns(schema: Any) -> pa.Schema:
     Raises:
         SchemaMismatch: The argument is not a schema, or a topic cannot have it.
     """
-    if hasattr(schema, "base_schema"):  # This is the schema of a Ray dataset.
-        base = schema.base_schema
-        if isinstance(base, pa.Schema):
-            schema = pa.schema([column for column in base if column.name in schema.names])
-        else:
-            schema = pa.schema(list(map(pandas_field, base.names, base.types)))
-    if not isinstance(schema, pa.Schema):
-        raise SchemaMismatch(
-            f"schema must be a pyarrow.Schema, not {type(schema).__name__}. Create one with pa.schema()."
-        )
-    columns = opaque_columns(schema)
+    columns = opaque_columns(arrow_schema(schema))
     # Arrow accepts any text as a time zone and looks it up only when a value is read, which would fail in consumers.
     for column in columns:
         for timestamp_type in filter(pa.types.is_timestamp, leaf_types(ColumnType(column).storage)):
@@ -338,12 +327,10 @@ def _container(kind: pa.DataType) -> tuple[Any, ...]:
 
 def _declared_field(path: str, name: str, kind: Any) -> pa.Field:
     """Returns the opaque field for a type that the caller has given."""
-    if isinstance(kind, str):
-        text = kind.strip()
-        kind = pa.field(name, parse_type(text.removesuffix(" not null")), not text.endswith(" not null"))
-    if not isinstance(kind, (pa.DataType, pa.Field)):
-        raise ConfigError(f"The type of {path!r} must be an Arrow type such as pa.float64(), not {kind!r}.")
-    given = kind.with_name(name) if isinstance(kind, pa.Field) else pa.field(name, kind)
+    try:
+        given = arrow_field((name,), kind)
+    except SchemaMismatch as error:
+        raise ConfigError(str(error)) from None
     try:
         return declared_columns(pa.schema([given])).field(0)
     except SchemaMismatch as error:

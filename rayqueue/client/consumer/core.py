@@ -50,12 +50,12 @@ from rayqueue.client.consumer.subscription_state import (
     SubscriptionState,
     TopicPartitionState,
 )
-from rayqueue.client.conversion.tables import TopicLayout, to_dataframe, untyped_table_schema
+from rayqueue.client.conversion.tables import TopicLayout, untyped_table_schema
 from rayqueue.client.metrics import CommitCounters, Metrics, latency_metrics
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import SLOW_RESPONSE_S, ClusterMetadata, PartitionQuery, unknown_partition
 from rayqueue.client.network.scheduler import Future, Operation
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.config.clients import ConsumerConfig, canonical_position
 from rayqueue.errors import (
     ClientClosed,
     ConfigError,
@@ -1111,13 +1111,6 @@ def parse_callbacks(**callbacks: RebalanceCallback | None) -> dict[str, Rebalanc
     return callbacks | {"on_lost": callbacks["on_lost"] or callbacks["on_revoke"]}
 
 
-def parse_format(format: str) -> Callable[[pa.Table], Any] | None:
-    """Returns the function that converts a table to the format of `iter_batches`, or None for Arrow."""
-    if format not in ("arrow", "pandas"):
-        raise ConfigError(f"format must be 'arrow' or 'pandas', not {format!r}.")
-    return to_dataframe if format == "pandas" else None
-
-
 def parse_partitions(arguments: tuple[Any, ...]) -> list[TopicPartition] | None:
     """Returns partitions that were given individually or in lists. No arguments mean all partitions."""
     return [partition for argument in arguments for partition in topic_partitions(argument)] if arguments else None
@@ -1137,8 +1130,10 @@ def parse_stop_at(stop_at: Any, allow_offsets: bool) -> Literal["latest"] | dict
     if allow_offsets and isinstance(stop_at, Mapping):
         ends = {partition_key(partition): as_int64(offset) for partition, offset in stop_at.items()}
         return {key: offset for key, offset in ends.items() if offset is not None}
-    if stop_at is None or (isinstance(stop_at, str) and stop_at == "latest"):
-        return stop_at  # type: ignore[return-value]
+    if stop_at is None:
+        return None
+    if isinstance(stop_at, str) and canonical_position(stop_at) == "latest":
+        return "latest"
     raise ConfigError(
         f"stop_at must be None or 'latest', not {stop_at!r}. iter_batches() also accepts a dict from partition to "
         "offset."

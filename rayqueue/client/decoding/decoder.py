@@ -18,6 +18,7 @@ import numpy as np
 import pyarrow as pa
 from msgspec.structs import replace
 
+from rayqueue.client.conversion.schema_arguments import arrow_schema
 from rayqueue.client.conversion.tables import Decoding, PartitionRows, TopicLayout
 from rayqueue.client.decoding.catalog import SchemaCatalog
 from rayqueue.client.decoding.columns import VALUE, Column
@@ -96,9 +97,8 @@ def find_fixed_columns(config: DeserializingConfig) -> FixedColumns:
         return schema
     if config.value_format is None:
         raise ConfigError("value.schema has no effect without value.format. Set value.format, or omit value.schema.")
-    if not isinstance(schema, pa.Schema):
-        raise ConfigError(f"value.schema must be a pyarrow.Schema, not {schema!r}.")
     try:
+        schema = arrow_schema(schema)
         check_columns(schema)
     except SchemaMismatch as error:
         raise ConfigError(f"value.schema is invalid. {error}") from error

@@ -23,7 +23,7 @@ from rayqueue.client.network.drivers import WAIT_SLICE_S, resolve
 from rayqueue.client.producer.accumulator import ALL_ROWS, BatchSlice, CallbackExecutor, TopicBatch
 from rayqueue.client.producer.sender import explain_delay
 from rayqueue.errors import DeliveryTimeout, RayQueueError, RequestTimeout
-from rayqueue.types import RecordMetadata
+from rayqueue.types import Duration, RecordMetadata
 
 
 class FutureContext(NamedTuple):
@@ -38,7 +38,7 @@ class FutureContext(NamedTuple):
     prepare_wait: Callable[[], object]
 
 
-def _wait(batch: TopicBatch, row: int, timeout: float | None, started: float) -> None:
+def _wait(batch: TopicBatch, row: int, timeout: Duration | None, started: float) -> None:
     """Blocks until a record, or `ALL_ROWS`, has an outcome, but at most until `timeout` seconds after `started`."""
     seconds = None if timeout is None else timeout_seconds(timeout)
     deadline = math.inf if seconds is None else started + seconds
@@ -51,7 +51,7 @@ def _wait(batch: TopicBatch, row: int, timeout: float | None, started: float) ->
             remaining = deadline - time.monotonic()
             if remaining <= 0:
                 raise RequestTimeout(
-                    f"No acknowledgement arrived within {timeout} s. The producer is still trying to deliver the "
+                    f"No acknowledgement arrived within {seconds} s. The producer is still trying to deliver the "
                     f"record.{explain_delay(batch)}"
                 )
             batch.context.prepare_wait()
@@ -176,7 +176,7 @@ class RecordFuture(_DeliveryFuture, frozen=True):
     _batch: TopicBatch
     _row: int
 
-    def result(self, timeout: float | None = None) -> RecordMetadata:
+    def result(self, timeout: Duration | None = None) -> RecordMetadata:
         """Waits for the acknowledgement and returns the record's position.
 
         Args:
@@ -192,15 +192,15 @@ class RecordFuture(_DeliveryFuture, frozen=True):
             raise copy_error(piece.error)
         return self._batch.metadata(self._row, piece, position)
 
-    def exception(self, timeout: float | None = None) -> RayQueueError | None:
+    def exception(self, timeout: Duration | None = None) -> RayQueueError | None:
         """Waits like `result`, and returns the delivery error, or `None` on success."""
         return self._outcome(timeout)[0].error
 
-    def metadata(self, timeout: float | None = None) -> RecordMetadata:
+    def metadata(self, timeout: Duration | None = None) -> RecordMetadata:
         """Waits like `result`, but returns metadata with offset -1 instead of raising a delivery error."""
         return self._batch.metadata(self._row, *self._outcome(timeout))
 
-    def _outcome(self, timeout: float | None) -> tuple[BatchSlice, int]:
+    def _outcome(self, timeout: Duration | None) -> tuple[BatchSlice, int]:
         batch = self._batch
         if batch.completed != batch.count:
             _wait(batch, self._row, timeout, time.monotonic())
@@ -220,7 +220,7 @@ class BatchFuture(_DeliveryFuture, frozen=True):
     _topic: str
     _batches: list[TopicBatch]
 
-    def result(self, timeout: float | None = None) -> list[tuple[int, int, int]]:
+    def result(self, timeout: Duration | None = None) -> list[tuple[int, int, int]]:
         """Waits for the acknowledgements of all rows and returns their positions.
 
         Args:
@@ -247,7 +247,7 @@ class BatchFuture(_DeliveryFuture, frozen=True):
                 runs.append((piece.partition, piece.base_offset, len(piece.rows)))
         return runs
 
-    def exception(self, timeout: float | None = None) -> RayQueueError | None:
+    def exception(self, timeout: Duration | None = None) -> RayQueueError | None:
         """Waits like `result`, and returns the first delivery error, or `None` on success."""
         started = time.monotonic()
         while (incomplete := self._first_incomplete()) is not None:
@@ -293,7 +293,7 @@ class AsyncRecordFuture(RecordFuture, frozen=True):
         yield from _wait_on_loop(self._batch, self._row)
         return self.result()
 
-    def _outcome(self, timeout: float | None) -> tuple[BatchSlice, int]:
+    def _outcome(self, timeout: Duration | None) -> tuple[BatchSlice, int]:
         outcome = self._batch.outcome(self._row)
         if outcome is None:
             _check_done(self)
@@ -308,7 +308,7 @@ class AsyncBatchFuture(BatchFuture, frozen=True):
             yield from _wait_on_loop(batch, ALL_ROWS)
         return self.result()
 
-    def exception(self, timeout: float | None = None) -> RayQueueError | None:
+    def exception(self, timeout: Duration | None = None) -> RayQueueError | None:
         """Returns the first delivery error, or `None` on success. The future must be done."""
         _check_done(self)
         return super().exception()

@@ -27,15 +27,16 @@ from ray.util.queue import Empty, Full
 
 from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.admin.queues import open_queue_request
-from rayqueue.client.arguments import duration_ms
+from rayqueue.client.arguments import duration_ms, to_seconds
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.direct import DirectCalls
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.config.clients import AdminConfig
+from rayqueue.config.environment import with_environment, without_environment
 from rayqueue.config.group import MAX_DELAY_MS
-from rayqueue.config.names import dead_letter_queue_name
+from rayqueue.config.names import check_no_address, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT
 from rayqueue.errors import InvalidRecordState, QueueFull, RayQueueError, SerializationError, UnsupportedVersion
@@ -48,6 +49,7 @@ from rayqueue.protocol.share import (
     AcknowledgeType,
     QueueSizeResponse,
 )
+from rayqueue.types import Duration
 
 log = logging.getLogger("rayqueue.queue")
 
@@ -149,19 +151,21 @@ class QueueHandle:
         maxsize: int | None,
         name: str | None,
         max_deliveries: int | None,
-        retry_delay: float | None,
-        lock_timeout: float | None,
+        retry_delay: Duration | None,
+        lock_timeout: Duration | None,
         format_name: str | None,
         settings: Mapping[str, Any],
-        time_limit: float | None = None,
+        time_limit: Duration | None = None,
     ) -> QueueHandle:
         """Validates the arguments of `rayqueue.Queue`, and returns a handle that has not been opened."""
+        check_no_address(maxsize)
+        check_no_address(name)
         queue_name = f"{UNNAMED_PREFIX}{uuid.uuid4().hex}" if name is None else name
         expiration_ms = UNNAMED_EXPIRATION_MS if name is None else None
         request = open_queue_request(
             queue_name, maxsize, max_deliveries, retry_delay, lock_timeout, expiration_ms, time_limit
         )
-        handle = cls(queue_name, format_name, settings, request)
+        handle = cls(queue_name, format_name, with_environment(settings), request)
         handle.is_unnamed = name is None
         return handle
 
@@ -170,6 +174,7 @@ class QueueHandle:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _format=item_format(state["format_name"]))
+        self._settings = without_environment(self._settings)
 
     @property
     def settings(self) -> Mapping[str, Any]:
@@ -229,7 +234,7 @@ class QueueHandle:
         self.max_size = response.max_size
         return response
 
-    def join(self, timeout: float | None) -> Steps[None]:
+    def join(self, timeout: Duration | None) -> Steps[None]:
         timeout, started = _checked_timeout(True, timeout), time.monotonic()
         session = yield from self.open(timeout)
         yield session.driver, session.core.join(_remaining(timeout, started))
@@ -243,8 +248,8 @@ class QueueHandle:
         self,
         items: Iterable[Any],
         block: bool,
-        timeout: float | None,
-        delay: float | None = None,
+        timeout: Duration | None,
+        delay: Duration | None = None,
         headers: Headers | None = None,
     ) -> Steps[None]:
         """Appends all items or none of them. Each item gets the headers."""
@@ -265,7 +270,7 @@ class QueueHandle:
         except QueueFull as error:
             raise Full(str(error)) from None
 
-    def get(self, count: int, block: bool, timeout: float | None) -> Steps[list[Any]]:
+    def get(self, count: int, block: bool, timeout: Duration | None) -> Steps[list[Any]]:
         """Removes exactly `count` items, or none."""
         timeout, started = _checked_timeout(block, timeout), time.monotonic()
         session = yield from self.open(timeout)
@@ -284,7 +289,7 @@ class QueueHandle:
                 session.driver.submit(session.core.abandon(wanted))
                 raise
 
-    def receive(self, block: bool, timeout: float | None) -> Steps[Task]:
+    def receive(self, block: bool, timeout: Duration | None) -> Steps[Task]:
         """Locks the next item."""
         timeout, started = _checked_timeout(block, timeout), time.monotonic()
         session = yield from self.open(timeout)
@@ -385,7 +390,7 @@ class Task:
         """
         run(self._finish(AcknowledgeType.ACCEPT))
 
-    def release(self, error: str | BaseException | None = None, *, delay: float | None = None) -> None:
+    def release(self, error: str | BaseException | None = None, *, delay: Duration | None = None) -> None:
         """Fails this delivery. The item is delivered again after a delay, or becomes a dead letter.
 
         Args:
@@ -411,7 +416,7 @@ class Task:
         """Works like `acknowledge`, without blocking the event loop."""
         await run_async(self._finish(AcknowledgeType.ACCEPT))
 
-    async def release_async(self, error: str | BaseException | None = None, *, delay: float | None = None) -> None:
+    async def release_async(self, error: str | BaseException | None = None, *, delay: Duration | None = None) -> None:
         """Works like `release`, without blocking the event loop."""
         await run_async(self._finish(AcknowledgeType.RELEASE, error, self._delay_ms(delay)))
 
@@ -461,7 +466,7 @@ class Task:
             else:
                 log.warning("Failed to finish %r, so its delivery has failed: %s", self, failure)
 
-    def _delay_ms(self, delay: float | None) -> int:
+    def _delay_ms(self, delay: Duration | None) -> int:
         if delay is None:
             return RETRY_DELAY
         delay_ms = duration_ms(delay, "delay", MAX_DELAY_MS)
@@ -509,13 +514,16 @@ def item_count(count: int) -> int:
     return count
 
 
-def _checked_timeout(block: bool, timeout: float | None) -> float | None:
+def _checked_timeout(block: bool, timeout: Duration | None) -> float | None:
     """Returns the seconds to wait, which are 0 for a call that does not block."""
     if not block:
         return 0.0
-    if timeout is not None and not timeout >= 0:
+    if timeout is None:
+        return None
+    seconds = timeout if type(timeout) is float else to_seconds(timeout, "timeout")
+    if not seconds >= 0:
         raise ValueError(f"timeout must be a non-negative number of seconds, or None, not {timeout!r}.")
-    return None if timeout is None or timeout == float("inf") else float(timeout)
+    return None if seconds == math.inf else seconds
 
 
 def _remaining(timeout: float | None, started: float) -> float | None:
