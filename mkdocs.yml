@@ -107,6 +107,7 @@ nav:
       - reference/queue.md
       - reference/admin.md
       - reference/aio.md
+      - Conventions: reference/conventions.md
       - reference/cluster.md
       - reference/data.md
       - reference/stage.md

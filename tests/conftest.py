@@ -172,7 +172,10 @@ def restore_sigint_handler() -> None:
 def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Hides the developer's settings from the tests, and keeps test data out of the home directory."""
     with pytest.MonkeyPatch.context() as patch:
-        for name in ("RAYQUEUE_TOKEN", "RAYQUEUE_LOG", "RAY_ADDRESS"):
-            patch.delenv(name, raising=False)
+        for name in list(os.environ):
+            if re.fullmatch(
+                "RAYQUEUE_(BOOTSTRAP|TOKEN|USERNAME|PASSWORD|(SASL|SECURITY|SSL)_.*|LOG)|RAY_ADDRESS", name
+            ):
+                patch.delenv(name)
         patch.setenv("RAYQUEUE_DATA_DIR", str(tmp_path_factory.mktemp("data")))
         yield

@@ -292,7 +292,7 @@ def call(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S
 def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float, level: int) -> dict[str, Any]:
     """Calls a method of several actors concurrently, and returns the results of the successful calls by name.
 
-    Failures are logged at `level`.
+    Failures are logged at `level`. An actor that is dead or restarting is expected, so it is logged only for debugging.
     """
     references = {name: invoke(handle, method, *map(Portable, args)) for name, handle in handles.items()}
     deadline = time.monotonic() + timeout_s
@@ -300,6 +300,8 @@ def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float,
     for name, reference in references.items():
         try:
             results[name] = result(reference, method, max(0.01, deadline - time.monotonic()))
+        except BrokerNotAvailable as error:
+            log.debug("Skipped %s on %s, which is not running: %s", method, name, first_line(error))
         except RayQueueError as error:
             log.log(level, "Failed to call %s on %s: %s", method, name, first_line(error))
     return results

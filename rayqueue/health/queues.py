@@ -77,17 +77,22 @@ def queue_findings(reports: Iterable[ProcessReport], topics: Topics) -> list[Fin
 
 
 def queue_statuses(reports: Iterable[ProcessReport], topics: Topics) -> list[QueueStatus]:
-    """Returns the queues that have items or dead letters, sorted by name."""
+    """Returns the queues that have items or dead letters or are offline, sorted by name."""
     reported = from_current_leaders([queue for report in reports for queue in report.queues], topics)
     by_name = {topics[queue.partition.topic_id].name: queue for queue in reported}
     names = {topic.name for topic in topics.values() if topic.configs.get("queue.enable") == "true"}
+    offline = {topic.name for topic in topics.values() if topic.name in names and not topic.partitions[0].leader_online}
     statuses = []
     for name in sorted(names - set(map(dead_letter_queue_name, names))):
         queue, letters = by_name.get(name), by_name.get(dead_letter_queue_name(name))
-        letter_count = 0 if letters is None else letters.waiting + letters.in_flight
-        if queue is not None:
+        letter_count: int | None = 0 if letters is None else letters.waiting + letters.in_flight
+        if dead_letter_queue_name(name) in offline:
+            letter_count = None
+        if name in offline:
+            statuses.append(QueueStatus(name, None, None, None, letter_count))
+        elif queue is not None:
             counts = queue.waiting - queue.delayed, queue.delayed, queue.in_flight, letter_count
             statuses.append(QueueStatus(name, *counts, queue.longest_task_ms / 1000, queue.idle_ms / 1000))
-        elif letter_count:
+        elif letter_count != 0:
             statuses.append(QueueStatus(name, dead_letters=letter_count))
     return statuses

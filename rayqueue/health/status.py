@@ -227,6 +227,8 @@ class TopicStatus:
 class QueueStatus:
     """The items of a queue, as its leader has counted them within the last second.
 
+    The three counts of items are `None` while the queue is offline, and `dead_letters` while its dead-letter queue is.
+
     Attributes:
         name: The name of the queue.
         ready: The number of items that wait for a worker.
@@ -238,10 +240,10 @@ class QueueStatus:
     """
 
     name: str
-    ready: int = 0
-    delayed: int = 0
-    in_flight: int = 0
-    dead_letters: int = 0
+    ready: int | None = 0
+    delayed: int | None = 0
+    in_flight: int | None = 0
+    dead_letters: int | None = 0
     longest_task_s: float = 0.0
     idle_s: float = 0.0
 
@@ -659,7 +661,8 @@ class ClusterStatus:
         rows = []
         for queue in self.queues:
             longest_task = f"{queue.longest_task_s:,.0f} s" if queue.in_flight else "-"
-            rows.append((queue.name, queue.ready, queue.delayed, queue.in_flight, longest_task, queue.dead_letters))
+            figures = queue.ready, queue.delayed, queue.in_flight, longest_task, queue.dead_letters
+            rows.append((queue.name, *("?" if figure is None else figure for figure in figures)))
         lines = _table(("QUEUE", "READY", "DELAYED", "IN-FLIGHT", "LONGEST-TASK", "DEAD-LETTERS"), rows)
         for queue in self.queues:
             for note in queue.notes:

@@ -85,7 +85,9 @@ def test_nothing_unpickles_without_the_setting(start_cluster, marker: Path, tmp_
     read_in_every_way(env, "copy")
     for batch_format in ("pyarrow", "pandas", "numpy"):
         columns = [name for name in table.column_names if name != "in_fixed_list"]  # NumPy cannot hold its null.
-        assert list(rayqueue.train_iterator(topic, columns=columns, batch_format=batch_format, bootstrap_servers=env.servers))
+        assert list(
+            rayqueue.train_iterator(topic, columns=columns, batch_format=batch_format, bootstrap_servers=env.servers)
+        )
     # The files that rayqueue writes are also safe for other readers.
     pq.read_table(export).to_pylist()
     pa.ipc.open_stream(segment.read_bytes()).read_all().to_pylist()

@@ -158,3 +158,13 @@ def test_status_reports_a_queue_that_cannot_store_its_state(cluster, admin):
     finally:
         cluster.start_group_coordinator(0)
     wait_for_finding(admin, queue, None)
+
+
+def test_status_lists_an_offline_queue_with_unknown_figures(tmp_path):
+    with InProcessCluster(tmp_path) as cluster, AdminClient(cluster.bootstrap_servers) as admin:
+        admin.create_queue("jobs")
+        assert admin.describe_health().queues == []
+        cluster.stop_replica(0, 0)
+        (row,) = wait_until(lambda: admin.describe_health().queues)
+        assert (row.name, row.ready, row.in_flight) == ("jobs", None, None)
+        assert ["jobs", "?", "?", "?"] in [line.split()[:4] for line in admin.describe_health().format().splitlines()]
