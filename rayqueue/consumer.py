@@ -533,6 +533,7 @@ class Consumer:
         """
         target = topic_partition(partition)
         self._driver.check_usable()
+        timeout = timeout_seconds(timeout)
         known = self._core.subscriptions.get(target).position
         return self._run(timeout, self._core.position, target) if known is None else known
 

@@ -37,6 +37,11 @@ def without_environment(settings: Mapping[str, Any]) -> dict[str, Any]:
     return dict(settings) if _names_cluster(_attributes(settings)) else {"bootstrap_servers": "auto", **settings}
 
 
+def is_from_environment(bootstrap_servers: str) -> bool:
+    """Returns whether `RAYQUEUE_BOOTSTRAP` contains these addresses."""
+    return bootstrap_servers != "auto" and bootstrap_servers == os.environ.get(BOOTSTRAP_VARIABLE)
+
+
 def _names_cluster(given: Mapping[str, Any]) -> bool:
     return "bootstrap_servers" in given or "cluster" in given
 

@@ -102,7 +102,7 @@ def test_exist_ok_accepts_only_an_identical_topic(admin, topic):
         ({"key_column": "tailnum"}, errors.SchemaMismatch),
         ({"key_column": "tailnumm", "schema": SCHEMA}, errors.SchemaMismatch),
         ({"schema": pa.schema([("a", pa.int64()), ("a", pa.int8())])}, errors.SchemaMismatch),
-        ({"schema": {"a": "int64"}}, errors.SchemaMismatch),
+        ({"schema": ["a"]}, errors.SchemaMismatch),
     ],
 )
 def test_invalid_topic_is_not_created(admin, arguments, error):

@@ -25,7 +25,7 @@ import pytest
 import rayqueue
 from rayqueue import AdminClient, ConfigError, Consumer, NewTopic, Producer, Queue, ShareConsumer, aio
 from rayqueue.cli.main import cli as root_command
-from rayqueue.errors import AuthenticationError, InvalidTopic, SchemaMismatch
+from rayqueue.errors import AuthenticationError, InvalidTopic, RayQueueError, SchemaMismatch
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import COMMAND, FAILURE, USAGE_ERROR, Cli
 from tests.acceptance.support import TIMEOUT, unique_name
@@ -134,6 +134,16 @@ def test_explicit_cluster_wins_over_all_variables(env, monkeypatch):
             admin.list_topics()
     with AdminClient(cluster="default") as admin:
         assert NOWHERE not in repr(admin)
+
+
+def test_failed_connection_names_the_variable(monkeypatch):
+    monkeypatch.setenv("RAYQUEUE_BOOTSTRAP", NOWHERE)
+    with AdminClient(request_timeout_ms=300) as admin, pytest.raises(RayQueueError, match="RAYQUEUE_BOOTSTRAP"):
+        admin.list_topics()
+
+
+def test_name_option_wins_over_the_variable(env):
+    assert "Invalid cluster name" in Cli(env.servers)("topic", "list", "--name", "no name", status=FAILURE).stderr
 
 
 def test_pickled_client_keeps_its_cluster_in_another_environment(env, monkeypatch):

@@ -88,6 +88,7 @@ def test_invalid_arguments_are_rejected_before_any_actor_starts(env: Env) -> Non
         {"dead_letter_topic": source},
         {"ray_remote_args": {"unknown": 1}},
         {"acks": 1},
+        {"max_restarts": 1},
         {"group_id": None},
         {"batch_timeout": 0},
         {"retry_exceptions": ["ConnectionError"]},
@@ -98,6 +99,8 @@ def test_invalid_arguments_are_rejected_before_any_actor_starts(env: Env) -> Non
     for options in invalid:
         with pytest.raises(errors.ConfigError):
             start(env, len, source, target, **options)
+    with pytest.raises(errors.ConfigError, match="Ray rejects"):
+        start(env, len, source, target, accelerator_type=1)
     with pytest.raises(errors.UnknownTopicOrPartition):
         start(env, len, source, "missing")
 

@@ -167,7 +167,7 @@ def test_tensors(env: Env) -> None:
     schema = pa.schema([("x", pa.float32()), ("v", pa.list_(pa.int16(), 3)), ("b", pa.bool_()), ("s", pa.string())])
     topic = env.topic(schema=schema)
     env.write_table(topic, pa.table([[1, 2], [[1, 2, 3], [4, 5, 6]], [True, False], ["a", "b"]], schema=schema))
-    options = {"format": "torch", "bootstrap_servers": env.servers}
+    options = {"batch_format": "torch", "bootstrap_servers": env.servers}
     with rayqueue.train_iterator(topic, 2, columns=["x", "v", "b", "timestamp"], **options) as batches:
         batch = next(iter(batches))
     assert batch["x"].dtype == torch.float32 and batch["v"].shape == (2, 3) and batch["b"].tolist() == [True, False]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from rayqueue.config.environment import BOOTSTRAP_VARIABLE, is_from_environment
 from rayqueue.errors import BrokerNotAvailable
 from rayqueue.net.addresses import format_address, parse_addresses
 from rayqueue.protocol.controller import Endpoint
@@ -30,6 +31,7 @@ class Reachability:
         self._warn = warn
         self._clock = clock
         self._known = set() if bootstrap_servers == "auto" else set(parse_addresses(bootstrap_servers))
+        self._from_environment = frozenset(self._known if is_from_environment(bootstrap_servers) else ())
         self._first_failures: dict[tuple[str, int], float] = {}
 
     def reached(self, endpoint: Endpoint) -> None:
@@ -40,6 +42,8 @@ class Reachability:
         """Records that a connection could not be established within `waited_s` seconds, and returns the error."""
         address = endpoint.host, endpoint.port
         failure = f"Failed to connect to {format_address(*address)}: {reason}."
+        if address in self._from_environment:
+            failure += f" The address is from {BOOTSTRAP_VARIABLE}."
         if address in self._known:
             return BrokerNotAvailable(failure)
         error = BrokerNotAvailable(

@@ -28,7 +28,7 @@ from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, TopicPartiti
 
 def test_topics_and_settings_in_any_order() -> None:
     topics, settings = split_arguments(("a", ["b", "^c"], {"linger": 1}), {"group_id": None, "x": 2})
-    assert topics == ["a", "b", "^c"] and settings == {"linger": 1, "x": 2}
+    assert topics == ["a", "b", "^c"] and settings == {"bootstrap_servers": "auto", "linger": 1, "x": 2}
     with pytest.raises(ConfigError):
         split_arguments(({"client_id": "a"},), {"client_id": "b"})
     with pytest.raises(ConfigError):
