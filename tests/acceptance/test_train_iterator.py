@@ -245,7 +245,7 @@ def test_invalid_arguments_are_rejected(env: Env, monkeypatch: pytest.MonkeyPatc
     with pytest.raises(ConfigError):
         rayqueue.train_iterator(whole, rank=0, bootstrap_servers=env.servers)
     with pytest.raises(ConfigError):
-        workers(env, whole, 1, format="json")
+        workers(env, whole, 1, batch_format="json")
     with pytest.raises(SchemaMismatch):
         workers(env, whole, 1, columns=["valeu"])
     other, _ = filled(env, 10)

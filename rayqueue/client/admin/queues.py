@@ -318,11 +318,11 @@ def delete_queue_request(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> D
     return DeleteTopicsRequest(list(ids), topic_ids=ids)
 
 
-def _milliseconds(seconds: float | None, name: str) -> int | None:
+def _milliseconds(seconds: Duration | None, name: str) -> int | None:
     return None if seconds is None else duration_ms(seconds, name, INT32_MAX)
 
 
-def _time_limit_ms(seconds: float | None) -> int | None:
+def _time_limit_ms(seconds: Duration | None) -> int | None:
     limit_ms = None if seconds is None else duration_ms(seconds, "time_limit", MAX_DELAY_MS)
     if limit_ms == 0:
         raise ConfigError(
