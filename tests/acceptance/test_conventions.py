@@ -187,7 +187,7 @@ def public_functions() -> Iterator[Any]:
             if inspect.isfunction(documented):
                 yield documented
             elif inspect.isclass(documented):
-                is_result = name.endswith(("Status", "Description"))
+                is_result = dataclasses.is_dataclass(documented) and not name.endswith("Config")
                 for attribute, member in inspect.getmembers(documented, inspect.isfunction):
                     is_public = not attribute.startswith("_") or (attribute == "__init__" and not is_result)
                     if is_public and member.__module__.startswith("rayqueue"):
@@ -225,7 +225,7 @@ def test_every_method_of_a_client_converts_its_durations(env, clients):
         ]
         for client in objects:
             for name, function in inspect.getmembers(type(client), inspect.isfunction):
-                if name.startswith("_"):
+                if name.startswith("_") or name == "shutdown":  # `Queue.shutdown` ignores Ray's arguments.
                     continue
                 parameters = inspect.signature(function).parameters
                 arguments = {key: value for key, value in required.items() if key in parameters}
