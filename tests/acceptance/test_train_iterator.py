@@ -155,11 +155,11 @@ def test_formats(env: Env) -> None:
 
     expected = pa.concat_tables([table, table.slice(0, 1)])
     assert all_of(columns=["s", "x"]).equals(expected.select(["s", "x"]))
-    assert all_of(format="pandas", columns=["n"])["n"].tolist() == [1, 2, 3, 1]
-    arrays = all_of(format="numpy", columns=table.column_names)
+    assert all_of(batch_format="pandas", columns=["n"])["n"].tolist() == [1, 2, 3, 1]
+    arrays = all_of(batch_format="numpy", columns=table.column_names)
     assert arrays["v"].shape == (4, 2) and arrays["v"].dtype == np.float32 and arrays["at"].dtype == "datetime64[us]"
     assert np.isnan(arrays["x"][1]) and arrays["s"].tolist() == ["a", None, "c", "a"]
-    assert all_of(format="numpy", columns=["n"], collate=lambda batch: int(batch["n"].sum())) == 7
+    assert all_of(batch_format="numpy", columns=["n"], collate=lambda batch: int(batch["n"].sum())) == 7
 
 
 def test_tensors(env: Env) -> None:
@@ -167,7 +167,7 @@ def test_tensors(env: Env) -> None:
     schema = pa.schema([("x", pa.float32()), ("v", pa.list_(pa.int16(), 3)), ("b", pa.bool_()), ("s", pa.string())])
     topic = env.topic(schema=schema)
     env.write_table(topic, pa.table([[1, 2], [[1, 2, 3], [4, 5, 6]], [True, False], ["a", "b"]], schema=schema))
-    options = {"format": "torch", "bootstrap_servers": env.servers}
+    options = {"batch_format": "torch", "bootstrap_servers": env.servers}
     with rayqueue.train_iterator(topic, 2, columns=["x", "v", "b", "timestamp"], **options) as batches:
         batch = next(iter(batches))
     assert batch["x"].dtype == torch.float32 and batch["v"].shape == (2, 3) and batch["b"].tolist() == [True, False]
@@ -245,7 +245,7 @@ def test_invalid_arguments_are_rejected(env: Env, monkeypatch: pytest.MonkeyPatc
     with pytest.raises(ConfigError):
         rayqueue.train_iterator(whole, rank=0, bootstrap_servers=env.servers)
     with pytest.raises(ConfigError):
-        workers(env, whole, 1, format="json")
+        workers(env, whole, 1, batch_format="json")
     with pytest.raises(SchemaMismatch):
         workers(env, whole, 1, columns=["valeu"])
     other, _ = filled(env, 10)
