@@ -25,6 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from rayqueue._internal import retry_log
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.files import FileSystem
@@ -177,6 +178,7 @@ class Actor(ABC, Generic[Options]):
         self._started_ms = wall_ms()
         self._stored_level = FIRST_LEVEL  # No release is too old for this level, so it needs no file.
         self._status: tuple[str, BaseException | None] = ("starting", None)
+        self._delayed_warning: asyncio.TimerHandle | None = None
         self._applied_state: ClusterState | None = None
         self._applied_revocations = self._applied_quota_changes = 0
         self._certificate_problem = ""
@@ -308,9 +310,19 @@ class Actor(ABC, Generic[Options]):
         self._status = "running", None
         self.ready.set()
 
-    def set_waiting(self, reason: RayQueueError, level: int = logging.WARNING) -> None:
-        """Reports a problem that may be temporary. `rayqueue.start` raises `reason` if the problem persists."""
-        self._set_problem("waiting", reason, level)
+    def set_waiting(self, reason: RayQueueError, is_expected: bool = False) -> None:
+        """Reports a problem that may be temporary. `rayqueue.start` raises `reason` if the problem persists.
+
+        Args:
+            reason: The problem.
+            is_expected: Whether an ordinary start or restart has this problem for a moment. The log then gets a warning
+                only if the actor keeps waiting.
+        """
+        if is_expected and str(reason) != str(self._status[1]):
+            if self._delayed_warning is not None:
+                self._delayed_warning.cancel()
+            self._delayed_warning = self.loop.call_later(retry_log.EXPECTED_WAIT_S, self._warn_if_waiting, str(reason))
+        self._set_problem("waiting", reason, logging.DEBUG if is_expected else logging.WARNING)
 
     def set_failed(self, error: BaseException) -> None:
         """Reports a condition that needs an operator."""
@@ -321,6 +333,10 @@ class Actor(ABC, Generic[Options]):
             log.log(level, "The %s %s: %s", self._name, "has failed" if state == "failed" else "is waiting", error)
         self.ready.clear()
         self._status = state, error
+
+    def _warn_if_waiting(self, reason: str) -> None:
+        if reason == str(self._status[1]):
+            log.warning("The %s is still waiting after %g s: %s", self._name, retry_log.EXPECTED_WAIT_S, reason)
 
     # Helpers for the event loop
 
@@ -368,10 +384,14 @@ class Actor(ABC, Generic[Options]):
             await asyncio.sleep(doubled(RETRY_BACKOFF_S, attempt, RETRY_BACKOFF_MAX_S))
             attempt += 1
 
-    async def acquire_lock(self, paths: Sequence[Path]) -> Path:
+    async def acquire_lock(self, paths: Sequence[Path], may_stand_by: bool = False) -> Path:
         """Takes the first free one of several locks, waiting if necessary, and returns its path.
 
         The actor holds the lock until it has stopped.
+
+        Args:
+            paths: The lock files, in the order of preference.
+            may_stand_by: Whether there are more actors than locks, so that a wait of any length is normal.
         """
         locks = [ProcessLock(path) for path in paths]
         self._locks += locks
@@ -379,11 +399,21 @@ class Actor(ABC, Generic[Options]):
         def try_acquire() -> ProcessLock | None:
             return next((lock for lock in locks if lock.try_acquire()), None)
 
+        is_standing_by = False
         while (acquired := await self.retry(lambda: self.run_blocking(try_acquire))) is None:
             holders = await self.run_blocking(lambda: [lock.holder() for lock in locks])
             user = f"process {holders[0].process.pid}" if holders[0] else "another process"
-            self.set_waiting(StorageError(f"{paths[0]} is locked by {user}."), logging.INFO)
+            reason = StorageError(f"{paths[0]} is locked by {user}.")
+            if may_stand_by:
+                if not is_standing_by:
+                    log.info("This process is a standby while %s serves %s", user, paths[0].name)
+                is_standing_by = True
+                self._set_problem("waiting", reason, logging.DEBUG)  # The status shows it if a slot is not served.
+            else:
+                self.set_waiting(reason, is_expected=True)  # The previous process may still be exiting.
             await wait_for_exit(holders)
+        if is_standing_by:
+            log.info("This standby takes over %s", acquired.path.name)
         self._status = "starting", None
         return acquired.path
 

@@ -563,7 +563,8 @@ class Coordinator(Actor[CoordinatorOptions]):
                 self._publisher.set_epoch(rpc.NOT_ACTIVE)
                 self._wait_for_quorum(node)
             case raft.LeaderKnown():
-                log.info("The leader of coordinator epoch %d is %s", effect.epoch, effect.leader or "unknown")
+                level = logging.DEBUG if effect.leader is None else logging.INFO
+                log.log(level, "The leader of coordinator epoch %d is %s", effect.epoch, effect.leader or "unknown")
                 if effect.leader not in (None, node.raft.me):
                     self._set_quorum_role("standby")
             case effects.Halted():
@@ -633,7 +634,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         else:
             reason = "This coordinator is not a voter. It is joining or leaving the quorum."
         self.quorum_role = "standby"
-        self.set_waiting(BrokerNotAvailable(reason), logging.INFO)
+        self.set_waiting(BrokerNotAvailable(reason), is_expected=True)
 
     # Registration
 

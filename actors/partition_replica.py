@@ -141,7 +141,7 @@ class PartitionReplica(BrokerActor):
         self.start_supervisor()
         slots = sorted(range(options.pool_size), key=lambda slot: slot != self._number)
         locks = {options.replica_lock(slot): slot for slot in slots}
-        self.slot = locks[await self.acquire_lock(list(locks))]
+        self.slot = locks[await self.acquire_lock(list(locks), may_stand_by=options.standbys > 0)]
         state = self._shutdown_state = await self.retry(lambda: self.run_blocking(self._record_start))
 
         cluster, peers = ClusterService(self), PeerConnections(self)

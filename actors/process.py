@@ -180,8 +180,7 @@ def setting_up_process(log_file: str, log_level: str) -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
-    _log_to_ray(log_level)
-    _log_to_file(log_file)
+    _configure_logging(log_file, log_level)
     log.info("Started process %d", os.getpid())
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     # kio imports Hypothesis if it is installed, which would delay the first Kafka request by half a second.
@@ -191,9 +190,24 @@ def setting_up_process(log_file: str, log_level: str) -> Iterator[None]:
 
 
 class _LogFileHandler(logging.handlers.RotatingFileHandler):
-    """A private, rotating log file. After a crash, the newest file also contains the stacks of all threads."""
+    """A private, rotating log file. After a crash, the newest file also contains the stacks of all threads.
 
-    _crash_stream: TextIO | None = None
+    Args:
+        path: The path of the newest file.
+        fallback: Receives the lines that cannot be written, so that a full disk loses no entry of the audit log.
+    """
+
+    def __init__(self, path: str, fallback: logging.Handler) -> None:
+        self._fallback = fallback
+        self._crash_stream: TextIO | None = None
+        super().__init__(path, maxBytes=LOG_FILE_MAX_BYTES, backupCount=LOG_FILE_BACKUPS)
+        self.setFormatter(fallback.formatter)
+
+    def handleError(self, record: logging.LogRecord) -> None:
+        if not isinstance(sys.exception(), OSError):
+            super().handleError(record)
+        elif record.levelno < self._fallback.level:  # The logger passes the other records to the fallback anyway.
+            self._fallback.handle(record)
 
     def _open(self) -> TextIOWrapper:
         # faulthandler needs its own descriptor. The handler closes its stream before a rotation, and a crash at that
@@ -208,30 +222,26 @@ class _LogFileHandler(logging.handlers.RotatingFileHandler):
         return open(self.baseFilename, "a", encoding="utf-8", errors="backslashreplace", opener=open_private)
 
 
-def _log_to_ray(log_level: str) -> None:
-    """Sends the `rayqueue` logger to standard error, which Ray's dashboard and `ray logs` show for the actor."""
-    # Ray would also print every line in the terminal of the job that started the cluster. This line, which Ray's log
-    # monitor interprets, assigns the stream to no job.
-    print(":job_id:rayqueue", file=sys.stderr, flush=True)
+def _configure_logging(log_file: str, log_level: str) -> None:
+    """Sends the `rayqueue` logger to a file in the data directory, and its warnings and errors to standard error too.
+
+    Ray prints an actor's standard error in the driver that has created it, and in every driver that uses Ray Serve.
+    """
+    logging.getLogger().setLevel(logging.WARNING)  # The job's `LoggingConfig` may have lowered it for all libraries.
     logger = logging.getLogger("rayqueue")
     level = logging.getLevelName(log_level.upper())
     logger.setLevel(level if isinstance(level, int) else logging.INFO)
     logger.propagate = False
-    _add_handler(logging.StreamHandler(sys.stderr))
-
-
-def _log_to_file(log_file: str) -> None:
-    """Sends the `rayqueue` logger to a file in the data directory too, which outlasts Ray's session."""
+    standard_error = logging.StreamHandler(sys.stderr)
+    standard_error.setFormatter(logging.Formatter(LOG_FORMAT))
+    logger.addHandler(standard_error)
     try:
         make_private_directory(Path(log_file).parent)
-        _add_handler(_LogFileHandler(log_file, maxBytes=LOG_FILE_MAX_BYTES, backupCount=LOG_FILE_BACKUPS))
+        logger.addHandler(_LogFileHandler(log_file, fallback=standard_error))
     except OSError as error:
-        log.warning("Failed to open the log file %s: %s", log_file, error)
-
-
-def _add_handler(handler: logging.Handler) -> None:
-    handler.setFormatter(logging.Formatter(LOG_FORMAT))
-    logging.getLogger("rayqueue").addHandler(handler)
+        log.warning("Failed to open the log file %s, so all lines go to standard error: %s", log_file, error)
+    else:
+        standard_error.setLevel(logging.WARNING)
 
 
 def _raise_open_file_limit() -> None:

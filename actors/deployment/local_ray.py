@@ -68,7 +68,6 @@ def attach_or_start(stay: bool) -> bool:
         ray.init(
             address="local",
             include_dashboard=False,
-            log_to_driver=False,
             logging_level=logging.ERROR,
             object_store_memory=OBJECT_STORE_BYTES,
             _system_config=SYSTEM_CONFIG,

@@ -29,14 +29,17 @@ class RayAuthenticationFailed(ClusterNotRunning):
     """Ray is running, but this process does not have its authentication token."""
 
 
-def attach() -> bool:
+def attach(shows_output: bool = True) -> bool:
     """Connects to a running Ray cluster. Returns False if this process was already connected.
+
+    Args:
+        shows_output: Whether this process prints the output of its tasks and actors, as after a plain `ray.init()`.
 
     Raises:
         ClusterNotRunning: Ray is not running.
     """
     with connect_lock:
-        return _attach()
+        return _attach(shows_output)
 
 
 def try_attach() -> bool:
@@ -57,7 +60,7 @@ def attached() -> Iterator[None]:
     Raises:
         ClusterNotRunning: Ray is not running.
     """
-    connected = attach()
+    connected = attach(shows_output=False)
     try:
         yield
     finally:
@@ -65,14 +68,14 @@ def attached() -> Iterator[None]:
             ray.shutdown()
 
 
-def _attach() -> bool:
+def _attach(shows_output: bool) -> bool:
     if ray.is_initialized():
         return False
     address = os.environ.get("RAY_ADDRESS", "")
     try:
         if address == "local":
             raise ConnectionError("RAY_ADDRESS=local requests a new Ray instance.")
-        connect(address or "auto")
+        connect(address or "auto", shows_output)
     except ConnectionError as error:
         place = f"at RAY_ADDRESS={address}" if address else "on this machine"
         if type(error).__name__ == "AuthenticationError" or "InvalidAuthToken" in str(error.__cause__):
@@ -89,8 +92,8 @@ def _attach() -> bool:
     return True
 
 
-def connect(address: str) -> None:
-    """Connects to Ray, or raises `ConnectionError`."""
+def connect(address: str, shows_output: bool = True) -> None:
+    """Connects to Ray as `attach` does, or raises `ConnectionError`."""
     # A killed Ray instance leaves its address behind, and `ray.init` would retry that address for minutes.
     resolved = private.default_address() if address == "auto" else address
     if resolved is not None and "://" not in resolved:
@@ -99,4 +102,5 @@ def connect(address: str) -> None:
             socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
         except (OSError, ValueError) as error:
             raise ConnectionError(f"Cannot connect to Ray at {resolved}: {error}") from error
-    ray.init(address=address, log_to_driver=False, logging_level=logging.ERROR)
+    # With None, Ray follows the variable RAY_LOG_TO_DRIVER.
+    ray.init(address=address, log_to_driver=None if shows_output else False, logging_level=logging.ERROR)

@@ -229,9 +229,10 @@ class CoordinatorClient:
 
     def _connection_failed(self, address: Address, connection: ClientConnection | None, error: RayQueueError) -> None:
         if connection is not None and connection is self._active:
-            # A closed connection is normal when the coordinator shuts down.
-            level = logging.WARNING if isinstance(error, RequestTimeout) else logging.INFO
-            log.log(level, "Lost the heartbeat connection to the active coordinator %s:%d: %s", *address, error)
+            if isinstance(error, RequestTimeout):
+                log.warning("Lost the heartbeat connection to the active coordinator %s:%d: %s", *address, error)
+            else:  # This is normal when the coordinator shuts down.
+                log.info("The connection to the active coordinator %s:%d has ended", *address)
         elif not error.retriable and str(error) != str(self._errors.get(address)):
             log.error("Failed to send a heartbeat to coordinator %s:%d: %s", *address, error)
         self._errors[address] = error

@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from rayqueue._internal.backoff import doubled
+from rayqueue._internal.retry_log import RetryLog
 from rayqueue._internal.clock import boot_ms, wall_ms
 from rayqueue._internal.validation import validate
 from rayqueue.errors import CorruptRecord, NotGroupCoordinator, RayQueueError, UnsupportedVersion
@@ -305,7 +306,7 @@ class Shard(Generic[Machine]):
     async def _run(self, leader: ShardLeader) -> None:
         """Serves the shard until the task is cancelled. After any error, it loads the shard again."""
         name = f"{self._topic}-{leader.partition}"
-        failures, previous_message = 0, ""
+        failures, previous_message, retry_log = 0, "", RetryLog(log)
         # The leader is checked as well, because connecting can lose a cancellation before Python 3.12.
         while self._leader is leader:
             try:
@@ -315,11 +316,15 @@ class Shard(Generic[Machine]):
                     return
                 was_loaded = self.machine.is_loaded
                 failures = 0 if was_loaded else failures + 1
+                if was_loaded:
+                    retry_log.succeeded()
                 message = f"Failed to {'append to' if was_loaded else 'load'} {name}: {error}"
                 needs_operator = isinstance(error, UnsupportedVersion | CorruptRecord)
                 is_problem = needs_operator or failures >= LOAD_FAILURES_TO_REPORT
-                if message != previous_message or (is_problem and self.problem is None):
-                    log.log(logging.ERROR if is_problem else logging.INFO, "%s", message)
+                if not needs_operator:
+                    retry_log.failed("%s", message)
+                elif message != previous_message:
+                    log.error("%s", message)
                 previous_message = message
                 self.problem = type(error)(message) if is_problem else None
                 if isinstance(error, UnsupportedVersion):

@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
 
 from rayqueue._internal.backoff import doubled
+from rayqueue._internal.retry_log import RetryLog
 from rayqueue._internal.condition import Condition
 from rayqueue._internal.validation import validate
 from rayqueue.config.clients import BY_DURATION
@@ -44,7 +45,6 @@ MIN_BACKOFF_S = 0.01
 MAX_BACKOFF_S = 0.5
 MAX_DEAD_LETTER_BACKOFF_S = 5.0
 # A failure is logged after this many attempts, because a few are normal during an election.
-FAILURES_TO_LOG = 10
 # A request waits this long for the share coordinator. The clients' default request timeouts are longer.
 COORDINATOR_WAIT_S = 5.0
 # The time that members have to reach the leader after a failover or a stall, as in a consumer group.
@@ -256,7 +256,7 @@ class ActiveSharePartition:
 
     async def _retry(self, action: str, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeats an operation until it succeeds or fails with an error that is not retriable."""
-        failures = 0
+        failures, retry_log = 0, RetryLog(log)
         while True:
             try:
                 return await attempt()
@@ -264,8 +264,7 @@ class ActiveSharePartition:
                 if not error.retriable:
                     raise
                 self.last_failure = f"The last error was: {error}"
-                if failures == FAILURES_TO_LOG:
-                    log.warning("Failed to %s the state of %s. Retrying: %s", action, self, error)
+                retry_log.failed("Failed to %s the state of %s. Retrying: %s", action, self, error)
             await asyncio.sleep(doubled(MIN_BACKOFF_S, failures, MAX_BACKOFF_S))
             failures += 1
 
@@ -416,7 +415,7 @@ class ActiveSharePartition:
 
     async def _archive(self, machine: SharePartition) -> None:
         """Writes the dead letters of the archiving records, and only then finishes those records."""
-        failures = 0
+        failures, retry_log = 0, RetryLog(log)
         while batches := machine.archiving():
             try:
                 await self.store()  # A leader that has been replaced must not write dead letters.
@@ -428,12 +427,13 @@ class ActiveSharePartition:
             except RayQueueError as error:
                 since_ms = self.dead_letter_failure.since_ms if self.dead_letter_failure else self.now().monotonic_ms
                 self.dead_letter_failure = Failure(f"The last error was: {error}", since_ms)
-                if failures == (FAILURES_TO_LOG if error.retriable else 0):
-                    log.warning("Failed to write the dead letters of %s. Retrying: %s", self, error)
+                message = "Failed to write the dead letters of %s. Retrying: %s"
+                retry_log.failed(message, self, error, is_expected=error.retriable)
                 await asyncio.sleep(doubled(MIN_BACKOFF_S, failures, MAX_DEAD_LETTER_BACKOFF_S))
                 failures += 1
             else:
                 failures = 0
+                retry_log.succeeded()
         self._archiving = self.dead_letter_failure = None
         self.close_if_unused()
 

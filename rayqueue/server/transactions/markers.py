@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
 from rayqueue._internal.backoff import doubled
+from rayqueue._internal.retry_log import RetryLog
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, from_code
 from rayqueue.metadata.records import ReplicaActorRecord
 from rayqueue.metadata.state import ClusterState
@@ -30,7 +31,6 @@ TIMEOUT_S = 3.0
 MIN_BACKOFF_S = 0.01
 MAX_BACKOFF_S = 0.5
 # A failure is logged after this many attempts, because a few are normal during an election.
-FAILURES_TO_LOG = 12
 # The markers of several writers are written together, up to this number of partitions and groups.
 TARGETS_PER_ROUND = MAX_SHORT_LIST
 
@@ -74,7 +74,7 @@ class MarkerSender:
 
         Every participant is tried before any is tried again, so one that is unavailable does not block the others.
         """
-        name, failures = effect.transactional_id, 0
+        name, failures, retry_log = effect.transactional_id, 0, RetryLog(log)
         rounds = [(markers, list(_targets(markers))) for markers in _rounds(effect.markers)]
         while rounds and is_wanted():
             unfinished, errors = [], list[RayQueueError]()
@@ -85,8 +85,7 @@ class MarkerSender:
                 else:
                     on_written(MarkersWritten(name, [one.marker for one in markers]))
             if rounds := unfinished:
-                if failures == FAILURES_TO_LOG:
-                    log.warning("Failed to write the markers of the transaction of %r. Retrying: %s", name, errors[0])
+                retry_log.failed("Failed to write the markers of the transaction of %r. Retrying: %s", name, errors[0])
                 await asyncio.sleep(doubled(MIN_BACKOFF_S, failures, MAX_BACKOFF_S))
                 failures += 1
 
