@@ -25,9 +25,9 @@ from rayqueue.cli.options import examples
 def demo(data_dir: Path | None, with_console: bool) -> None:
     """Run a pipeline on real flight data and verify the result.
 
-    The demo starts its own Ray instance with three brokers and sends 336,776 flights through several services. It
-    kills a partition leader and a consumer along the way. It then reads the records back and compares them with the
-    source. The exit status is 1 if a check fails.
+    The demo starts its own Ray instance with three brokers and sends 336,776 flights through a consumer group, a stage
+    and a queue. It kills a partition leader and a worker of each along the way. It then reads the records back and
+    compares them with the source. The exit status is 1 if a check fails.
     """
     if data_dir is not None and data_dir.exists() and any(data_dir.iterdir()):
         raise click.BadParameter(f"{data_dir} is not empty. Choose a new directory.", param_hint="--data-dir")

@@ -3,34 +3,31 @@
 from __future__ import annotations
 
 import itertools
-import json
 import math
-import os
-import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Iterator
 
-import ray
 from rich.console import Console
 
 import rayqueue
-from rayqueue.cli.demo import data, services
-from rayqueue.cli.demo.services import Settings
+from rayqueue.cli.demo import data, processes, services
+from rayqueue.cli.demo.services import Json, Settings
 from rayqueue.cluster import Cluster
 
 # Each replica keeps about five minutes of records, and at most 24 MB.
 RETENTION = {"retention.ms": "5m", "retention.bytes": "16MiB", "segment.bytes": "8MiB", "segment.ms": "1m"}
 
-WORKERS = ["worker-1", "worker-2", "worker-3"]
+MEMBERS = ["worker-1", "worker-2"]
+REPORTERS = ["reporter-1", "reporter-2"]
 EVENT_INTERVAL_S = 15.0
 SEND_INTERVAL_S = 0.1
 # The number of flights per second rises and falls around this value.
 MEAN_RATE = 2_000
 RATE_PERIOD_S = 120.0
-FLIGHTS_PER_WEATHER_READING = 100
-TIMEOUT_S = 120.0
+# The queue's workers are busy most of the time, and tasks wait while one of them is dead.
+BATCHES_PER_TASK = 5
+TASK_DURATION_S = 0.7
 
 
 class LivePipeline:
@@ -41,79 +38,58 @@ class LivePipeline:
         self._client = client
         self._admin = admin
         self._console = console
-        self._actor_class: Any = ray.remote(services.Service).options(num_cpus=0, max_concurrency=2)
-        self._services: dict[str, tuple[Any, Any]] = {}  # The actor and the result of each running service.
+        self._services = processes.Services(client)
 
     def run(self) -> None:
         """Runs until it is interrupted. Raises the exception of any service that fails."""
         console, url = self._console, self._cluster.console_url
-        try:
-            self._start("source", send_forever)
-            self._start("delays", write_delays_forever)
-            for name in WORKERS:
-                self._start(name, services.process_flights, name)
-            console.print(f"\nThe console is at [bold]{url}[/]")
-            console.print(f"A process fails or returns every {EVENT_INTERVAL_S:.0f} seconds. Press Ctrl-C to stop.\n")
-            events = self._events()
-            while True:
-                finished, _ = ray.wait([result for _, result in self._services.values()], timeout=EVENT_INTERVAL_S)
-                ray.get(finished)
-                console.print(f"{time.strftime('%H:%M:%S')}  {next(events)}")
-        finally:
-            for actor, _ in self._services.values():
-                ray.kill(actor)
+        self._services.start("source", send_forever)
+        for name in MEMBERS:
+            self._services.start(name, services.process_flights, name)
+        for name in REPORTERS:
+            self._services.start(name, services.write_reports, name, summarize_slowly)
+        services.deploy_stage(self._client)
+        console.print(f"\nThe console is at [bold]{url}[/]")
+        console.print(f"A process fails or returns every {EVENT_INTERVAL_S:.0f} seconds. Press Ctrl-C to stop.\n")
+        events = self._events()
+        while True:
+            self._services.watch(EVENT_INTERVAL_S)
+            event = next(events)
+            console.print(f"{time.strftime('%H:%M:%S')}  {event}")
 
     def _events(self) -> Iterator[str]:
         """Causes one event for each step, and yields its description."""
-        for number, worker in enumerate(itertools.cycle(WORKERS)):
-            yield self._kill_leader(number)
-            pid = ray.get(self._services[worker][0].pid.remote(), timeout=TIMEOUT_S)
-            actor, _ = self._services.pop(worker)
-            os.kill(pid, signal.SIGKILL)
-            ray.kill(actor)
-            yield f"kill -9 {pid}: {worker}, a member of the consumer group"
-            self._start(worker, services.process_flights, worker)
-            yield f"{worker} joins the consumer group again"
+        for number, (member, reporter) in enumerate(itertools.cycle(zip(MEMBERS, REPORTERS, strict=True))):
+            if self._admin.describe_cluster().under_replicated:
+                yield "No leader is killed, because the cluster has not recovered yet"
+            else:
+                pid, partitions = processes.kill_leader(self._cluster, number)
+                yield f"kill -9 {pid}: {processes.describe_leader(partitions)}"
+            yield f"kill -9 {processes.kill_stage_worker(self._client, 'latest')}: a worker of the stage"
+            yield f"kill -9 {self._services.kill(member)}: {member}, a member of the consumer group"
+            yield f"kill -9 {self._services.kill(reporter)}: {reporter}, a worker of the queue"
+            self._services.start(member, services.process_flights, member)
+            self._services.start(reporter, services.write_reports, reporter, summarize_slowly)
+            yield f"{member} and {reporter} return"
             yield f"{self._admin.elect_leaders()} partitions return to their preferred leaders"
-
-    def _kill_leader(self, number: int) -> str:
-        status = self._cluster.status()
-        if not status.healthy:
-            return "No leader is killed, because the cluster has not recovered yet"
-        (partitions,) = [topic.partitions for topic in status.topics if topic.name == "flights"]
-        broker_id = partitions[number % len(partitions)].leader
-        (pid,) = [p.pid for p in status.processes if (p.role, p.broker_id) == ("replica", broker_id)]
-        os.kill(pid, signal.SIGKILL)
-        led = ", ".join(f"flights-{partition.partition}" for partition in partitions if partition.leader == broker_id)
-        return f"kill -9 {pid}: the leader of {led} on broker {broker_id}"
-
-    def _start(self, name: str, function: Callable[..., None], *arguments: Any) -> None:
-        actor = self._actor_class.remote()
-        self._services[name] = actor, actor.run_until_stopped.remote(function, self._client, *arguments)
 
 
 def send_forever(client: Settings, stop: threading.Event) -> None:
-    """Sends the flights and the weather readings in a loop, at a rate that rises and falls."""
-    flights, readings = data.read_flights(), itertools.cycle(data.read_weather().to_pylist())
-    position = 0
-    with rayqueue.Producer(client) as producer:
+    """Sends the flights in a loop, at a rate that rises and falls, and puts tasks into the queue."""
+    flights, queue = data.read_flights(), services.open_queue(client)
+    position = batches = 0
+    with rayqueue.Producer(**client) as producer:
         while not stop.wait(SEND_INTERVAL_S):
             rate = MEAN_RATE * (1 + 0.5 * math.sin(2 * math.pi * time.monotonic() / RATE_PERIOD_S))
             batch = flights.slice(position, round(rate * SEND_INTERVAL_S))
             position = (position + batch.num_rows) % flights.num_rows
-            for reading in itertools.islice(readings, batch.num_rows // FLIGHTS_PER_WEATHER_READING):
-                value = json.dumps(reading, default=str)
-                producer.produce("weather", value, key=reading["origin"], headers={"source": b"noaa"})
-            producer.produce_batch("flights", batch).result()
+            services.send_flights(producer, batch, as_batch=True)
+            batches += 1
+            if batches % BATCHES_PER_TASK == 0:
+                queue.put(services.daily_task(batch))
 
 
-def write_delays_forever(client: Settings, stop: threading.Event) -> None:
-    """Reads `flights` in a second consumer group, and writes the departures to `delays`."""
-    settings = {**client, "client.id": "delays", "group.id": "delay-writer"}
-    with (
-        rayqueue.Producer(client) as producer,
-        rayqueue.Consumer("flights", settings, auto_offset_reset="earliest") as consumer,
-    ):
-        while not stop.is_set():
-            if (flights := consumer.consume_arrow(timeout=0.2)).num_rows:
-                producer.produce_batch("delays", services.departures(flights)).result()
+def summarize_slowly(task: Json) -> Json:
+    """Does the work of one task, and takes long enough for the console to show it."""
+    time.sleep(TASK_DURATION_S)
+    return services.summarize_day(task)

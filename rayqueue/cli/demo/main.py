@@ -1,4 +1,4 @@
-"""Runs the demo: starts a cluster and the services, sends the flights, and kills two processes along the way."""
+"""Runs the demo: starts a cluster and the services, sends the flights, and kills four processes along the way."""
 
 from __future__ import annotations
 
@@ -11,31 +11,32 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
-import ray
 from rich.console import Console
-from rich.progress import track
+from rich.progress import Progress
 
 import rayqueue
-from rayqueue.cli.demo import data, live, report, services
-from rayqueue.cli.demo.services import GROUP, Settings
+from rayqueue.cli.demo import data, live, processes, report, services
+from rayqueue.cli.demo.processes import TIMEOUT_S
+from rayqueue.cli.demo.services import GROUP, Json, Settings
 from rayqueue.cluster import Cluster
 from rayqueue.errors import RayQueueError
 
-# The days of the year on which the events happen.
-KILL_LEADER_DAY = 101
-KILL_WORKER_DAY = 151
-ADD_WORKER_DAY = 251
+# The processes are killed after this many days have been sent.
+KILL_LEADER_DAY = 50
+KILL_STAGE_WORKER_DAY = 100
+KILL_MEMBER_DAY = 150
+KILL_REPORTER_DAY = 200
 
-WORKERS = ["worker-1", "worker-2", "worker-3"]
-KILLED_WORKER = "worker-2"
-ADDED_WORKER = "worker-4"
+MEMBER, KILLED_MEMBER = "worker-1", "worker-2"
+KILLED_REPORTER, NEXT_REPORTER = "reporter-1", "reporter-2"
 
 SECONDS_PER_DAY = 0.02  # The producer is paced so that the failures happen under a steady load.
-TIMEOUT_S = 120.0
+
+# Every process takes time to start. Without a standby, Ray restarts the killed leader's process.
+FEW_PROCESSES = {"console.enable": False, "num.standby.replica.actors": 0}
 
 
 def run(console: Console, data_dir: Path | None = None) -> bool:
@@ -49,33 +50,25 @@ def run(console: Console, data_dir: Path | None = None) -> bool:
         Whether all checks passed.
     """
     flights, weather = data.read_flights(), data.read_weather()
-    console.print("Starting Ray and three brokers...")
-    with _ray_messages_only_on_failure(), _private_cluster(data_dir, {"console.enable": False}) as cluster:
-        client = {"bootstrap.servers": cluster.internal_bootstrap_servers, "token": cluster.token}
-        with rayqueue.AdminClient(client) as admin:
-            admin.create_topics(services.TOPICS)
-            observed = Pipeline(cluster, client, admin, console).run(flights, weather)
-            checks = report.check(client, admin, flights, weather, observed)
-    report.show(console, checks, observed, data_dir)
-    return all(passed for passed, _ in checks)
+    with _private_cluster(console, data_dir, FEW_PROCESSES) as (cluster, client, admin):
+        observed = Pipeline(cluster, client, admin, console).run(flights)
+        outcome = report.check(client, admin, flights, weather, observed)
+    report.show(console, outcome, data_dir)
+    return outcome.passed
 
 
 def run_with_console(console: Console, data_dir: Path | None = None) -> None:
     """Runs the traffic and the failures of `live` until Ctrl-C. The arguments are those of `run`."""
     data.read_weather()  # Fails early if the data is not installed.
-    console.print("Starting Ray and three brokers...")
-    with _ray_messages_only_on_failure(), _private_cluster(data_dir, live.RETENTION) as cluster:
-        client = {"bootstrap.servers": cluster.internal_bootstrap_servers, "token": cluster.token}
-        with rayqueue.AdminClient(client) as admin:
-            admin.create_topics(services.TOPICS)
-            try:
-                live.LivePipeline(cluster, client, admin, console).run()
-            except KeyboardInterrupt:
-                console.print("\nShutting down...")
+    with _private_cluster(console, data_dir, live.RETENTION) as (cluster, client, admin):
+        try:
+            live.LivePipeline(cluster, client, admin, console).run()
+        except KeyboardInterrupt:
+            console.print("\nShutting down...")
 
 
 class Pipeline:
-    """The services of the demo, each in a Ray actor. The flights producer runs in this process."""
+    """The services of the demo. The producer runs in this process, and the others run in Ray actors."""
 
     def __init__(self, cluster: Cluster, client: Settings, admin: rayqueue.AdminClient, console: Console) -> None:
         self._cluster = cluster
@@ -83,90 +76,81 @@ class Pipeline:
         self._admin = admin
         self._console = console
         self._observed = report.Observations()
-        self._results: dict[str, Any] = {}  # The ObjectRef of each service that was started and not killed.
+        self._services = processes.Services(client)
 
-        console.print("Starting the services...")
-        actor_class: Any = ray.remote(services.Service).options(num_cpus=0, max_concurrency=2)
-        names = ["weather", "delays", "wind", "visibility", *WORKERS, ADDED_WORKER]
-        self._actors = {name: actor_class.remote() for name in names}
-        self._pids = {name: ray.get(actor.pid.remote(), timeout=TIMEOUT_S) for name, actor in self._actors.items()}
+    def run(self, flights: pa.Table) -> report.Observations:
+        """Runs all services until they have processed all flights."""
+        days = _split_by_day(flights)
+        self._console.print("Starting a consumer group, a stage and a queue...")
+        self._observed.interrupted_date = services.daily_task(days[KILL_REPORTER_DAY - 1])["date"]
+        queue = services.open_queue(self._client)
+        for name in (MEMBER, KILLED_MEMBER):
+            self._services.start(name, services.process_flights, name)
+        dying_work = _summarize_or_die(self._observed.interrupted_date)
+        self._services.start(KILLED_REPORTER, services.write_reports, KILLED_REPORTER, dying_work)
+        self._services.prepare([NEXT_REPORTER])
+        stage = services.deploy_stage(self._client)
+        self._observed.killed_reporter_pid = self._services.pid(KILLED_REPORTER)
+        self._wait_until("the consumer group has formed", lambda: self._group_members() == [MEMBER, KILLED_MEMBER])
+        self._wait_until("the stage has started", lambda: stage.status().workers == services.STAGE_WORKERS)
 
-    def run(self, flights: pa.Table, weather: pa.Table) -> report.Observations:
-        """Runs all services until they have processed all records."""
-        for name in WORKERS:
-            self._start_worker(name)
-        self._wait_until("the consumer group has formed", lambda: self._group_members() == WORKERS)
+        self._console.print(f"Sending {flights.num_rows:,} flights, and a task for each of the {len(days)} days...")
+        self._send(days, queue)
 
-        departure_count = services.departures(flights).num_rows
-        self._start("weather", services.send_weather)
-        self._start("delays", services.write_delays, flights.num_rows)
-        self._start("wind", services.join_with_weather, "delays", departure_count, weather.num_rows, "wind_speed")
-        self._start("visibility", services.join_with_weather, "flights", flights.num_rows, weather.num_rows, "visib")
-        self._send_flights(flights)
-
-        self._console.print("Waiting for the services to finish...")
-        survivors = sorted({*WORKERS, ADDED_WORKER} - {KILLED_WORKER})
-        self._wait_until("the consumer group has rebalanced", lambda: self._group_members() == survivors)
+        self._console.print("Waiting for the remaining workers to finish...")
+        self._wait_until("the consumer group has rebalanced", lambda: self._group_members() == [MEMBER])
         self._wait_until("the consumer group has no lag", lambda: self._admin.describe_group(GROUP).lag == 0)
-        with services.worker_producer(self._client, KILLED_WORKER) as producer:
+        with services.worker_producer(self._client, KILLED_MEMBER) as producer:
             producer.init_transactions()  # This ends the killed member's transaction, if its timeout has not.
+        self._wait_until("the queue is empty", lambda: queue.qsize() + queue.in_flight() == 0)
+        self._wait_until("the stage has replaced its worker", lambda: stage.status().workers == services.STAGE_WORKERS)
+        self._observed.stage_restarts = stage.wait(TIMEOUT_S, until_caught_up=True).restarts
         self._wait_until("all replicas are in sync", lambda: not self._admin.describe_cluster().under_replicated)
-        for name in survivors:
-            self._actors[name].stop.remote()
-        results = {name: ray.get(result, timeout=TIMEOUT_S) for name, result in self._results.items()}
-        self._observed.mean_delays = {"wind_speed": results["wind"], "visib": results["visibility"]}
+        stage.stop()
+        self._services.stop()
         return self._observed
 
-    def _send_flights(self, flights: pa.Table) -> None:
+    def _send(self, days: list[pa.Table], queue: rayqueue.Queue) -> None:
         """Sends the flights day by day. Every tenth day is sent as single records, and the others as Arrow batches."""
         events = {
             KILL_LEADER_DAY: self._kill_leader,
-            KILL_WORKER_DAY: self._kill_worker,
-            ADD_WORKER_DAY: self._add_worker,
+            KILL_STAGE_WORKER_DAY: self._kill_stage_worker,
+            KILL_MEMBER_DAY: self._kill_member,
+            KILL_REPORTER_DAY: self._replace_reporter,
         }
-        console = self._console
-        console.print(f"Sending {flights.num_rows:,} flights...")
-        days = track(_split_by_day(flights), "", console=console, transient=True, disable=not console.is_terminal)
-        with rayqueue.Producer(self._client) as producer:
-            for number, day in enumerate(days, start=1):
-                if number in events:
-                    events[number]()
-                sent = time.monotonic()
-                for future in services.send_flights(producer, day, as_batch=number % 10 != 0):
-                    future.result()
-                waited = time.monotonic() - sent
-                if number == KILL_LEADER_DAY:
-                    self._observed.failover_s = waited
+        with rayqueue.Producer(**self._client) as producer, _progress_bar(self._console) as progress:
+            for number, day in enumerate(progress.track(days, description=""), start=1):
+                started = time.monotonic()
+                services.send_flights(producer, day, as_batch=number % 10 != 0)
+                if number == KILL_LEADER_DAY + 1:
+                    self._observed.failover_s = time.monotonic() - started
                 self._observed.flights_acknowledged += day.num_rows
-                time.sleep(max(0.0, SECONDS_PER_DAY - waited))
+                queue.put(services.daily_task(day))
+                time.sleep(max(0.0, started + SECONDS_PER_DAY - time.monotonic()))
+                if number in events:
+                    pid, description = events[number]()
+                    self._console.print(f"  kill -9 {pid}: {description}")
 
-    def _kill_leader(self) -> None:
-        partitions = self._admin.describe_topic("flights").partitions
-        broker_id = partitions[0].leader
-        pid = next(p.pid for p in self._cluster.status().processes if (p.role, p.broker_id) == ("replica", broker_id))
-        led = {p.partition: p.leader_epoch for p in partitions if p.leader == broker_id}
-        self._observed.killed_leader_epochs = led
-        self._console.print(f"  kill -9 {pid}: the leader of {', '.join(f'flights-{p}' for p in led)}")
-        os.kill(pid, signal.SIGKILL)
+    def _kill_leader(self) -> tuple[int, str]:
+        pid, partitions = processes.kill_leader(self._cluster, 0)
+        self._observed.killed_leader_epochs = {p.partition: p.leader_epoch for p in partitions}
+        return pid, processes.describe_leader(partitions)
 
-    def _kill_worker(self) -> None:
-        member = next(m for m in self._admin.describe_group(GROUP).members if m.client_id == KILLED_WORKER)
-        self._observed.killed_worker = KILLED_WORKER
-        self._observed.killed_worker_partitions = [tp.partition for tp in member.assignment]
-        self._observed.worker_killed_at = time.time()
-        self._console.print(f"  kill -9 {self._pids[KILLED_WORKER]}: {KILLED_WORKER}, a member of the consumer group")
-        del self._results[KILLED_WORKER]
-        os.kill(self._pids[KILLED_WORKER], signal.SIGKILL)
+    def _kill_stage_worker(self) -> tuple[int, str]:
+        return processes.kill_stage_worker(self._client, "earliest"), "a worker of the stage"
 
-    def _add_worker(self) -> None:
-        self._console.print(f"  {ADDED_WORKER} joins the consumer group")
-        self._start_worker(ADDED_WORKER)
+    def _kill_member(self) -> tuple[int, str]:
+        member = next(m for m in self._admin.describe_group(GROUP).members if m.client_id == KILLED_MEMBER)
+        self._observed.killed_member = KILLED_MEMBER
+        self._observed.killed_member_partitions = [tp.partition for tp in member.assignment]
+        self._observed.member_killed_at = time.time()
+        return self._services.kill(KILLED_MEMBER), "a member of the consumer group"
 
-    def _start(self, name: str, function: Callable[..., Any], *arguments: Any) -> None:
-        self._results[name] = self._actors[name].run.remote(function, self._client, *arguments)
-
-    def _start_worker(self, name: str) -> None:
-        self._results[name] = self._actors[name].run_until_stopped.remote(services.process_flights, self._client, name)
+    def _replace_reporter(self) -> tuple[int, str]:
+        self._services.wait_for_death(KILLED_REPORTER)
+        self._services.start(NEXT_REPORTER, services.write_reports, NEXT_REPORTER, services.summarize_day)
+        description = f"a worker of the queue, in the middle of the task for {self._observed.interrupted_date}"
+        return self._observed.killed_reporter_pid, description
 
     def _group_members(self) -> list[str]:
         """Returns the sorted names of the group's members, or an empty list while the group is rebalancing."""
@@ -178,11 +162,20 @@ class Pipeline:
         """Polls a condition. Raises the exception of any service that fails in the meantime."""
         deadline = time.monotonic() + TIMEOUT_S
         while not condition():
-            results = list(self._results.values())
-            finished, _ = ray.wait(results, num_returns=len(results), timeout=0.1)
-            ray.get(finished)
+            self._services.watch(0.2)
             if time.monotonic() > deadline:
                 raise RayQueueError(f"The demo timed out after {TIMEOUT_S:.0f} s while waiting until {description}.")
+
+
+def _summarize_or_die(date: str) -> Callable[[Json], Json]:
+    """Returns work that kills its own process during the task for a date. A kill from outside could miss the task."""
+
+    def work(task: Json) -> Json:
+        if task["date"] == date:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return services.summarize_day(task)
+
+    return work
 
 
 def _split_by_day(flights: pa.Table) -> list[pa.Table]:
@@ -190,27 +183,45 @@ def _split_by_day(flights: pa.Table) -> list[pa.Table]:
     return [flights[start:end] for start, end in zip(starts, starts[1:], strict=False)]
 
 
+def _progress_bar(console: Console) -> Progress:
+    # By default, the bar would take over both standard streams, and print the messages that the demo holds back.
+    return Progress(
+        console=console, transient=True, disable=not console.is_terminal, redirect_stdout=False, redirect_stderr=False
+    )
+
+
 @contextlib.contextmanager
-def _private_cluster(data_dir: Path | None, config: Settings) -> Iterator[Cluster]:
-    """Runs three brokers on a new local Ray instance, so that the demo kills only its own processes."""
+def _private_cluster(
+    console: Console, data_dir: Path | None, config: Settings
+) -> Iterator[tuple[Cluster, Settings, rayqueue.AdminClient]]:
+    """Runs three brokers with the demo's topics on a new Ray instance, so that the demo kills only its own processes.
+
+    Yields:
+        The cluster, the settings for its clients, and an admin client.
+    """
+    console.print("Starting Ray and three brokers...")
     os.environ["RAY_ADDRESS"] = "local"
     sigterm_handler = signal.getsignal(signal.SIGTERM)
     with (
+        _warnings_only_on_failure(),
         tempfile.TemporaryDirectory(prefix="rayqueue-demo-") as temporary,
         rayqueue.start(
             brokers=3, data_dir=data_dir or temporary, config={"num.replica.actors": 1, **config}
         ) as cluster,
     ):
         signal.signal(signal.SIGTERM, sigterm_handler)  # Ray replaces the handler when it starts.
-        yield cluster
+        client = {"bootstrap_servers": cluster.internal_bootstrap_servers, "token": cluster.token}
+        with rayqueue.AdminClient(**client) as admin:
+            admin.create_topics(services.TOPICS)
+            yield cluster, client, admin
 
 
 @contextlib.contextmanager
-def _ray_messages_only_on_failure() -> Iterator[None]:
-    """Holds back what Ray prints. Ray warns about every killed worker, but these kills are intentional."""
+def _warnings_only_on_failure() -> Iterator[None]:
+    """Holds back what Ray and the servers print. They warn about every killed process, but the kills are intended."""
     messages = io.StringIO()
     try:
-        with contextlib.redirect_stdout(messages):
+        with contextlib.redirect_stdout(messages), contextlib.redirect_stderr(messages):
             yield
     except Exception:
         sys.stderr.write(messages.getvalue())
