@@ -318,10 +318,10 @@ class Actor(ABC, Generic[Options]):
             is_expected: Whether an ordinary start or restart has this problem for a moment. The log then gets a warning
                 only if the actor keeps waiting.
         """
-        if is_expected and str(reason) != str(self._status[1]):
+        if is_expected and self._status[0] != "waiting":
             if self._delayed_warning is not None:
                 self._delayed_warning.cancel()
-            self._delayed_warning = self.loop.call_later(retry_log.EXPECTED_WAIT_S, self._warn_if_waiting, str(reason))
+            self._delayed_warning = self.loop.call_later(retry_log.EXPECTED_WAIT_S, self._warn_if_waiting)
         self._set_problem("waiting", reason, logging.DEBUG if is_expected else logging.WARNING)
 
     def set_failed(self, error: BaseException) -> None:
@@ -334,8 +334,9 @@ class Actor(ABC, Generic[Options]):
         self.ready.clear()
         self._status = state, error
 
-    def _warn_if_waiting(self, reason: str) -> None:
-        if reason == str(self._status[1]):
+    def _warn_if_waiting(self) -> None:
+        state, reason = self._status
+        if state == "waiting":
             log.warning("The %s is still waiting after %g s: %s", self._name, retry_log.EXPECTED_WAIT_S, reason)
 
     # Helpers for the event loop
@@ -378,7 +379,7 @@ class Actor(ABC, Generic[Options]):
                 raise
             except RayQueueError as error:
                 if error.retriable:
-                    self.set_waiting(error)
+                    self.set_waiting(error, is_expected=True)  # The actors of a cluster start in any order.
                 else:
                     self.set_failed(error)
             await asyncio.sleep(doubled(RETRY_BACKOFF_S, attempt, RETRY_BACKOFF_MAX_S))

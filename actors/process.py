@@ -232,6 +232,7 @@ def _configure_logging(log_file: str, log_level: str) -> None:
     level = logging.getLevelName(log_level.upper())
     logger.setLevel(level if isinstance(level, int) else logging.INFO)
     logger.propagate = False
+    logging.getLogger("rayqueue.audit").setLevel(logging.INFO)  # No log level turns the audit log off.
     standard_error = logging.StreamHandler(sys.stderr)
     standard_error.setFormatter(logging.Formatter(LOG_FORMAT))
     logger.addHandler(standard_error)

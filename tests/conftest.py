@@ -77,9 +77,12 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-def pytest_configure() -> None:
-    """Runs the garbage collector as rarely as the actors do. A test that depends on a collection calls it."""
+def pytest_configure(config: pytest.Config) -> None:
+    # The garbage collector runs as rarely as in the actors. A test that depends on a collection calls it.
     gc.set_threshold(*GC_THRESHOLDS)
+    # Only CI is strict, so that a deprecation in a new release of a dependency does not break a user's `make test`.
+    if os.environ.get("CI"):
+        config.addinivalue_line("filterwarnings", r"error:::(rayqueue|tests)(\.|$)")
 
 
 @functools.cache

@@ -59,8 +59,8 @@ def test_demo_reads_back_every_flight(demo: Demo) -> None:
     output, _ = demo.process.communicate()
     assert demo.process.returncode == 0, output
     assert output.splitlines()[-1] == "336,776 flights in, 336,776 read back"
-    assert output.count("kill -9") == 2
-    assert "raylet" not in output
+    assert output.count("kill -9") == 4
+    assert "raylet" not in output and "WARNING" not in output
     demo.assert_cleaned_up()
 
 
@@ -81,7 +81,7 @@ def test_interrupted_demo_cleans_up(demo: Demo, number: signal.Signals) -> None:
 @pytest.mark.parametrize("demo", [["--console"]], indirect=True)
 def test_demo_with_the_console_runs_until_ctrl_c(demo: Demo) -> None:
     assert any("http://" in line for line in demo.process.stdout)
-    for _ in ("leader", "consumer"):
+    for _ in ("leader", "stage", "consumer", "queue"):
         assert any("kill -9" in line for line in demo.process.stdout)
     demo.process.send_signal(signal.SIGINT)
     output, _ = demo.process.communicate()
@@ -102,6 +102,44 @@ def test_demo_checks_detect_anomalies(rows: list[int], expected: list[bool]) -> 
     flights = [{"tailnum": "N1", "flight": number} for number in range(4)]
     source = pa.Table.from_pylist(flights, schema=data.FLIGHTS_SCHEMA)
     assert [passed for passed, _ in report.check_flights(source, 4, source.take(rows))] == expected
+
+
+@pytest.mark.parametrize(
+    ("rows", "wind", "restarts", "expected"),
+    [
+        pytest.param([1, 0], 30.0, 1, [True, True, True], id="correct"),
+        pytest.param([0], 30.0, 1, [True, False, False], id="lost"),
+        pytest.param([0, 1, 1], 30.0, 1, [True, False, False], id="duplicated"),
+        pytest.param([0, 1], 31.0, 1, [True, True, False], id="wrong"),
+        pytest.param([0, 1], 30.0, 0, [False, True, True], id="not killed"),
+    ],
+)
+def test_demo_checks_detect_anomalies_of_the_stage(rows: list[int], wind: float, restarts: int, expected) -> None:
+    hours = {"origin": ["JFK", "JFK"], "time_hour": pa.array([0, 3600], data.HOUR)}
+    log = pa.table({"partition": [0, 0], "offset": [0, 1], "dep_delay": [5, None], **hours})
+    weather = pa.table({"wind_speed": [30.0, 2.0], "visib": [1.0, 1.0], **hours})
+    results = {"dep_delay": [5, None], "wind_speed": [wind, 2.0], "visib": [1.0, 1.0]}
+    enriched = pa.table({"flights_partition": [0, 0], "flights_offset": [0, 1], **results})
+    checks = report.check_stage(log, weather, enriched.take(rows), report.Observations(stage_restarts=restarts))
+    assert [passed for passed, _ in checks] == expected
+
+
+@pytest.mark.parametrize(
+    ("reports", "expected"),
+    [
+        pytest.param([(1, 10, 1), (2, 20, 2)], [True, True], id="correct"),
+        pytest.param([(1, 10, 1), (1, 10, 2), (2, 20, 2)], [True, True], id="repeated"),
+        pytest.param([(1, 10, 1)], [False, False], id="lost the interrupted task"),
+        pytest.param([(2, 20, 2), (2, 20, 3)], [True, False], id="lost another task"),
+        pytest.param([(1, 11, 1), (2, 20, 2)], [True, False], id="wrong"),
+        pytest.param([(1, 10, 1), (2, 20, 1)], [False, True], id="not interrupted"),
+    ],
+)
+def test_demo_checks_detect_anomalies_of_the_queue(reports: list[tuple[int, int, int]], expected) -> None:
+    flights = pa.table({"year": [2013, 2013], "month": [1, 1], "day": [1, 2], "dep_delay": [10, 20]})
+    written = [{"date": f"2013-01-0{day}", "mean_delay": mean, "delivery": count} for day, mean, count in reports]
+    checks = report.check_queue(flights, written, report.Observations(interrupted_date="2013-01-02"))
+    assert [passed for passed, _ in checks] == expected
 
 
 @pytest.mark.slow

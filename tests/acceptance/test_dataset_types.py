@@ -117,7 +117,7 @@ def test_pandas_dtypes_round_trip(env: Env):
     pd.testing.assert_frame_equal(consumed.astype(converted), frame)
 
 
-@pytest.mark.skipif(not pd.get_option("future.infer_string"), reason="Before pandas 3, the dtype object means text.")
+@pytest.mark.skipif(pd.Series(["text"]).dtype == object, reason="Before pandas 3, the dtype object means text.")
 def test_pandas_objects_need_an_arrow_schema(env: Env):
     dataset = ray.data.from_pandas(pd.DataFrame({"tags": [["a"], []], "data": [b"\xff", b""]}))
     with pytest.raises(errors.SchemaMismatch):

@@ -16,6 +16,7 @@ import pyarrow as pa
 import pytest
 import ray
 from ray.data import DataContext
+from ray.data.expressions import col
 
 import rayqueue
 from rayqueue.errors import ConfigError, SchemaMismatch, UnknownTopicOrPartition, WriteFailed
@@ -137,7 +138,7 @@ def test_schema_mismatch_in_a_task_fails_the_write(env: Env) -> None:
 
 
 def test_empty_dataset(env: Env) -> None:
-    nothing = ray.data.range(10).filter(lambda row: False).map_batches(lambda rows: {"value": rows["id"].astype("S")})
+    nothing = ray.data.range(10).filter(expr=col("id") < 0).map_batches(lambda rows: {"value": rows["id"].astype("S")})
     result = rayqueue.write_topic(nothing, env.topic(), bootstrap_servers=env.servers)
     assert (result.records, result.written.offsets) == (0, 0)
 

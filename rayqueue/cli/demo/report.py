@@ -128,7 +128,7 @@ def check_group(log: pa.Table, processed: pa.Table, observed: Observations) -> l
 
 
 def check_stage(log: pa.Table, weather: pa.Table, enriched: pa.Table, observed: Observations) -> list[Check]:
-    """Checks that the stage replaced its worker, and compares its results with a join of the flights and the weather."""
+    """Checks that the stage replaced its worker, and compares its results with a join of flights and weather."""
     values = ["dep_delay", "wind_speed", "visib"]
     joined = log.select(["partition", "offset", "origin", "time_hour", "dep_delay"]).join(
         weather, ["origin", "time_hour"], join_type="left outer"

@@ -395,7 +395,7 @@ def pandas_field(name: str, dtype: Any) -> pa.Field:
 
     advice = "Pass an Arrow schema, such as `ds.map_batches(lambda table: table, batch_format='pyarrow').schema()`."
     if dtype == np.object_:
-        if pd.get_option("future.infer_string"):
+        if pd.Series(["text"]).dtype != np.object_:
             raise SchemaMismatch(f"Column {name!r} has the pandas dtype object, which can contain any type. {advice}")
         return pa.field(name, pa.string())  # Before pandas 3, this is the dtype of text.
     try:

@@ -315,7 +315,7 @@ class CoordinatorNode:
             self._respond(call, NotController(f"Failed to read the metadata: {dropped.reason}. Retry the request."))
         elif change := self._membership_changes.pop(dropped.token, None):
             # The next check requests the change again if it is still needed.
-            self._effects.append(LogMessage(logging.INFO, f"Failed to {change}: {dropped.reason}"))
+            self._effects.append(LogMessage(logging.DEBUG, f"Failed to {change}: {dropped.reason}"))
         elif self.raft.is_active:
             # The controller has replayed records that will never be committed, so the process must not continue.
             raise RuntimeError(f"Raft rejected a proposal of the active controller: {dropped.reason}")

@@ -9,8 +9,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from rayqueue._internal.backoff import doubled
-from rayqueue._internal.retry_log import RetryLog
 from rayqueue._internal.clock import boot_ms, wall_ms
+from rayqueue._internal.retry_log import RetryLog
 from rayqueue._internal.validation import validate
 from rayqueue.errors import CorruptRecord, NotGroupCoordinator, RayQueueError, UnsupportedVersion
 from rayqueue.metadata.records import PartitionRecord

@@ -14,8 +14,8 @@ from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
 
 from rayqueue._internal.backoff import doubled
-from rayqueue._internal.retry_log import RetryLog
 from rayqueue._internal.condition import Condition
+from rayqueue._internal.retry_log import RetryLog
 from rayqueue._internal.validation import validate
 from rayqueue.config.clients import BY_DURATION
 from rayqueue.config.group import GroupConfig

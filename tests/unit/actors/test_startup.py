@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from rayqueue import errors
+from rayqueue._internal import retry_log
 from rayqueue._internal.files import OsFiles
 from rayqueue.actors import actor as actor_module
 from rayqueue.actors.coordinator_directory import current_replicas, inspect_replica
@@ -52,10 +53,13 @@ def test_restarted_coordinator_keeps_its_port_and_metadata(servers: Servers):
     assert allocate_ids(second).first == block.first + block.count
 
 
-def test_second_process_waits_for_the_lock_and_takes_over(servers: Servers):
+def test_second_process_waits_for_the_lock_and_takes_over(servers: Servers, monkeypatch, caplog):
     first = servers.active_coordinator()
+    monkeypatch.setattr(retry_log, "EXPECTED_WAIT_S", 0.05)
     second = servers.coordinator()
     assert wait_for_state(second, "waiting").error == errors.StorageError.code
+    lock = str(first.options.directory / "lock")
+    wait_until(lambda: any(record.levelname == "WARNING" and lock in record.getMessage() for record in caplog.records))
     first.stop()
     assert wait_for_state(second, "running").port == first.port
 
