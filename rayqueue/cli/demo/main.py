@@ -24,16 +24,16 @@ from rayqueue.cli.demo.services import GROUP, Json, Settings
 from rayqueue.cluster import Cluster
 from rayqueue.errors import RayQueueError
 
-# The processes are killed after this many days have been sent.
-KILL_LEADER_DAY = 50
-KILL_STAGE_WORKER_DAY = 100
-KILL_MEMBER_DAY = 150
-KILL_REPORTER_DAY = 200
+# The producer sends seven days at a time. The processes are killed after this many weeks have been sent.
+KILL_LEADER_WEEK = 6
+KILL_STAGE_WORKER_WEEK = 12
+KILL_MEMBER_WEEK = 18
+KILL_REPORTER_WEEK = 24
 
 MEMBER, KILLED_MEMBER = "worker-1", "worker-2"
 KILLED_REPORTER, NEXT_REPORTER = "reporter-1", "reporter-2"
 
-SECONDS_PER_DAY = 0.02  # The producer is paced so that the failures happen under a steady load.
+SECONDS_PER_WEEK = 0.15  # The producer is paced so that the failures happen under a steady load.
 
 # Every process takes time to start. Without a standby, Ray restarts the killed leader's process.
 FEW_PROCESSES = {"console.enable": False, "num.standby.replica.actors": 0}
@@ -82,7 +82,7 @@ class Pipeline:
         """Runs all services until they have processed all flights."""
         days = _split_by_day(flights)
         self._console.print("Starting a consumer group, a stage and a queue...")
-        self._observed.interrupted_date = services.daily_task(days[KILL_REPORTER_DAY - 1])["date"]
+        self._observed.interrupted_date = services.daily_task(days[7 * KILL_REPORTER_WEEK - 1])["date"]
         queue = services.open_queue(self._client)
         for name in (MEMBER, KILLED_MEMBER):
             self._services.start(name, services.process_flights, name)
@@ -111,22 +111,24 @@ class Pipeline:
         return self._observed
 
     def _send(self, days: list[pa.Table], queue: rayqueue.Queue) -> None:
-        """Sends the flights day by day. Every tenth day is sent as single records, and the others as Arrow batches."""
+        """Sends the flights week by week. Every tenth week is sent as single records, and the others in batches."""
         events = {
-            KILL_LEADER_DAY: self._kill_leader,
-            KILL_STAGE_WORKER_DAY: self._kill_stage_worker,
-            KILL_MEMBER_DAY: self._kill_member,
-            KILL_REPORTER_DAY: self._replace_reporter,
+            KILL_LEADER_WEEK: self._kill_leader,
+            KILL_STAGE_WORKER_WEEK: self._kill_stage_worker,
+            KILL_MEMBER_WEEK: self._kill_member,
+            KILL_REPORTER_WEEK: self._replace_reporter,
         }
+        weeks = [days[first : first + 7] for first in range(0, len(days), 7)]
         with rayqueue.Producer(**self._client) as producer, _progress_bar(self._console) as progress:
-            for number, day in enumerate(progress.track(days, description=""), start=1):
+            for number, week in enumerate(progress.track(weeks, description=""), start=1):
+                flights = pa.concat_tables(week)
                 started = time.monotonic()
-                services.send_flights(producer, day, as_batch=number % 10 != 0)
-                if number == KILL_LEADER_DAY + 1:
+                services.send_flights(producer, flights, as_batch=number % 10 != 0)
+                if number == KILL_LEADER_WEEK + 1:
                     self._observed.failover_s = time.monotonic() - started
-                self._observed.flights_acknowledged += day.num_rows
-                queue.put(services.daily_task(day))
-                time.sleep(max(0.0, started + SECONDS_PER_DAY - time.monotonic()))
+                self._observed.flights_acknowledged += flights.num_rows
+                queue.put_nowait_batch(services.daily_task(day) for day in week)
+                time.sleep(max(0.0, started + SECONDS_PER_WEEK - time.monotonic()))
                 if number in events:
                     pid, description = events[number]()
                     self._console.print(f"  kill -9 {pid}: {description}")
