@@ -20,7 +20,8 @@ DRIVER = """
 import logging, sys
 import ray, rayqueue
 
-cluster = rayqueue.start(brokers=int(sys.argv[1]), data_dir=sys.argv[2], config={"num.replica.actors": 1})
+config = {"num.replica.actors": 1, "broker.session.timeout.ms": "20s"}  # A busy machine must not cause a real fault.
+cluster = rayqueue.start(brokers=int(sys.argv[1]), data_dir=sys.argv[2], config=config)
 ray._private.worker.global_worker._filter_logs_by_job = False  # Ray Serve does this in every driver that uses it.
 admin = rayqueue.AdminClient()
 admin.create_topics([rayqueue.NewTopic("source"), rayqueue.NewTopic("target")])
@@ -67,10 +68,11 @@ def test_driver_shows_only_the_output_of_the_user(brokers: int, action: str, tmp
     assert [line for line in logged.splitlines() if FAULT.search(line)] == []
 
 
+@pytest.mark.slow
 def test_start_and_stop_log_no_fault(tmp_path, caplog):
     caplog.set_level(logging.INFO, "rayqueue")
     for _ in ("new", "existing"):
-        with InProcessCluster(tmp_path, brokers=3, coordinators=3) as cluster:
+        with InProcessCluster(tmp_path, brokers=3, coordinators=3, config={"broker.session.timeout.ms": "20s"}) as cluster:
             queue = rayqueue.Queue(name="jobs", bootstrap_servers=cluster.bootstrap_servers)
             queue.put(1)
             assert queue.get() == 1
