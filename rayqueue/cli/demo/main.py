@@ -37,6 +37,14 @@ SECONDS_PER_WEEK = 0.15  # The producer is paced so that the failures happen und
 
 # Every process takes time to start. Without a standby, Ray restarts the killed leader's process.
 FEW_PROCESSES = {"console.enable": False, "num.standby.replica.actors": 0}
+# The demo's Ray instance has no dashboard, so its processes need not collect anything for one.
+RAY_ENVIRONMENT = {
+    "RAY_ADDRESS": "local",
+    "RAY_enable_metrics_collection": "0",
+    "RAY_event_stats": "0",
+    "RAY_task_events_report_interval_ms": "0",
+    "REPORTER_UPDATE_INTERVAL_MS": "600000",
+}
 
 
 def run(console: Console, data_dir: Path | None = None) -> bool:
@@ -111,7 +119,7 @@ class Pipeline:
         return self._observed
 
     def _send(self, days: list[pa.Table], queue: rayqueue.Queue) -> None:
-        """Sends the flights week by week. Every tenth week is sent as single records, and the others in batches."""
+        """Sends the flights week by week. Most weeks are one batch each, and a few are sent as single records."""
         events = {
             KILL_LEADER_WEEK: self._kill_leader,
             KILL_STAGE_WORKER_WEEK: self._kill_stage_worker,
@@ -123,7 +131,7 @@ class Pipeline:
             for number, week in enumerate(progress.track(weeks, description=""), start=1):
                 flights = pa.concat_tables(week)
                 started = time.monotonic()
-                services.send_flights(producer, flights, as_batch=number % 10 != 0)
+                services.send_flights(producer, flights, as_batch=number % 20 != 0)
                 if number == KILL_LEADER_WEEK + 1:
                     self._observed.failover_s = time.monotonic() - started
                 self._observed.flights_acknowledged += flights.num_rows
@@ -202,7 +210,7 @@ def _private_cluster(
         The cluster, the settings for its clients, and an admin client.
     """
     console.print("Starting Ray and three brokers...")
-    os.environ["RAY_ADDRESS"] = "local"
+    os.environ.update(RAY_ENVIRONMENT)
     sigterm_handler = signal.getsignal(signal.SIGTERM)
     with (
         _warnings_only_on_failure(),
