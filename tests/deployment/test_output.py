@@ -20,7 +20,7 @@ DRIVER = """
 import logging, sys
 import ray, rayqueue
 
-config = {"num.replica.actors": 1, "broker.session.timeout.ms": "20s"}  # A busy machine must not cause a real fault.
+config = {"num.replica.actors": 1, "broker.session.timeout.ms": "10s"}  # A busy machine must not cause a real fault.
 cluster = rayqueue.start(brokers=int(sys.argv[1]), data_dir=sys.argv[2], config=config)
 ray._private.worker.global_worker._filter_logs_by_job = False  # Ray Serve does this in every driver that uses it.
 admin = rayqueue.AdminClient()
@@ -40,7 +40,6 @@ stage = rayqueue.map_topic(function, "source", "target", name="stage", num_cpus=
 stage.wait(until_caught_up=True)
 if sys.argv[3] == "restart":
     rayqueue.cluster.restart()
-stage.stop()
 sys.stdin.read()  # Ray forwards the output of actors with a delay.
 cluster.shutdown()
 """
@@ -72,7 +71,7 @@ def test_driver_shows_only_the_output_of_the_user(brokers: int, action: str, tmp
 def test_start_and_stop_log_no_fault(tmp_path, caplog):
     caplog.set_level(logging.INFO, "rayqueue")
     for _ in ("new", "existing"):
-        with InProcessCluster(tmp_path, brokers=3, coordinators=3, config={"broker.session.timeout.ms": "20s"}) as cluster:
+        with InProcessCluster(tmp_path, brokers=3, coordinators=3, config={"broker.session.timeout.ms": "10s"}) as cluster:
             queue = rayqueue.Queue(name="jobs", bootstrap_servers=cluster.bootstrap_servers)
             queue.put(1)
             assert queue.get() == 1
