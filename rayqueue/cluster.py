@@ -401,7 +401,7 @@ def connect(name: str = DEFAULT_NAME) -> Cluster:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
     named_actors.check_cluster_name(name)
-    ray_session.attach()
+    ray_session.attach(shows_output=True)
     return Cluster(lifecycle.overview(name))
 
 

@@ -54,7 +54,7 @@ def attach_or_start(stay: bool) -> bool:
     global _owns_instance
     with ray_session.connect_lock:
         try:
-            ray_session.attach()
+            ray_session.attach(shows_output=True)
             return False
         except ClusterNotRunning as error:
             if os.environ.get("RAY_ADDRESS", "local") != "local":
@@ -156,7 +156,7 @@ def _start_head() -> None:
             raise RayQueueError("Failed to start Ray: " + " / ".join(filter(None, output[-5:])))
         # "auto" selects the newest instance, and Ray authenticates automatically only for this address.
         with _without_ray_address():
-            ray_session.connect("auto")
+            ray_session.connect("auto", shows_output=True)
         address = ray.get_runtime_context().gcs_address
         if not address.endswith(f":{port}"):
             ray.shutdown()

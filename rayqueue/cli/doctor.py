@@ -151,7 +151,7 @@ def _check_ray(name: str) -> Iterator[Check]:
         yield Check("Ray", FAIL, "not installed", "Run \"pip install 'ray[default]'\", or pass --bootstrap-servers.")
         return
     try:
-        ray_session.attach(shows_output=False)
+        ray_session.attach()
         nodes, needed = lifecycle.inspect_nodes(name)
     except Exception as error:  # Any failure is a result to report.
         problem = first_line(error) or type(error).__name__

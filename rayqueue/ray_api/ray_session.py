@@ -29,11 +29,12 @@ class RayAuthenticationFailed(ClusterNotRunning):
     """Ray is running, but this process does not have its authentication token."""
 
 
-def attach(shows_output: bool = True) -> bool:
+def attach(shows_output: bool = False) -> bool:
     """Connects to a running Ray cluster. Returns False if this process was already connected.
 
     Args:
         shows_output: Whether this process prints the output of its tasks and actors, as after a plain `ray.init()`.
+            Pass True if the user's program goes on to use the connection.
 
     Raises:
         ClusterNotRunning: Ray is not running.
@@ -42,10 +43,10 @@ def attach(shows_output: bool = True) -> bool:
         return _attach(shows_output)
 
 
-def try_attach() -> bool:
-    """Connects to a running Ray cluster if necessary. Returns False if there is none."""
+def try_attach(shows_output: bool = False) -> bool:
+    """Connects to a running Ray cluster if necessary, like `attach`. Returns False if there is none."""
     try:
-        attach()
+        attach(shows_output)
     except ClusterNotRunning as error:
         if isinstance(error, RayAuthenticationFailed):
             log.warning("%s", error)
@@ -60,7 +61,7 @@ def attached() -> Iterator[None]:
     Raises:
         ClusterNotRunning: Ray is not running.
     """
-    connected = attach(shows_output=False)
+    connected = attach()
     try:
         yield
     finally:
@@ -92,7 +93,7 @@ def _attach(shows_output: bool) -> bool:
     return True
 
 
-def connect(address: str, shows_output: bool = True) -> None:
+def connect(address: str, shows_output: bool) -> None:
     """Connects to Ray as `attach` does, or raises `ConnectionError`."""
     # A killed Ray instance leaves its address behind, and `ray.init` would retry that address for minutes.
     resolved = private.default_address() if address == "auto" else address

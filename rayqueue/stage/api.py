@@ -212,7 +212,7 @@ def get_stage(name: str) -> Stage:
         StageNotFound: The Ray cluster has no such stage.
         ClusterNotRunning: Ray is not running.
     """
-    ray_session.attach()
+    ray_session.attach(shows_output=True)
     if (supervisor := Supervisor.find(name)) is None:
         raise StageNotFound(
             f"No running stage has the name {name!r}. Deploy it with map_topic(..., name={name!r}). "

@@ -153,7 +153,7 @@ def deploy(spec: StageSpec) -> tuple[StageIdentity, Supervisor | None]:
     with connect(spec.connection) as (metadata, connection), closing(StageClient(spec.connection)) as client:
         spec = _with_source(spec, metadata, connection)
         _check_writable(metadata.topic(spec.target, auto_create=True), "target")
-        if not ray.is_initialized() and not ray_session.try_attach():
+        if not ray.is_initialized() and not ray_session.try_attach(shows_output=True):
             ray.init()
         size = stored_spec.check_portable(spec)
         spec, previous = _find_previous(spec, client)
