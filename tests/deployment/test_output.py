@@ -71,7 +71,9 @@ def test_driver_shows_only_the_output_of_the_user(brokers: int, action: str, tmp
 def test_start_and_stop_log_no_fault(tmp_path, caplog):
     caplog.set_level(logging.INFO, "rayqueue")
     for _ in ("new", "existing"):
-        with InProcessCluster(tmp_path, brokers=3, coordinators=3, config={"broker.session.timeout.ms": "10s"}) as cluster:
+        with InProcessCluster(
+            tmp_path, brokers=3, coordinators=3, config={"broker.session.timeout.ms": "10s"}
+        ) as cluster:
             queue = rayqueue.Queue(name="jobs", bootstrap_servers=cluster.bootstrap_servers)
             queue.put(1)
             assert queue.get() == 1
