@@ -1,6 +1,7 @@
-# Every target needs only make, Bash and Python 3.11 or later. Dependencies are installed into .venv.
+# Every target needs only make, Bash and Python 3.11 or later. It installs what it needs into .venv.
 #
 #   make install         Install rayqueue and its development dependencies
+#   make extension       Compile the optional extension again, and show the compiler's errors
 #   make demo            Run a pipeline on real data, with process kills
 #   make ingest-demo     Run a Ray Data pipeline that is killed and resumed
 #   make docs            Build the documentation site in build/site
@@ -43,13 +44,17 @@ BIN := $(VENV)/bin
 
 # Each stamp file records that an extra is installed. It is rebuilt when pyproject.toml changes.
 DEV := $(VENV)/.installed-dev
+# The extra `dev` contains `test`, which contains `demo`. An environment that has all of them keeps all of them.
+TEST := $(or $(wildcard $(DEV)),$(VENV)/.installed-test)
+DEMO := $(or $(wildcard $(TEST)),$(VENV)/.installed-demo)
+PROJECT := $(VENV)/.installed-project
 BENCH := $(VENV)/.installed-bench
 DOCS := $(VENV)/.installed-docs
 FUZZ := $(VENV)/.installed-fuzz
 TUTORIAL := $(VENV)/.installed-tutorial
 
 .PHONY: help demo ingest-demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check
-.PHONY: compile-tests install soak-tests simulate test-as-root fuzz overload bench bench-multihost lint format types wheel clean distclean
+.PHONY: extension compile-tests install soak-tests simulate test-as-root fuzz overload bench bench-multihost lint format types wheel clean distclean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -63,19 +68,48 @@ $(BIN)/python:
 	@echo "Creating the virtual environment $(VENV)"
 	$(PYTHON) -m venv $(VENV)
 
-# The installation also builds the optional extension, if there is a C++ compiler. It ignores RAYQUEUE_CODEC=plain,
-# because later commands use the same installation.
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_OPTIONS)
-EXTENSION_SOURCES := $(wildcard $(addprefix rayqueue/format/codec/*.,pyx pxi h))
-$(DEV): pyproject.toml setup.py $(EXTENSION_SOURCES) | $(BIN)/python
-	@echo "Installing rayqueue and its development dependencies. This takes a few minutes."
-	RAYQUEUE_CODEC=$(filter compiled,$(RAYQUEUE_CODEC)) $(PIP_INSTALL) --editable '.[demo,dev,iceberg,serve]'
+PROJECT_SOURCES := pyproject.toml setup.py $(wildcard $(addprefix rayqueue/format/codec/*.,pyx pxi h))
+
+# Installs the requirements of the base package and of an extra. Installing the project with that extra would compile
+# the extension again.
+install_extra = $(PIP_INSTALL) $(2) --requirement <($(BIN)/python .ci/requirements.py $(1))
+
+# Installs the project itself, and builds the optional extension if there is a C++ compiler. It ignores
+# RAYQUEUE_CODEC=plain, because later commands use the same installation.
+install_project = RAYQUEUE_CODEC=$(filter compiled,$(1)) $(PIP_INSTALL) --no-deps --editable . && touch $(PROJECT)
+project_is_current = [[ -e $(PROJECT) && -z $$(find $(PROJECT_SOURCES) -newer $(PROJECT)) ]]
+
+# The two sides of the pipe run at the same time, so the compilation overlaps the downloads.
+install_with = $(call install_extra,$(1),$(2)) >&2 | { $(project_is_current) || { $(call install_project,$(RAYQUEUE_CODEC)); }; }
+
+# With --no-compile, Python compiles only the few modules that are used, when it first imports them.
+$(VENV)/.installed-demo: $(PROJECT_SOURCES) | $(BIN)/python
+	@echo "Installing rayqueue and the data of the demo. This takes about a minute."
+	@$(call install_with,demo,--no-compile)
 	@touch $@
 
-# Installs only the requirements of an extra. Installing the project with that extra would compile the extension again.
-PRINT_EXTRA := import sys, tomllib; project = tomllib.load(sys.stdin.buffer)["project"]; \
-  print(*project["optional-dependencies"][sys.argv[1]], sep="\n")
-install_extra = $(PIP_INSTALL) --requirement <($(BIN)/python -c '$(PRINT_EXTRA)' $(1) < pyproject.toml)
+$(VENV)/.installed-test: $(PROJECT_SOURCES) | $(BIN)/python
+	@echo "Installing rayqueue's extras and the dependencies of the fast tests. This takes about a minute."
+	@$(call install_with,test,--no-compile)
+	@touch $@
+
+$(DEV): $(PROJECT_SOURCES) | $(BIN)/python
+	@echo "Installing rayqueue and its development dependencies. This takes a few minutes."
+	@$(call install_with,dev)
+	@touch $@
+
+extension: | $(DEMO)
+	$(call install_project,compiled)
+
+HAS_EXTENSION := import glob, sys, sysconfig; \
+  sys.exit(not glob.glob("rayqueue/format/codec/_compiled" + sysconfig.get_config_var("EXT_SUFFIX")))
+report_extension = $(BIN)/python -c '$(HAS_EXTENSION)' || printf '%s\n' >&2 "" \
+  "The optional extension could not be built. rayqueue works without it, but takes much more CPU time for Kafka" \
+  "clients and small records. The extension needs a C++17 compiler and Python's headers:" \
+  "  Debian or Ubuntu: sudo apt install g++ python3-dev" \
+  "  macOS:            xcode-select --install" \
+  "Then run 'make extension', which also shows the compiler's errors." ""
 
 $(BENCH): $(DEV)
 	@echo "Installing the benchmark dependencies"
@@ -98,15 +132,17 @@ $(TUTORIAL): $(DEV)
 	@touch $@
 
 install: $(DEV)
+	@$(report_extension)
 
 docs: $(DOCS)
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 	@echo "Open build/site/index.html in a browser. To use the search box, run $(BIN)/mkdocs serve instead."
 
-demo: $(DEV)
+demo: $(DEMO)
+	@$(report_extension)
 	$(BIN)/rayqueue demo $(ARGS)
 
-ingest-demo: $(DEV)
+ingest-demo: $(DEMO)
 	$(BIN)/python examples/ingest.py $(ARGS)
 
 # The tests start many processes. Without cached bytecode, each of them would compile the package again.
@@ -117,10 +153,11 @@ JOBS ?= 3
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 
 # Imports the tests once, so that the parallel workers of the next run find the bytecode instead of each compiling it.
-compile-tests: $(DEV)
+compile-tests: $(TEST)
 	$(BIN)/python -m pytest --collect-only --quiet --quiet --disable-warnings | tail -n 1
 
-test: $(DEV)
+test: $(TEST)
+	@$(report_extension)
 	$(PYTEST) -n $(JOBS) $(ARGS)
 
 # One process runs the tests that need Ray, and the other one runs the rest. A third one gains nothing on two cores.

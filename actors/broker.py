@@ -275,6 +275,8 @@ class Broker(BrokerActor):
         report = super().report()
         if report.state == "running" and self._tiering is not None:
             report.problem = self._tiering.problem() or report.problem
+        if report.state == "running" and (problem := self._registry_reader.parser_problem()):
+            report.problem = f"{report.problem} {problem}".lstrip()
         return report
 
     async def add_metrics(self, metrics: ProcessMetrics) -> None:

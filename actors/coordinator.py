@@ -33,6 +33,7 @@ from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterMismatch,
     ConfigError,
+    MissingDependency,
     NotController,
     ProcessReplaced,
     RayQueueError,
@@ -477,7 +478,7 @@ class Coordinator(Actor[CoordinatorOptions]):
                     await connection.call(api, request, CHECK_TIMEOUT_S)
             except (BrokerNotAvailable, ClusterMismatch):
                 return ""
-            except (StorageError, RequestTimeout) as error:
+            except (MissingDependency, StorageError, RequestTimeout) as error:
                 return f"Broker {broker.broker_id} on {broker.host} cannot use it. {error}"
             return ""
 

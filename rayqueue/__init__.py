@@ -139,6 +139,23 @@ def _find_actors(path: list[str]) -> None:
         path.append(root)
 
 
+def _placeholder_without_ray(name: str) -> type | None:
+    """Returns a class that raises `MissingDependency` when it is called, or None if Ray is installed.
+
+    It replaces a name that needs Ray, so that `from rayqueue import *` and `help` work in a light client.
+    """
+    from rayqueue._internal.dependencies import RAY
+
+    problem = RAY.named(f"rayqueue.{name}").problem()
+    if not problem:
+        return None
+
+    def fail(*_: Any, **__: Any) -> None:
+        raise errors.MissingDependency(problem)
+
+    return type(name, (), {"__new__": fail, "__doc__": problem})
+
+
 _find_actors(__path__)
 stable_names.make_importable()
 
@@ -147,7 +164,12 @@ if not TYPE_CHECKING:  # A type checker that sees a module-level __getattr__ acc
 
     def __getattr__(name: str) -> Any:
         if name in _LAZY:
-            value = getattr(importlib.import_module(_LAZY[name]), name)
+            try:
+                value = getattr(importlib.import_module(_LAZY[name]), name)
+            except ModuleNotFoundError:
+                if (placeholder := _placeholder_without_ray(name)) is None:
+                    raise
+                return placeholder
         elif name in ("aio", "testing"):
             value = importlib.import_module(f"rayqueue.{name}")
         else:

@@ -1330,7 +1330,7 @@ class ShareConsumer:
 if not TYPE_CHECKING:  # A type checker that sees a module-level __getattr__ accepts every misspelled name.
 
     def __getattr__(name: str) -> Any:
-        """Imports `Queue` on first use, because it needs Ray, which takes a second to import."""
+        """Imports `Queue` on first use, because it imports Ray if that is installed, which takes a second."""
         if name != "Queue":
             raise AttributeError(f"module 'rayqueue.aio' has no attribute {name!r}")
         from rayqueue.async_queue import Queue

@@ -6,10 +6,9 @@ from collections.abc import Coroutine, Generator, Iterable
 from types import TracebackType
 from typing import Any, Literal
 
-import ray
-
 from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run_async
+from rayqueue.client.queue.optional_ray import is_object_ref
 from rayqueue.dead_letters import DeadLetterCalls
 
 
@@ -75,9 +74,7 @@ class Queue:
         self, item: Any, block: bool = True, timeout: float | None = None, *, delay: float | None = None
     ) -> None:
         """Adds an item. See `rayqueue.Queue.put`. A cancelled call may still add the item."""
-        await run_async(
-            self._handle.put([await item if isinstance(item, ray.ObjectRef) else item], block, timeout, delay)
-        )
+        await run_async(self._handle.put([await item if is_object_ref(item) else item], block, timeout, delay))
 
     async def put_nowait(self, item: Any) -> None:
         """Works like `put` with `block=False`."""

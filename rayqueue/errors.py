@@ -28,6 +28,15 @@ class ConfigError(RayQueueError, ValueError):
     code = 40
 
 
+class MissingDependency(RayQueueError, ModuleNotFoundError):
+    """A feature needs a package that is missing or too old. The message names the extra, the host and a command.
+
+    This is a fault of the installation. No record was skipped, and no delivery was counted.
+    """
+
+    code = 1130
+
+
 class ClusterNotRunning(RayQueueError):
     """Ray is not running, or it has no rayqueue cluster with the given name."""
 

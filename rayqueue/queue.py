@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
-import ray
-from ray.util.queue import Empty, Full
-
 from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run, run_async
+from rayqueue.client.queue.optional_ray import Empty, Full, is_object_ref, resolve
 from rayqueue.dead_letters import DeadLetterCalls
 
 __all__ = ["Empty", "Full", "Queue", "Task"]
@@ -138,15 +136,13 @@ class Queue:
             UnsupportedVersion: A delay needs a cluster whose upgrade to 0.3 is finalized.
             ValueError: The timeout is negative.
         """
-        run(self._handle.put([ray.get(item) if isinstance(item, ray.ObjectRef) else item], block, timeout, delay))
+        run(self._handle.put([resolve(item)], block, timeout, delay))
 
     async def put_async(
         self, item: Any, block: bool = True, timeout: float | None = None, *, delay: float | None = None
     ) -> None:
         """Works like `put`, without blocking the event loop. A cancelled call may still add the item."""
-        await run_async(
-            self._handle.put([await item if isinstance(item, ray.ObjectRef) else item], block, timeout, delay)
-        )
+        await run_async(self._handle.put([await item if is_object_ref(item) else item], block, timeout, delay))
 
     def put_nowait(self, item: Any) -> None:
         """Works like `put` with `block=False`."""
@@ -169,6 +165,7 @@ class Queue:
             Empty: No item was available in time.
             SerializationError: The item cannot be deserialized. It has moved to `dead_letters`, so the next call
                 returns the next item.
+            MissingDependency: The item needs Ray or pandas, which this light client lacks. It stays in the queue.
             RequestTimeout: The cluster became unavailable before it confirmed the removal. If the item was removed,
                 this process puts it back in the background.
             ValueError: The timeout is negative.

@@ -61,6 +61,7 @@ class NodeReport(RayNode):
         cluster_ids: The clusters that have data in the directory.
         token: The stored client token, or "".
         member_token: The stored member token, or "".
+        missing_dependencies: The problem of each feature whose extra the node lacks.
     """
 
     error: RayQueueError | None = None
@@ -73,6 +74,7 @@ class NodeReport(RayNode):
     cluster_ids: frozenset[str] = frozenset()
     token: str = field(default="", repr=False)
     member_token: str = field(default="", repr=False)
+    missing_dependencies: Mapping[str, str] = field(default_factory=dict, repr=False)
 
 
 def list_nodes() -> list[NodeReport]:
@@ -207,12 +209,14 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str) -> Any:
             result["package_path"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
             for package in SERVER_PACKAGES:
                 importlib.import_module(package)
+            from rayqueue._internal.dependencies import find_problems_of_node
             from rayqueue.actors.cpus import usable_cpus
             from rayqueue.errors import UnsupportedVersion
             from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, check_data_dir, read_token
         except Exception as error:
             return {**result, "import_error": f"{type(error).__name__}: {error}"}
         result["usable_cpus"] = usable_cpus(ray_cpus)
+        result["missing_dependencies"] = find_problems_of_node()
         try:
             check_data_dir(root)
         except UnsupportedVersion as error:

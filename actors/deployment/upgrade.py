@@ -17,10 +17,10 @@ from functools import partial
 from typing import Any
 
 from rayqueue._internal.interrupts import deferred_interrupts
-from rayqueue.actors.deployment import lifecycle, nodes, ray_actors, rolling
+from rayqueue.actors.deployment import extras, lifecycle, nodes, ray_actors, rolling
 from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.rolling import Obstacle, member_of
-from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RayQueueError, StorageError
+from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, MissingDependency, RayQueueError, StorageError
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors
 from rayqueue.ray_api.named_actors import ActorName
@@ -88,6 +88,7 @@ class _Upgrade:
         except RayQueueError as error:
             raise type(error)(f"{error} Nothing was changed. See 'rayqueue status'.") from error
         THIS_RELEASE.check_level(cluster.controller.feature_level)
+        self._check_extras(cluster)
         self._down = self._replaceable_down_member(cluster)
         members = self._plan(cluster)
         for number, member in enumerate(members, 1):
@@ -106,6 +107,18 @@ class _Upgrade:
         return members
 
     # Planning
+
+    def _check_extras(self, cluster: ClusterOverview) -> None:
+        """Raises `MissingDependency` if the node of a broker lacks an extra that the cluster needs."""
+        broker_nodes = extras.broker_node_ids(cluster)
+        problems = []
+        for node, problem in extras.find_missing(cluster, self._nodes.values()):
+            if node.node_id in broker_nodes:
+                problems.append(f"Node {node} lacks an extra. {problem}")
+            else:
+                log.warning("Node %s has no broker, but its clients may need an extra. %s", node, problem)
+        if problems:
+            raise MissingDependency("\n".join([*problems, "Nothing was changed."]))
 
     def _node_ids(self, cluster: ClusterOverview) -> dict[str, str]:
         """Returns the node of each member."""

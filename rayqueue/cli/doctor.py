@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 import click
 
 import rayqueue
+from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.error_text import first_line
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
@@ -27,6 +28,7 @@ from rayqueue.config.broker import default_data_dir
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
+    BrokerNotAvailable,
     ClusterNotRunning,
     ConfigError,
     RayQueueError,
@@ -36,7 +38,8 @@ from rayqueue.net.addresses import is_loopback_host
 from rayqueue.server.data_files import check_data_dir
 
 if TYPE_CHECKING:
-    from rayqueue.admin import ClusterDescription
+    from rayqueue.actors.deployment.nodes import NodeReport
+    from rayqueue.admin import AdminClient, ClusterDescription
     from rayqueue.health.status import ClusterStatus
 
 OK, WARN, FAIL = "ok", "warn", "fail"
@@ -144,12 +147,12 @@ def _run_checks(connection: ConnectionOptions, data_dir: Path | None) -> Iterato
 
 def _check_ray(name: str) -> Iterator[Check]:
     """Check that Ray is running, and then that each node can run this version of rayqueue."""
-    try:
-        from rayqueue.actors.deployment import lifecycle
-        from rayqueue.ray_api import ray_session
-    except ModuleNotFoundError:
-        yield Check("Ray", FAIL, "not installed", "Run \"pip install 'ray[default]'\", or pass --bootstrap-servers.")
+    if problem := RAY.named("This command without --bootstrap-servers").problem():
+        yield Check("Ray", FAIL, "not installed", problem)
         return
+    from rayqueue.actors.deployment import lifecycle
+    from rayqueue.ray_api import ray_session
+
     try:
         ray_session.attach()
         nodes, needed = lifecycle.inspect_nodes(name)
@@ -170,6 +173,24 @@ def _check_ray(name: str) -> Iterator[Check]:
                 str(node.error),
                 "The cluster does not depend on this, but clients on the node do.",
             )
+    yield from _check_extras_of_nodes(name, nodes)
+
+
+def _check_extras_of_nodes(name: str, nodes: list[NodeReport]) -> Iterator[Check]:
+    from rayqueue.actors.deployment import extras, lifecycle
+
+    try:
+        cluster = lifecycle.overview(name, REQUEST_TIMEOUT_MS / 1000)
+    except (BrokerNotAvailable, ClusterNotRunning):  # The checks of the cluster report this.
+        return
+    missing, broker_nodes = extras.find_missing(cluster, nodes), extras.broker_node_ids(cluster)
+    for node, problem in missing:
+        if node.node_id in broker_nodes:
+            yield Check("extras", FAIL, f"node {node} lacks an extra that the cluster needs", problem)
+        else:
+            yield Check("extras", WARN, f"node {node} lacks an extra that its clients may need", problem)
+    if not missing:
+        yield Check("extras", OK, "no node lacks an extra that the cluster needs")
 
 
 # The cluster
@@ -185,6 +206,7 @@ def _check_cluster(connection: ConnectionOptions) -> Iterator[Check]:
             size = f"{count_text(len(cluster.brokers), 'broker')}, {count_text(cluster.topics, 'topic')}"
             yield Check("cluster", OK, f"{cluster.cluster_id}, {size}")
             yield _check_login(cluster, connection)
+            yield from _check_local_extras(admin)
         yield from _check_health(connection.status(), connection.through_ray)
     except RayQueueError as error:
         yield _connection_failure(error, connection)
@@ -270,6 +292,15 @@ def _check_cluster_codec(status: ClusterStatus) -> Check:
 # The local machine
 
 
+def _check_local_extras(admin: AdminClient) -> Iterator[Check]:
+    from rayqueue.client.admin.subjects import needed_decoders
+
+    for decoder, reason in needed_decoders(admin.list_subjects()).items():
+        if problem := decoder.problem():
+            found = "clients on this machine cannot decode the records of a subject"
+            yield Check("local extras", WARN, found, f"{reason} {problem}")
+
+
 def _check_packages() -> Check:
     installed, missing = [], []
     for name in PACKAGES:
@@ -281,8 +312,7 @@ def _check_packages() -> Check:
     if required := [name for name in missing if name not in ("rayqueue", "ray")]:
         return Check("packages", FAIL, f"missing {', '.join(required)}", f"Run 'pip install {' '.join(required)}'.")
     if "ray" in missing:
-        advice = "Commands work only with --bootstrap-servers until you run \"pip install 'ray[default]'\"."
-        return Check("packages", WARN, "Ray is not installed", advice)
+        return Check("packages", OK, f"{', '.join(installed)}, and no Ray (a light client)")
     return Check("packages", OK, ", ".join(installed))
 
 

@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 import click
 
 import rayqueue
+from rayqueue._internal.dependencies import RAY
 from rayqueue.cli import output
 from rayqueue.cli.acl import acl_commands
 from rayqueue.cli.broker import broker_commands, quorum_commands
@@ -140,13 +141,10 @@ def _option_hint(error: click.NoSuchOption) -> str:
 
 
 def _error_message(error: Exception) -> str:
+    if isinstance(error, ModuleNotFoundError) and error.name == "ray" and RAY.problem():
+        return f"{RAY.named('This command').problem()} The commands of a client also work with --bootstrap-servers."
     if isinstance(error, RayQueueError):
         return str(error)
-    if isinstance(error, ModuleNotFoundError) and error.name == "ray":
-        return (
-            "Ray is not installed. Pass the cluster address with --bootstrap-servers, "
-            "or run: pip install 'ray[default]'"
-        )
     if isinstance(error, ModuleNotFoundError):
         return f"The Python package {error.name!r} is not installed in this environment."
     if isinstance(error, OSError) and error.strerror:

@@ -6,12 +6,12 @@ import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
 
+from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.error_text import printable
 from rayqueue.cli import output
 from rayqueue.cli.dead_letters import list_dead_letters, resend
@@ -260,7 +260,7 @@ def _stop(admin: AdminClient, name: str, timeout_s: float) -> StageDescription |
 
 def _stop_through_ray(name: str, timeout_s: float, group_id: str | None = None) -> StageStatus | None:
     """Stop a named stage through its supervisor. Return None if Ray has no such stage, or it has another group."""
-    if find_spec("ray") is None:
+    if RAY.problem():
         return None
     output.reserve_stdout()
     import rayqueue

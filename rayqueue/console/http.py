@@ -37,6 +37,7 @@ _STATUSES: tuple[tuple[tuple[type[RayQueueError], ...], int], ...] = (
     ((errors.AuthorizationError,), 403),
     ((errors.TopicAlreadyExists, errors.GroupNotEmpty, errors.UserAlreadyExists), 409),
     ((errors.StorageError, errors.CorruptRecord), 500),
+    ((errors.MissingDependency,), 501),
     ((errors.DeliveryTimeout,), 503),
 )
 

@@ -8,7 +8,6 @@ password that has the permissions of the visitor.
 from __future__ import annotations
 
 import asyncio
-import importlib.metadata
 import logging
 import os
 import sys
@@ -16,6 +15,7 @@ import sys
 import msgspec
 from aiohttp import web
 
+from rayqueue._internal.dependencies import QUERY
 from rayqueue.console.http import json_response, read_body, read_query
 from rayqueue.console.query_worker import MAX_ROWS, QueryFailure, QueryRequest
 from rayqueue.console.reader import RecordSelection
@@ -32,8 +32,6 @@ MAX_CONCURRENT_QUERIES = 2
 MAX_QUERIES_PER_USER = 1
 # The Query page cancels its running query and immediately sends the next one, while the process is still exiting.
 SLOT_WAIT_S = 2.0
-# In earlier versions, a statement can make DuckDB read any address of its process. pyproject.toml has the same bound.
-MIN_DUCKDB_MAJOR = 2
 
 _SLOTS = web.AppKey("query slots", UserSlots)
 
@@ -50,27 +48,11 @@ def setup(app: web.Application) -> None:
     app.add_routes(routes)
 
 
-def _duckdb_problem() -> str:
-    """Returns the reason why queries are unavailable, or ""."""
-    try:
-        version = importlib.metadata.version("duckdb")
-    except importlib.metadata.PackageNotFoundError:
-        found = "it is not installed"
-    else:
-        if int(version.partition(".")[0]) >= MIN_DUCKDB_MAJOR:
-            return ""
-        found = f"version {version} is installed"
-    return (
-        f"Queries need DuckDB {MIN_DUCKDB_MAJOR}.0 or later, but {found}. On each node with a broker, run "
-        "`pip install '.[query]'` in a clone of rayqueue's repository."
-    )
-
-
 @routes.get("/api/query")
 @requires()
 async def describe_queries(request: web.Request) -> web.Response:
     """Returns whether queries are available, and their limits."""
-    message = _duckdb_problem()
+    message = QUERY.problem()
     return json_response({"available": not message, "message": message, "max_rows": MAX_ROWS, "timeout_s": TIMEOUT_S})
 
 
@@ -79,8 +61,7 @@ async def describe_queries(request: web.Request) -> web.Response:
 @not_a_write
 async def run_query(request: web.Request) -> web.Response:
     """Runs one SELECT statement on the selected records. The process is killed if the client disconnects."""
-    if problem := _duckdb_problem():
-        raise web.HTTPNotImplemented(text=problem)
+    QUERY.require()
     sql, selection = (await read_body(request, _Statement)).sql, read_query(request, RecordSelection)
     visitor, slots = VISITOR.get(), request.app[_SLOTS]
     query = QueryRequest(visitor.client_settings(), request.match_info["topic"], selection, sql, TIMEOUT_S)

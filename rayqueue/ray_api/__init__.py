@@ -2,3 +2,7 @@
 
 Every module of this package imports Ray, which takes a second. A client imports them only when it needs them.
 """
+
+from rayqueue._internal.dependencies import RAY
+
+RAY.require()

@@ -12,15 +12,24 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any, NamedTuple
 
+from rayqueue._internal.dependencies import JSON_SCHEMA_PARSER, PROTOBUF_PARSER
 from rayqueue.errors import InvalidSchema
-from rayqueue.schema_registry import avro_compatibility, json_compatibility, protobuf_compatibility
-from rayqueue.schema_registry.json_references import JsonSchema
-from rayqueue.schema_registry.protobuf_files import is_source
+from rayqueue.schema_registry import avro_compatibility
 from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, load_json, load_protobuf_references, parse_avro
 from rayqueue.schema_registry.subjects import Compatibility, CompatibilityPolicy
 
 MAX_PROBLEMS = 10
 MAX_PROBLEM_CHARACTERS = 500
+
+
+def load_parser(schema_type: SchemaType) -> None:
+    """Imports the modules that check a type of schema, or raises `MissingDependency`. Avro needs no library."""
+    if schema_type is SchemaType.PROTOBUF:
+        with PROTOBUF_PARSER.importing():
+            from rayqueue.schema_registry import protobuf_compatibility, protobuf_files  # noqa: F401
+    elif schema_type is SchemaType.JSON:
+        with JSON_SCHEMA_PARSER.importing():
+            from rayqueue.schema_registry import json_compatibility  # noqa: F401
 
 
 class SchemaForms(NamedTuple):
@@ -60,6 +69,8 @@ class ParsedSchema:
                 self._files = load_protobuf_references(schema)
                 self._parsed = self._files.add_schema(schema.text)
             case SchemaType.JSON:
+                from rayqueue.schema_registry.json_references import JsonSchema
+
                 self._parsed = JsonSchema.parse(schema)
                 self.flaws = list(self._parsed.find_flaws())
         if self.flaws and not allows_flaws:
@@ -77,6 +88,8 @@ class ParsedSchema:
                 return SchemaForms(text, "", _sorted_json(load_json(text)))
 
     def _protobuf_forms(self, normalizes: bool) -> SchemaForms:
+        from rayqueue.schema_registry.protobuf_files import is_source
+
         text = self._schema.text
         source, descriptor = self._files.print_forms(self._parsed)
         if not is_source(text):
@@ -115,8 +128,12 @@ class ParsedSchema:
             case SchemaType.AVRO:
                 return dict.fromkeys(avro_compatibility.find_problems(self._parsed, writer._parsed))
             case SchemaType.PROTOBUF:
+                from rayqueue.schema_registry import protobuf_compatibility
+
                 return protobuf_compatibility.find_problems(self._parsed.file, writer._parsed.file)
             case SchemaType.JSON:
+                from rayqueue.schema_registry import json_compatibility
+
                 is_lenient = policy is CompatibilityPolicy.LENIENT
                 return dict.fromkeys(json_compatibility.find_problems(self._parsed, writer._parsed, is_lenient))
 

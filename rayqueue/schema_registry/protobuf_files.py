@@ -278,10 +278,17 @@ def is_source(text: str) -> bool:
     return _BASE64.fullmatch(text.strip()) is None
 
 
+# They are imported with this module, so that a fault of the installation cannot make a schema look invalid.
+_GOOGLE_MODULES = [
+    importlib.import_module(f"google.{package}.{name}_pb2")
+    for package, names in _GOOGLE_FILES.items()
+    for name in names.split()
+]
+
+
 @functools.cache
 def _built_in_files() -> dict[str, FileDescriptorProto]:
-    modules = [f"google.{package}.{name}_pb2" for package, names in _GOOGLE_FILES.items() for name in names.split()]
-    files = [FileDescriptorProto.FromString(importlib.import_module(name).DESCRIPTOR.serialized_pb) for name in modules]
+    files = [FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb) for module in _GOOGLE_MODULES]
     files += [text_format.Parse(text, FileDescriptorProto()) for text in _CONFLUENT_FILES]
     return {file.name: file for file in files}
 

@@ -18,10 +18,9 @@ from numbers import Real
 from typing import Any, Literal, TypeVar
 
 import msgspec
-from ray.serve.config import AutoscalingContext
-from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 from rayqueue._internal.backoff import doubled
+from rayqueue._internal.dependencies import SERVE
 from rayqueue.admin import AdminClient
 from rayqueue.client.arguments import duration_ms
 from rayqueue.client.queue.core import RESPONSE_MARGIN_S
@@ -37,6 +36,10 @@ from rayqueue.serve.messages import ArgumentFormat, TaskId, TaskMessage
 from rayqueue.serve.resend import FailedTaskSender
 from rayqueue.serve.result_store import ResultStore, TaskState, TaskStatus
 from rayqueue.serve.worker import TaskQueues, Worker, on_current_queue
+
+with SERVE.importing():
+    from ray.serve.config import AutoscalingContext
+    from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 # Serve stores pickles that name these classes, so they must stay in this module.
 __all__ = ["BacklogAutoscalingPolicy", "QueueAdapter", "QueueAdapterConfig", "TaskStatus"]

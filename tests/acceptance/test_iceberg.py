@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import datetime
 import decimal
-import importlib.util
 import math
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -457,13 +457,24 @@ def test_store_whose_location_is_not_a_plain_uri_cannot_have_a_table(start_clust
 def test_table_needs_tiering_and_the_extra(env: Env, monkeypatch: pytest.MonkeyPatch):
     with pytest.raises(errors.ConfigError):
         env.topic(config={"iceberg.enable": True})
-    find_spec = importlib.util.find_spec
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None if name == "pyiceberg" else find_spec(name))
+    monkeypatch.setitem(sys.modules, "pyiceberg", None)
     with pytest.raises(errors.ConfigError, match=r"\[iceberg\]"):
         env.topic(config=WITH_TABLE)
 
 
 # Faults
+
+
+def test_table_waits_for_an_extra_that_was_removed(start_tiered, monkeypatch: pytest.MonkeyPatch):
+    env = start_tiered()
+    topic = env.topic(config=WITH_TABLE)
+    env.fill(topic, 2)
+    wait_for_table(env, topic, 2)
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "pyiceberg", None)
+        env.fill(topic, 1, start=2)
+        wait_until(lambda: ".[iceberg]" in problems(env), TIMEOUT)
+    wait_for_table(env, topic, 3)
 
 
 def test_outage_of_the_catalog_delays_only_the_table_and_deletions(start_tiered, tmp_path: Path):

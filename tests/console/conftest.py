@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -9,6 +10,9 @@ import pytest
 
 from rayqueue.testing import InProcessCluster
 from tests.security.support import TOKEN, SecureEnv
+
+# `make test` does not install Playwright, and these tests are slow ones. `make test-slow` installs it.
+collect_ignore = [] if importlib.util.find_spec("playwright") else ["test_browser.py"]
 
 CONFIG = {
     "token": TOKEN,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import json
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
@@ -122,12 +123,10 @@ def test_escape_is_rejected(cluster: InProcessCluster, tmp_path: Path, sql: str)
 def test_missing_or_old_duckdb_is_refused(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, version: str | None
 ) -> None:
-    def installed_version(name: str) -> str:
-        if version is None:
-            raise importlib.metadata.PackageNotFoundError(name)
-        return version
-
-    monkeypatch.setattr(importlib.metadata, "version", installed_version)
+    if version is None:
+        monkeypatch.setitem(sys.modules, "duckdb", None)
+    else:
+        monkeypatch.setattr(importlib.metadata, "version", lambda name: version)
     assert Api(cluster.console_url, "secret").get("/api/query").json()["available"] is False
     assert post(cluster, "SELECT 1").status == 501
 

@@ -7,7 +7,7 @@ import json
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.decoding import json_values
+from rayqueue.client.decoding import json_schemas
 from rayqueue.client.decoding.columns import Column
 from tests.decoding.support import bad_rows, decode, decode_steps, frame, json_schema
 
@@ -88,13 +88,13 @@ def test_value_cannot_add_fields_next_to_its_one_column() -> None:
 
 def test_work_for_many_alternatives_is_not_quadratic(monkeypatch: pytest.MonkeyPatch) -> None:
     merged_fields = []
-    either = json_values._either
+    either = json_schemas._either
 
     def counting_either(first: Column, second: Column) -> Column:
         merged_fields.append(len(first.children) + len(second.children))
         return either(first, second)
 
-    monkeypatch.setattr(json_values, "_either", counting_either)
+    monkeypatch.setattr(json_schemas, "_either", counting_either)
     alternatives = [{"properties": {f"p{number}": {"type": "integer"}}} for number in range(128)]
     table = decode([json_schema({"anyOf": alternatives})], [frame(0, b"{}")])
     assert table.column_names == [f"p{number}" for number in range(128)]

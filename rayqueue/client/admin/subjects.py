@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from rayqueue._internal.dependencies import RECORD_DECODERS, Dependency
 from rayqueue.errors import SubjectVersionNotFound
 from rayqueue.protocol.registry import DescribeSubjectResponse, SubjectInfo
 
@@ -100,3 +101,12 @@ def describe_subject(response: DescribeSubjectResponse) -> SubjectDescription:
         for one, schema_type in response.versions
     ]
     return SubjectDescription(**summarize_subject(response.info).to_dict(), versions=versions)
+
+
+def needed_decoders(subjects: list[SubjectSummary]) -> dict[Dependency, str]:
+    """Returns the packages that decode the records of some subjects, each with a sentence that names one subject."""
+    needed: dict[Dependency, str] = {}
+    for subject in subjects:
+        reason = f"The subject {subject.subject!r} has the type {subject.schema_type}."
+        needed.setdefault(RECORD_DECODERS[subject.schema_type], reason)
+    return needed

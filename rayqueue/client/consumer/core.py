@@ -25,6 +25,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import pyarrow as pa
 
+from rayqueue._internal.dependencies import PANDAS
 from rayqueue._internal.error_text import summary
 from rayqueue.client.arguments import (
     PartitionMap,
@@ -1115,6 +1116,8 @@ def parse_format(format: str) -> Callable[[pa.Table], Any] | None:
     """Returns the function that converts a table to the format of `iter_batches`, or None for Arrow."""
     if format not in ("arrow", "pandas"):
         raise ConfigError(f"format must be 'arrow' or 'pandas', not {format!r}.")
+    if format == "pandas":
+        PANDAS.require()  # A later error would come after the consumer has moved past the first records.
     return to_dataframe if format == "pandas" else None
 
 

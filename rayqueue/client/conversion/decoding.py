@@ -59,9 +59,9 @@ def resolve(column: ColumnType, *, pickled_values: bool, pickled_metadata: bool)
         may_run_code = node.metadata[:1] in _PICKLE_OPCODES and _PICKLE_IMPORT.search(node.metadata)
         return (pickled_values or not node.is_pickled) and (pickled_metadata or not may_run_code)
 
-    if any(node.extension.startswith("pandas.") for node in column.walk()):
-        importlib.import_module("pandas.core.arrays.arrow.extension_types")  # pandas registers its types on first use.
     try:
+        if any(node.extension.startswith("pandas.") for node in column.walk()):
+            importlib.import_module("pandas.core.arrays.arrow.extension_types")  # pandas registers its types lazily.
         resolved = ColumnType(pa.ipc.read_schema(pa.schema([column.to_field(is_trusted)]).serialize()).field(0))
         if resolved.to_field().type != column.to_field().type:
             raise TypeError(f"the registered type has the storage type {resolved.storage}")

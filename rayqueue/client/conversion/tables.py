@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from rayqueue._internal.dependencies import PANDAS
 from rayqueue.client.conversion.decoding import resolve, to_declared, to_objects
 from rayqueue.errors import SchemaMismatch, SerializationError
 from rayqueue.format.batch_header import HAS_RESCUED, OPTIONAL_COLUMNS
@@ -426,7 +427,8 @@ def to_dataframe(table: pa.Table) -> Any:
     Raises:
         SerializationError: pandas cannot represent a value.
     """
-    import pandas as pd  # The import takes a second, and many consumers do not need it.
+    with PANDAS.importing():
+        import pandas as pd  # The import takes a second, and many consumers do not need it.
 
     objects = {}
     try:

@@ -18,8 +18,8 @@ from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
+from rayqueue._internal.dependencies import AVRO_DECODER, JSON_SCHEMA_PARSER, PROTOBUF_DECODER
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.decoding.json_values import JsonWriterSchema
 from rayqueue.client.decoding.writers import SingleWriterSchema, WriterSchema
 from rayqueue.client.network.client import NetworkClient
 from rayqueue.client.network.metadata import ClusterMetadata
@@ -235,16 +235,26 @@ def _check_not_found(base: str, error: urllib.error.HTTPError) -> None:
 
 
 def compile_schema(schema: ResolvedSchema) -> WriterSchema | str:
-    """Returns a schema that decodes values, or the reason why it cannot. It imports the format's library."""
+    """Returns a schema that decodes values, or the reason why it cannot. It imports the format's library.
+
+    Raises:
+        MissingDependency: The library is missing. That is no fault of the values, so they are not undecodable.
+    """
     try:
         if schema.schema_type is SchemaType.AVRO:
-            from rayqueue.client.decoding.avro import AvroWriter
+            with AVRO_DECODER.importing():
+                from rayqueue.client.decoding.avro import AvroWriter
 
             return SingleWriterSchema(AvroWriter(parse_avro(schema)))
         if schema.schema_type is SchemaType.PROTOBUF:
-            from rayqueue.client.decoding.protobuf import ProtobufSchema
+            with PROTOBUF_DECODER.importing():
+                from rayqueue.client.decoding.protobuf import ProtobufSchema
+                from rayqueue.schema_registry import protobuf_files  # noqa: F401
 
             return ProtobufSchema(parse_protobuf(schema))
+        with JSON_SCHEMA_PARSER.importing():
+            from rayqueue.client.decoding.json_schemas import JsonWriterSchema
+
         return JsonWriterSchema(schema)
     except (InvalidSchema, OverflowError, RecursionError, ValueError) as error:
         return _UNUSABLE.format(error)

@@ -13,6 +13,7 @@ import sys
 import threading
 from typing import NamedTuple
 
+from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.fork_detection import has_inherited_ray_connection
 from rayqueue.client.network.client import Security
 from rayqueue.config import settings
@@ -92,6 +93,7 @@ def _ask_ray(name: str) -> _Location:
             f"Cannot find the cluster {name!r}, because Ray does not work in a forked process. Call "
             f"rayqueue.connect({name!r}) before the fork, or pass bootstrap_servers."
         )
+    RAY.named("A client without bootstrap_servers").require()
     from rayqueue.ray_api import named_actors, ray_session  # Importing Ray takes a second.
 
     named_actors.check_cluster_name(name)

@@ -23,7 +23,6 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
-from ray.util.queue import Empty, Full
 
 from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.admin.queues import open_queue_request
@@ -33,12 +32,20 @@ from rayqueue.client.network.direct import DirectCalls
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format
+from rayqueue.client.queue.optional_ray import Empty, Full
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT
-from rayqueue.errors import InvalidRecordState, QueueFull, RayQueueError, SerializationError, UnsupportedVersion
+from rayqueue.errors import (
+    InvalidRecordState,
+    MissingDependency,
+    QueueFull,
+    RayQueueError,
+    SerializationError,
+    UnsupportedVersion,
+)
 from rayqueue.protocol.controller import OpenQueueRequest
 from rayqueue.protocol.dead_letters import Headers, error_report, error_text, read_error
 from rayqueue.protocol.features import LEVEL_OF_0_3
@@ -315,6 +322,8 @@ class QueueHandle:
         for value in session.core.values(wanted):
             try:
                 items.append(self._format.decode(value))
+            except MissingDependency:
+                raise  # The caller returns the items, and their deliveries do not count.
             except Exception as error:
                 failure = SerializationError(f"Failed to read an item as {self.format_name}: {error_text(error)}")
                 report = error_report(failure.with_traceback(error.__traceback__))

@@ -14,9 +14,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
-import ray
-from ray import cloudpickle
 
+from rayqueue.client.queue.optional_ray import Pickler, is_object_ref, unpickle
 from rayqueue.errors import ConfigError, SerializationError
 
 # A reader's Python can limit the integers that it parses, but not to fewer than 640 digits.
@@ -30,22 +29,22 @@ class ItemFormat(NamedTuple):
     decode: Callable[[Any], Any]
 
 
-class _Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,name-defined,unused-ignore]
+class _Pickler(Pickler):  # type: ignore[misc]
     """Pickles what Ray can pickle, except object references."""
 
     def reducer_override(self, item: Any) -> Any:
-        if isinstance(item, ray.ObjectRef):
+        if is_object_ref(item):
             raise SerializationError(
                 "The item contains an ObjectRef, which can become invalid while the queue keeps the item. Put the "
                 "result of ray.get() into the item instead."
             )
-        return super().reducer_override(item)  # type: ignore[no-untyped-call]
+        return super().reducer_override(item) if Pickler is not pickle.Pickler else NotImplemented
 
 
 def _pickle(item: Any) -> bytes:
     output = io.BytesIO()
     try:
-        _Pickler(output, protocol=pickle.HIGHEST_PROTOCOL).dump(item)  # type: ignore[no-untyped-call]
+        _Pickler(output, protocol=pickle.HIGHEST_PROTOCOL).dump(item)
     except SerializationError:
         raise
     except Exception as error:
@@ -127,7 +126,7 @@ def _from_json(data: bytes | None) -> Any:
 def item_format(name: str) -> ItemFormat:
     """Returns the format with a name, or raises `ConfigError`."""
     if name == "pickle":
-        return ItemFormat(_pickle, pickle.loads)
+        return ItemFormat(_pickle, unpickle)
     if name == "json":
         return ItemFormat(_to_json, _from_json)
     if name == "bytes":

@@ -22,7 +22,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from rayqueue.errors import BrokerNotAvailable, InvalidSchema
+from rayqueue.errors import BrokerNotAvailable, InvalidSchema, MissingDependency
 from rayqueue.schema_registry.subjects import Compatibility, CompatibilityPolicy, LinkedSchema
 
 log = logging.getLogger(__name__)
@@ -64,6 +64,7 @@ class CheckResult(msgspec.Struct):
         digest: A hash of the schema's normal form.
         problems: The reasons why the schema is not compatible.
         error: The reason why the schema is invalid, or "".
+        missing_dependency: The reason why the process cannot check such a schema, or "".
     """
 
     text: str = ""
@@ -71,6 +72,7 @@ class CheckResult(msgspec.Struct):
     digest: bytes = b""
     problems: list[str] = []
     error: str = ""
+    missing_dependency: str = ""
 
 
 def write_message(pipe: IO[bytes], message: msgspec.Struct) -> None:
@@ -120,6 +122,7 @@ class SchemaChecker:
 
         Raises:
             InvalidSchema: The schema is invalid, or its check has exceeded a limit.
+            MissingDependency: The broker's node lacks the parser.
             BrokerNotAvailable: The process has failed for another reason.
         """
         self._stop_worker_after(TIMEOUT_S)
@@ -127,6 +130,9 @@ class SchemaChecker:
             result = await asyncio.get_running_loop().run_in_executor(self._thread, self._exchange, request)
         finally:
             self._stop_worker_after(IDLE_S)
+        if result.missing_dependency:
+            self._stop_worker()  # It may have loaded a part of an old package. The next process finds the new one.
+            raise MissingDependency(f"The broker's node lacks a package. {result.missing_dependency}")
         if result.error:
             raise InvalidSchema(result.error)
         return result

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeVar
 
+from rayqueue._internal.dependencies import SCHEMA_PARSERS
 from rayqueue.errors import BrokerNotAvailable, SchemaNotFound, SubjectNotFound, SubjectVersionNotFound
 from rayqueue.protocol import registry as rpc
 from rayqueue.protocol.api import Empty
@@ -34,6 +35,7 @@ class RegistryReader:
 
     def __init__(self, process: ServerProcess) -> None:
         self._process = process
+        self._unconfirmed_parsers = dict(SCHEMA_PARSERS)
         self.list_slots = asyncio.Semaphore(MAX_CONCURRENT_LISTS)
         self._sync_turn = asyncio.Lock()
         self._started_syncs = 0
@@ -86,6 +88,16 @@ class RegistryReader:
         """Waits until the copy has the metadata records below `index`, or raises `BrokerNotAvailable`."""
         if not await self._process.metadata.wait_for(index, METADATA_WAIT_S):
             raise BrokerNotAvailable(f"The metadata of broker {self._process.options.broker_id} is late. Retry later.")
+
+    def parser_problem(self) -> str:
+        """Returns the text for `status` if the node lacks the parser of a stored schema, or "". It is thread-safe."""
+        schemas = self._process.metadata.state.registry.schemas
+        for schema_type, parser in list(self._unconfirmed_parsers.items()):
+            if any(schema.schema_type == schema_type for schema in list(schemas.values())):
+                if problem := parser.problem():
+                    return f"The schema registry rejects the requests that contain a {schema_type} schema. {problem}"
+                self._unconfirmed_parsers.pop(schema_type, None)
+        return ""
 
     async def subjects(self, caller: Caller | None) -> list[str]:
         """Returns the subjects that a user may read, including deleted ones, in the order of their names."""

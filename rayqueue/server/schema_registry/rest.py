@@ -67,6 +67,7 @@ _ERROR_CODES: dict[type[errors.RayQueueError], tuple[int, int]] = {
     errors.SchemaOperationNotPermitted: (422, 42205),
     errors.UnsupportedVersion: (422, 42205),
     errors.SchemaInUse: (422, 42206),
+    errors.MissingDependency: (501, 50101),
     errors.BrokerNotAvailable: (503, 50003),
     errors.RequestTimeout: (503, 50002),
     errors.RayQueueError: (500, 50001),

@@ -11,8 +11,8 @@ import warnings
 
 import msgspec
 
-from rayqueue.errors import InvalidSchema
-from rayqueue.schema_registry.checks import MAX_PROBLEM_CHARACTERS, MAX_PROBLEMS, ParsedSchema
+from rayqueue.errors import InvalidSchema, MissingDependency
+from rayqueue.schema_registry.checks import MAX_PROBLEM_CHARACTERS, MAX_PROBLEMS, ParsedSchema, load_parser
 from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.schema_registry.subjects import resolve
 from rayqueue.server.schema_registry.checker import (
@@ -30,6 +30,11 @@ MAX_ERROR_CHARACTERS = 2_000
 
 def check(request: CheckRequest) -> CheckResult:
     """Returns the result of a request. A schema on which a library fails is invalid or incompatible."""
+    try:
+        for schema_type in {schema.schema_type for schema in request.schemas}:
+            load_parser(schema_type)
+    except MissingDependency as error:
+        return CheckResult(missing_dependency=str(error))
     schemas = resolve(request.schemas)
     try:
         parsed = ParsedSchema(schemas[NEW_SCHEMA_ID], allows_flaws=True)

@@ -9,12 +9,12 @@ This module imports pyiceberg only when a topic has a table, and only on the thr
 
 from __future__ import annotations
 
-import importlib.util
 from collections.abc import Awaitable, Callable, Hashable
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from rayqueue._internal.dependencies import ICEBERG
 from rayqueue.config.iceberg import CatalogLocation, catalog_location, missing_catalog_message
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RemoteStorageError
@@ -129,8 +129,8 @@ class TableCommitter:
         retention_ms = self._topic_config().iceberg_snapshot_retention_ms
 
         def update_table() -> TableOutcome:
-            _require_pyiceberg()
-            from rayqueue.server.tiering.iceberg_table import IcebergTable, TableContent
+            with ICEBERG.importing():
+                from rayqueue.server.tiering.iceberg_table import IcebergTable, TableContent
 
             self._table = self._table or IcebergTable(directory)
             content = TableContent(manifests, self._schemas.version(self._schemas.latest), retention_ms)
@@ -157,8 +157,8 @@ class TableCommitter:
 def drop_table(catalog: CatalogLocation | None, identifier: tuple[str, str], directory: RemoteTopic) -> None:
     """Removes the table of a topic from the cluster's catalog, if both exist. It blocks."""
     if catalog is not None:
-        _require_pyiceberg()
-        from rayqueue.server.tiering.iceberg_catalog import drop_own_table
+        with ICEBERG.importing():
+            from rayqueue.server.tiering.iceberg_catalog import drop_own_table
 
         drop_own_table(catalog, identifier, directory.uri)
 
@@ -168,17 +168,9 @@ def check_catalog_on_broker(request: CheckCatalogRequest) -> None:
 
     Raises:
         RemoteStorageError: The check has failed.
+        MissingDependency: The node lacks the extra `iceberg`.
     """
-    _require_pyiceberg()
-    from rayqueue.server.tiering.iceberg_catalog import check_catalog
+    with ICEBERG.importing():
+        from rayqueue.server.tiering.iceberg_catalog import check_catalog
 
     check_catalog(CatalogLocation(request.uri, request.warehouse, request.namespace), request.topics, request.own_uris)
-
-
-def _require_pyiceberg() -> None:
-    importlib.invalidate_caches()  # The operator may have installed the packages after an earlier error.
-    if not all(map(importlib.util.find_spec, ("pyiceberg", "sqlalchemy"))):
-        raise RemoteStorageError(
-            "Iceberg tables need pyiceberg. On every node, run `pip install '.[iceberg]'` in a clone of rayqueue's "
-            "repository."
-        )

@@ -27,6 +27,7 @@ from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import (
     BrokerNotAvailable,
     CorruptRemoteObject,
+    MissingDependency,
     RayQueueError,
     RemoteLogFenced,
     RemoteStorageError,
@@ -76,7 +77,7 @@ SLOW_OPERATION_S = 30.0
 
 # The other errors are normal while leaders change, or another part of `status` reports their cause.
 _PERMANENT_ERRORS = (CorruptRemoteObject, RemoteLogFenced, SchemaMismatch, SchemaRegistryError, UnsupportedVersion)
-_REPORTED_ERRORS = (RemoteStorageError, *_PERMANENT_ERRORS)
+_REPORTED_ERRORS = (MissingDependency, RemoteStorageError, *_PERMANENT_ERRORS)
 
 
 @dataclass
