@@ -82,7 +82,7 @@ available_node_types:
           Ebs: {VolumeSize: 100, VolumeType: gp3}
 
 # The brokers and the clients in your tasks need rayqueue, so the sdist is copied to every node.
-# Each node compiles the extension for its own platform.
+# Each node compiles the extension for its own platform. The extra `all` includes `ray[default]`, which the autoscaler needs.
 file_mounts:
   "~/rayqueue-dist": "dist"
 
@@ -91,7 +91,7 @@ setup_commands:
   - sudo apt-get update -qq && sudo apt-get install -qq python3-venv python3-dev g++
   - python3 -m venv ~/rayqueue-venv
   - ~/rayqueue-venv/bin/pip install --quiet --force-reinstall --no-deps ~/rayqueue-dist/*.tar.gz
-  - ~/rayqueue-venv/bin/pip install --quiet ~/rayqueue-dist/*.tar.gz
+  - ~/rayqueue-venv/bin/pip install --quiet "$(echo ~/rayqueue-dist/*.tar.gz)[all]"
   - grep -q rayqueue-venv ~/.bashrc || echo 'export PATH="$HOME/rayqueue-venv/bin:$PATH"' >> ~/.bashrc
 
 head_setup_commands:

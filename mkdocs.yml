@@ -62,6 +62,7 @@ plugins:
 
 nav:
   - Home: index.md
+  - Installation: installation.md
   - Quickstart: quickstart.md
   - Concepts: concepts.md
   - Guides:

@@ -7,7 +7,7 @@
 #      FROM rayproject/ray:2.61.0-py311
 #      RUN sudo apt-get update && sudo apt-get install --yes g++
 #      COPY dist/*.tar.gz /tmp/
-#      RUN RAYQUEUE_CODEC=compiled pip install --no-cache-dir /tmp/*.tar.gz
+#      RUN RAYQUEUE_CODEC=compiled pip install --no-cache-dir "$(echo /tmp/*.tar.gz)[all]"
 #
 # 2. Set the image, the sizes, and the node selector of the GPU workers below. To use local disks, add a
 #    storageClassName to the claims. If the namespace is not `default`, change it in advertised.host below.

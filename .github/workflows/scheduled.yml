@@ -81,6 +81,30 @@ jobs:
           cache: pip
       - run: make simulate SEED=$((GITHUB_RUN_NUMBER * 5000 + ${{ matrix.part }} * 1000)) SEEDS=1000
 
+  # ci.yml uses the oldest supported version.
+  python-versions:
+    name: Python ${{ matrix.python }}
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.12", "3.13", "3.14"]
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    env:
+      RAYQUEUE_CODEC: compiled
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+          cache: pip
+      # Each command starts with only the packages of the previous one, which checks the extras `demo` and `test`.
+      - run: make demo
+      - run: make test
+      - run: make test-slow
+
   # This job ignores the upper bound in pyproject.toml, so it shows whether that bound can be raised.
   newest-ray:
     name: Newest Ray

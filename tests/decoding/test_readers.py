@@ -7,6 +7,7 @@ import base64
 import json
 import pickle
 import ssl
+import sys
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from tests.acceptance.support import TIMEOUT, Env, take, unique_name
 from tests.acceptance.tiering_support import TIERED, wait_until_only_remote
 from tests.decoding.external_registry import ExternalRegistry
 from tests.decoding.support import encode_avro, frame, record
+from tests.installation.support import add_old_version
 
 OLD, NEW = record(n="int"), record(n="long", city=("string", {"default": "Oslo"}))
 BAD = b"not framed"
@@ -437,6 +439,25 @@ class TestOnRay:
             "value_type": ["bank.Deposit", "bank.Withdrawal", None],
             "schema_id": [*ledger.schema_ids, None],
         }
+
+    def test_stage_without_the_extra_stops_without_dead_letters(self, env: Env, orders: Orders, tmp_path: Path) -> None:
+        target, dead_letters = env.topic(schema=pa.schema({"n": pa.int64()})), env.topic()
+        add_old_version(tmp_path, "pyruhvro")
+
+        class Copy:
+            def __init__(self) -> None:
+                sys.path.insert(0, str(tmp_path))  # Only the worker lacks the decoder.
+
+            def __call__(self, table: pa.Table) -> pa.Table:
+                return table.select(["n"])
+
+        options = {"num_cpus": 0, "bootstrap_servers": env.servers, "dead_letter_topic": dead_letters}
+        orders.write(0)
+        with pytest.raises(errors.StageFailed, match=r"\[registry\]"):
+            rayqueue.map_topic(Copy, orders.topic, target, name=orders.topic, **options, **orders.settings).wait(120)
+        assert not env.read(dead_letters) and not env.read(target)
+        assert ".[registry]" in Cli(env.servers)("status", status=1).stdout
+        env.admin.delete_stage(orders.topic)
 
     def test_stage_sends_a_bad_record_to_its_dead_letters_or_stops(self, env: Env, orders: Orders) -> None:
         target, dead_letters = env.topic(schema=pa.schema({"n": pa.int64()})), env.topic()

@@ -23,6 +23,8 @@ from rayqueue.testing import wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT, process_title, wait_until_healthy
 from tests.deployment import application
 from tests.deployment.builds import PREVIOUS_LEVEL, Build, copy_of_checkout, previous_release
+from tests.installation.support import add_old_version
+from tests.registry.support import Rest
 
 pytestmark = [pytest.mark.timeout(1200), pytest.mark.usefixtures("ray_connection")]
 
@@ -285,6 +287,25 @@ def test_cluster_of_the_previous_release_is_upgraded_under_load_and_can_go_back(
     processes = rayqueue.status(NAME).processes
     old.command("shutdown", "--name", NAME)
     assert_has_stopped(processes)
+
+
+@pytest.mark.soak
+def test_extras_that_the_previous_release_needs_are_reported_before_the_upgrade(old, data_dir, tmp_path):
+    start_cluster(old, data_dir, brokers=1)
+    installed = copy_of_checkout(tmp_path / "installed")
+    for package in ("protobuf", "pyiceberg"):
+        add_old_version(installed.directory, package)
+    assert "ok    extras" in installed.command("doctor", "--name", NAME)
+
+    schema = 'syntax = "proto3"; message M {}'
+    Rest(rayqueue.connect(NAME).schema_registry_url).register("events-value", schema, schemaType="PROTOBUF")
+    with rayqueue.AdminClient(cluster=NAME) as admin:
+        admin.alter_cluster_config({"remote.storage.uri": str(tmp_path / "store")})
+        admin.create_topic("table", config={"remote.storage.enable": True, "iceberg.enable": True})
+    for command in ("doctor", "upgrade"):
+        output = installed.command(command, "--name", NAME, status=1)
+        assert ".[registry]" in output and ".[iceberg]" in output, output
+    assert rayqueue.status(NAME).releases == [old.version]
 
 
 def assert_has_stopped(processes: list[Any]) -> None:

@@ -36,6 +36,8 @@ from tests.deployment.builds import (
     copy_of_checkout,
     next_release,
 )
+from tests.installation.support import add_old_version
+from tests.registry.support import Rest
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("ray_connection")]
 
@@ -198,6 +200,11 @@ def test_only_broker_and_coordinator_are_upgraded_after_an_installation_in_place
         producer.produce("kept", b"before").result()
         shutil.rmtree(installed.directory)
         shutil.copytree(new.directory, installed.directory)
+        Rest(rayqueue.connect(NAME).schema_registry_url).register("kept-value", '"string"')
+        old_decoder = add_old_version(installed.directory, "pyruhvro")
+        assert "pip install '.[registry]'" in installed.command("upgrade", "--name", NAME, status=1)
+        assert_runs("998.0.0", LEVEL)
+        shutil.rmtree(old_decoder)
         installed.command("upgrade", "--name", NAME)
         installed.command("upgrade", "--name", NAME, "--finalize")
         producer.produce("kept", b"after").result()

@@ -19,6 +19,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from rayqueue._internal.dependencies import PANDAS
 from rayqueue.client.consumer.message import LazyMessage, Message
 from rayqueue.client.conversion.decoding import to_python
 from rayqueue.client.conversion.serialization import decode_numpy
@@ -484,6 +485,8 @@ def _convert_row(
         try:
             (values[name],) = to_python(column.slice(row, 1).combine_chunks(), types[name])
         except CONVERSION_ERRORS as error:
+            if "pandas" in str(error):  # Arrow returns a time with nanoseconds only as an object of pandas.
+                PANDAS.named(f"The Python value of column {name!r} ({types[name]})").require()
             raise SerializationError(
                 f"Column {name!r} ({types[name]}) has no Python value ({error}). Use consume_arrow() to read it."
             ) from error

@@ -1,0 +1,1 @@
+"""Extras, light clients and their requirements."""
