@@ -68,8 +68,8 @@ def test_command_line_and_console_name_the_extra(env: Env, topic: str) -> None:
     assert ADVICE in cli("topic", "consume", topic, "-o", "start", "-e", "--value-format", "registry", status=1).stderr
     assert ADVICE in cli("doctor").stdout
     console = Api(env.cluster.console_url, None)
-    assert console.get(f"/api/topics/{topic}/messages").error == (501, "MissingDependency")
-    assert console.get(f"/api/topics/{topic}/messages?value_format=bytes").status == 200
+    assert console.get(f"/api/topics/{topic}/messages/0/0").error == (501, "MissingDependency")
+    assert console.get(f"/api/topics/{topic}/messages/0/0", value_format="bytes").status == 200
 
 
 @pytest.mark.slow
