@@ -139,14 +139,15 @@ def _find_actors(path: list[str]) -> None:
         path.append(root)
 
 
-def _placeholder_without_ray(name: str) -> type | None:
-    """Returns a class that raises `MissingDependency` when it is called, or None if Ray is installed.
+def _placeholder(name: str) -> type | None:
+    """Returns a class whose call raises `MissingDependency`, or None if Ray and pandas are installed.
 
-    It replaces a name that needs Ray, so that `from rayqueue import *` and `help` work in a light client.
+    It replaces a name that needs them, so that `from rayqueue import *` and `help` work in a light client.
     """
-    from rayqueue._internal.dependencies import RAY
+    from rayqueue._internal.dependencies import PANDAS, RAY
 
-    problem = RAY.named(f"rayqueue.{name}").problem()
+    feature = f"rayqueue.{name}"
+    problem = RAY.named(feature).problem() or PANDAS.named(feature).problem()
     if not problem:
         return None
 
@@ -166,8 +167,8 @@ if not TYPE_CHECKING:  # A type checker that sees a module-level __getattr__ acc
         if name in _LAZY:
             try:
                 value = getattr(importlib.import_module(_LAZY[name]), name)
-            except ModuleNotFoundError:
-                if (placeholder := _placeholder_without_ray(name)) is None:
+            except ImportError:
+                if (placeholder := _placeholder(name)) is None:
                     raise
                 return placeholder
         elif name in ("aio", "testing"):

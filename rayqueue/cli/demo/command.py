@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from rayqueue._internal.dependencies import DEMO, RAY
+from rayqueue._internal.dependencies import DEMO
 from rayqueue.cli import output
 from rayqueue.cli.options import examples
 
@@ -32,7 +32,6 @@ def demo(data_dir: Path | None, with_console: bool) -> None:
     """
     if data_dir is not None and data_dir.exists() and any(data_dir.iterdir()):
         raise click.BadParameter(f"{data_dir} is not empty. Choose a new directory.", param_hint="--data-dir")
-    RAY.named(DEMO.feature).require()
     DEMO.require()
     output.reserve_stdout()
     from rich.console import Console
