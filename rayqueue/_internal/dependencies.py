@@ -41,9 +41,12 @@ class Package(NamedTuple):
     def can_be_found(self) -> bool:
         """Returns whether Python finds the module. It does not import it."""
         try:
-            return sys.modules.get(self.module) is not None or importlib.util.find_spec(self.module) is not None
+            spec = importlib.util.find_spec(self.module)
         except ImportError:  # Its parent package is missing.
             return False
+        except ValueError:  # The module is loaded, but has no spec.
+            return True
+        return spec is not None and spec.origin is not None  # Python would import any directory, such as /tmp/ray.
 
     def installed_version(self) -> str | None:
         """Returns the version on the disk, or None if the package was not installed as a distribution."""
@@ -137,7 +140,10 @@ def _release(version: str) -> tuple[int, ...]:
     return tuple(release)
 
 
-_PROTOBUF = (Package("protobuf>=6.32", "google.protobuf"), Package("googleapis-common-protos>=1.63", "google.type"))
+_PROTOBUF = (
+    Package("protobuf>=6.32", "google.protobuf"),
+    Package("googleapis-common-protos>=1.63", "google.type.date_pb2"),
+)
 
 AVRO_DECODER = Dependency("Decoding Avro", "registry", (Package("pyruhvro>=0.4,<0.5", "pyruhvro"),))
 PROTOBUF_PARSER = Dependency("Parsing a Protobuf schema", "registry", _PROTOBUF)

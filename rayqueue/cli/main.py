@@ -141,7 +141,7 @@ def _option_hint(error: click.NoSuchOption) -> str:
 
 
 def _error_message(error: Exception) -> str:
-    if isinstance(error, ModuleNotFoundError) and error.name == "ray" and RAY.problem():
+    if isinstance(error, ModuleNotFoundError) and (error.name or "").partition(".")[0] == "ray" and RAY.problem():
         return f"{RAY.named('This command').problem()} The commands of a client also work with --bootstrap-servers."
     if isinstance(error, RayQueueError):
         return str(error)

@@ -23,6 +23,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
+from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.error_text import causes, summary
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.client.arguments import column_names, positive_int
@@ -164,6 +165,7 @@ def stream_topic(
     check_on_missing(on_missing)
     member = {name: settings.pop(name) for name in list(settings) if _is_member_setting(name)}
     connection = {name: value for name, value in settings.items() if AdminConfig.find(name)}
+    RAY.named("rayqueue.stream_topic").require()
     settings = {"value_format": value_format} | ConsumerConfig.normalize(settings)
     with connect(connection) as (client, _):
         info = client.topic(topic)

@@ -111,6 +111,7 @@ def use_what_needs_ray():
     assert set(dir(rayqueue)) <= set(names)
     for name in ("start", "connect", "read_topic", "write_topic", "map_topic", "get_stage"):
         assert_needs("ray[data]", names[name])
+    assert_needs("ray[data]", rayqueue.stream_topic, "plain", group_id="stream", **ADDRESS)
     assert_needs("ray[data]", lambda: rayqueue.AdminClient().list_topics())
     assert_needs("ray[data]", importlib.import_module, "rayqueue.cluster")
     assert_needs("ray[serve]", importlib.import_module, "rayqueue.serve")

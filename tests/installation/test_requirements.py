@@ -40,6 +40,12 @@ def test_versions_are_compared_as_numbers(version: str, is_older: bool) -> None:
     assert Package("protobuf>=6.32.0,<20", "google.protobuf").is_older(version) == is_older
 
 
+def test_directory_with_the_name_of_a_package_is_not_that_package(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "absent_package").mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    assert not Package("absent-package>=1", "absent_package").can_be_found()
+
+
 def test_failed_import_is_a_missing_dependency() -> None:
     with pytest.raises(errors.MissingDependency, match=r"\[registry\]"), dependencies.AVRO_DECODER.importing():
         raise ValueError("A library was built for another version.")

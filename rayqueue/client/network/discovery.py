@@ -106,7 +106,7 @@ def _ask_ray(name: str) -> _Location:
 
 def current_ray_process() -> RayProcess:
     """Returns the Ray job and actor of this process. It neither imports Ray nor blocks."""
-    if sys.modules.get("ray") is None or has_inherited_ray_connection():
+    if not hasattr(sys.modules.get("ray"), "is_initialized") or has_inherited_ray_connection():
         return RayProcess()
     from rayqueue.ray_api import private
 
