@@ -158,6 +158,7 @@ def stream_topic(
         SchemaMismatch: The topic does not have one of the requested columns. The loop raises it if one is dropped.
         OffsetOutOfRange: Raised by the loop if unread records were deleted.
     """
+    RAY.named("rayqueue.stream_topic").require()
     from rayqueue.data.datasource import read_topic  # Ray is slow to import.
 
     parsed_trigger = Trigger.parse(trigger)
@@ -165,7 +166,6 @@ def stream_topic(
     check_on_missing(on_missing)
     member = {name: settings.pop(name) for name in list(settings) if _is_member_setting(name)}
     connection = {name: value for name, value in settings.items() if AdminConfig.find(name)}
-    RAY.named("rayqueue.stream_topic").require()
     settings = {"value_format": value_format} | ConsumerConfig.normalize(settings)
     with connect(connection) as (client, _):
         info = client.topic(topic)
