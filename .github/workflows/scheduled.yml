@@ -102,6 +102,7 @@ jobs:
           cache: pip
       # Each command starts with only the packages of the previous one, which checks the extras `demo` and `test`.
       - run: make demo
+      - run: for command in start doctor upgrade shutdown; do .venv/bin/rayqueue $command; done
       - run: make test
       - run: make test-slow
 

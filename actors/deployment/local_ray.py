@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import json
 import logging
 import os
@@ -126,7 +127,9 @@ def _start_head() -> None:
     private.ensure_auth_token()
     port, client_port = _free_ports(2)
     command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--head", "--block", f"--port={port}"]
-    command += [f"--ray-client-server-port={client_port}", "--include-dashboard=false", "--disable-usage-stats"]
+    if importlib.util.find_spec("grpc") is not None:  # Only then does Ray run the server of Ray Client.
+        command.append(f"--ray-client-server-port={client_port}")
+    command += ["--include-dashboard=false", "--disable-usage-stats"]
     command += [f"--object-store-memory={OBJECT_STORE_BYTES}", f"--system-config={json.dumps(SYSTEM_CONFIG)}"]
     child = subprocess.Popen(
         command,
