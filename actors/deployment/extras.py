@@ -10,8 +10,6 @@ from collections.abc import Iterable
 
 from rayqueue._internal.dependencies import ICEBERG
 from rayqueue.actors.deployment.nodes import NodeReport
-from rayqueue.admin import AdminClient
-from rayqueue.client.admin.subjects import needed_decoders
 from rayqueue.errors import RayQueueError
 from rayqueue.server.options import ClusterOverview
 
@@ -25,6 +23,10 @@ def find_missing(cluster: ClusterOverview, reports: Iterable[NodeReport]) -> lis
     incomplete = [report for report in reports if report.missing_dependencies]
     if not incomplete:
         return []
+    # The imports would delay the start of every cluster.
+    from rayqueue.admin import AdminClient
+    from rayqueue.client.admin.subjects import needed_decoders
+
     needs = {}
     for topic in cluster.metadata.topics:
         if str(topic.configs.get("iceberg.enable")).lower() == "true":

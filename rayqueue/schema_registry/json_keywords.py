@@ -12,6 +12,9 @@ from urllib.parse import urljoin
 
 from rayqueue.schema_registry.names import check_name_length
 
+# The JSON parser of Python 3.11 fails at about this depth. Later versions parse more, but must accept the same schemas.
+MAX_DEPTH = 1000
+
 # Under this key, a definition records its first error. The error counts only if the definition is used.
 ERROR = "rayqueue:error"
 DEFINITIONS = ("definitions", "$defs")
@@ -85,9 +88,11 @@ def remove_malformed(document: Any) -> None:
     """Removes the malformed keywords of a schema and its subschemas. Raises `ValueError` if one of them is an error."""
     # In draft 3, keywords such as `required` and `type` have other forms. They are removed without an error.
     is_draft_3 = isinstance(document, dict) and "/draft-03/" in str(document.get("$schema"))
-    pending = [(document, {"id": "", "$id": ""}, False)]
+    pending = [(document, {"id": "", "$id": ""}, False, 0)]
     while pending:
-        schema, bases, is_definition = pending.pop()
+        schema, bases, is_definition, depth = pending.pop()
+        if depth > MAX_DEPTH:
+            raise ValueError(f"It has more than {MAX_DEPTH} levels of schemas.")
         if not isinstance(schema, dict):
             continue
         if schema is not document:
@@ -105,7 +110,8 @@ def remove_malformed(document: Any) -> None:
         for keyword in DEFINITIONS:
             if keyword in schema:
                 schema[keyword] = {name: part for name, part in schema[keyword].items() if _is_schema(part)}
-        pending += [(part, bases, is_definition or key in DEFINITIONS) for key, part in subschemas(schema)]
+        for key, part in subschemas(schema):
+            pending.append((part, bases, is_definition or key in DEFINITIONS, depth + 1))
 
 
 def subschemas(schema: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:

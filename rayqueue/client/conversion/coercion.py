@@ -243,8 +243,12 @@ def _check_resolution(value: Any, microseconds: int, nanoseconds: int, unit: str
 def _numpy_time_to_integer(value: Any, unit: str) -> int | None:
     if np.isnat(value):
         return None
-    converted = value.astype(f"{value.dtype.kind}8[{unit}]")
-    if converted.astype(value.dtype) != value:  # The way back also reveals an overflow.
+    try:
+        converted = value.astype(f"{value.dtype.kind}8[{unit}]")
+        is_exact = converted.astype(value.dtype) == value  # In older NumPy versions, only this reveals an overflow.
+    except OverflowError:
+        is_exact = False
+    if not is_exact:
         raise ValueError(f"{value} cannot be represented in the column's unit, {unit}")
     return int(converted.astype(np.int64))
 

@@ -80,6 +80,9 @@ class EventLoop(asyncio.AbstractEventLoop):
             self._scheduler.after(max(0, int(delay / self._seconds_per_us)) + 1, self._timer_expired, handle)
         return handle
 
+    def call_at(self, when: float, callback: Callable[..., Any], *args: Any, context: Any = None) -> Any:
+        return self.call_later(when - self.time(), callback, *args)
+
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 

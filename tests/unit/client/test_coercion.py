@@ -80,7 +80,7 @@ def test_lossy_value_is_rejected(value: Any, kind: pa.DataType) -> None:
         (5, pa.timestamp("ms"), datetime(1970, 1, 1, 0, 0, 0, 5000)),
         (np.datetime64("2020-01-01T00:00:00.001000"), pa.timestamp("ms"), datetime(2020, 1, 1, 0, 0, 0, 1000)),
         (np.timedelta64(5000, "us"), pa.duration("ms"), timedelta(milliseconds=5)),
-        (np.datetime64("NaT"), pa.timestamp("ms"), None),
+        (np.datetime64("NaT", "s"), pa.timestamp("ms"), None),
         (pd.NaT, pa.timestamp("ms", "UTC"), None),
         (datetime(2020, 1, 1), pa.date32(), date(2020, 1, 1)),
         (date(2020, 1, 1), pa.date32(), date(2020, 1, 1)),
