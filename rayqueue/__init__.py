@@ -139,6 +139,24 @@ def _find_actors(path: list[str]) -> None:
         path.append(root)
 
 
+def _placeholder(name: str) -> type | None:
+    """Returns a class whose call raises `MissingDependency`, or None if Ray and pandas are installed.
+
+    It replaces a name that needs them, so that `from rayqueue import *` and `help` work in a light client.
+    """
+    from rayqueue._internal.dependencies import PANDAS, RAY
+
+    feature = f"rayqueue.{name}"
+    problem = RAY.named(feature).problem() or PANDAS.named(feature).problem()
+    if not problem:
+        return None
+
+    def fail(*_: Any, **__: Any) -> None:
+        raise errors.MissingDependency(problem)
+
+    return type(name, (), {"__new__": fail, "__doc__": problem})
+
+
 _find_actors(__path__)
 stable_names.make_importable()
 
@@ -147,7 +165,12 @@ if not TYPE_CHECKING:  # A type checker that sees a module-level __getattr__ acc
 
     def __getattr__(name: str) -> Any:
         if name in _LAZY:
-            value = getattr(importlib.import_module(_LAZY[name]), name)
+            try:
+                value = getattr(importlib.import_module(_LAZY[name]), name)
+            except ImportError:
+                if (placeholder := _placeholder(name)) is None:
+                    raise
+                return placeholder
         elif name in ("aio", "testing"):
             value = importlib.import_module(f"rayqueue.{name}")
         else:

@@ -23,6 +23,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
+from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.error_text import causes, summary
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.client.arguments import column_names, positive_int, to_seconds
@@ -160,6 +161,7 @@ def stream_topic(
         SchemaMismatch: The topic does not have one of the requested columns. The loop raises it if one is dropped.
         OffsetOutOfRange: Raised by the loop if unread records were deleted.
     """
+    RAY.named("rayqueue.stream_topic").require()
     from rayqueue.data.datasource import read_topic  # Ray is slow to import.
 
     parsed_trigger = Trigger.parse(trigger)

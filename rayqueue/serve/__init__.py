@@ -18,10 +18,9 @@ from functools import partial
 from typing import Any, Literal, TypeVar
 
 import msgspec
-from ray.serve.config import AutoscalingContext
-from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 from rayqueue._internal.backoff import doubled
+from rayqueue._internal.dependencies import SERVE
 from rayqueue.admin import AdminClient
 from rayqueue.client.arguments import duration_ms, to_seconds
 from rayqueue.client.queue.core import RESPONSE_MARGIN_S
@@ -40,6 +39,10 @@ from rayqueue.serve.resend import FailedTaskSender
 from rayqueue.serve.result_store import ResultStore, TaskState, TaskStatus
 from rayqueue.serve.worker import TaskQueues, Worker, on_current_queue
 from rayqueue.types import Duration
+
+with SERVE.importing():
+    from ray.serve.config import AutoscalingContext
+    from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 # Serve stores pickles that name these classes, so they must stay in this module.
 __all__ = ["BacklogAutoscalingPolicy", "QueueAdapter", "QueueAdapterConfig", "TaskStatus"]

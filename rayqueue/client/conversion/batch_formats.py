@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
+from rayqueue._internal.dependencies import PANDAS
 from rayqueue._internal.renamed import warn_of_former_name
 from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns
 from rayqueue.client.conversion.tables import to_dataframe
@@ -37,6 +38,8 @@ def parse_batch_format(batch_format: Any, further_formats: Sequence[str] = ()) -
         return "pyarrow"
     if batch_format not in formats:
         raise ConfigError(f"batch_format must be one of {', '.join(map(repr, formats))}, not {batch_format!r}.")
+    if batch_format == "pandas":
+        PANDAS.require()  # A later error would come after the reader has moved past the first records.
     return str(batch_format)
 
 
