@@ -28,6 +28,11 @@ _ALIGNMENT = 64
 _NAME_PREFIX = "rayqueue-"
 
 
+def has_sealed_memory() -> bool:
+    """Returns whether a server can share memory. That needs Linux, and some builds of Python lack the calls."""
+    return hasattr(os, "memfd_create") and hasattr(fcntl, "F_ADD_SEALS")
+
+
 class ServerMemory:
     """The server's end of the shared memory.
 
@@ -39,7 +44,7 @@ class ServerMemory:
     """
 
     def __init__(self, size: int = SIZE) -> None:
-        if not (hasattr(os, "memfd_create") and hasattr(fcntl, "F_ADD_SEALS")):
+        if not has_sealed_memory():
             raise OSError("This system has no sealed memory files.")
         name = _NAME_PREFIX + secrets.token_hex(16)
         self._fd = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)

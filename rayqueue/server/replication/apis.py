@@ -29,7 +29,7 @@ from rayqueue.format.log.projection import projection
 from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.format.tiered.reader import MAX_BATCH_BYTES, Interval, RemoteLogReader
 from rayqueue.net.framing import Buffer
-from rayqueue.net.shared_memory import ServerMemory
+from rayqueue.net.shared_memory import ServerMemory, has_sealed_memory
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
@@ -189,7 +189,8 @@ class ReplicaApis:
         connection = native.connection
         if rpc.PRODUCE.key in native.callbacks:
             raise ProtocolError("Shared memory can be requested only once, before the first produce request.")
-        if connection.peer.caller is not None:  # The producer uses the socket. An error would appear in the status.
+        if connection.peer.caller is not None or not has_sealed_memory():
+            # The producer uses the socket. An error would appear in the status.
             native.respond(rpc.SHARE_MEMORY, correlation_id, rpc.SharedMemory(0, 0, 0, ""))
             return
         if not connection.is_local:
