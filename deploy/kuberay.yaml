@@ -135,7 +135,7 @@ spec:
       spec:
         containers:
           - name: ray
-            image: &image registry.example.com/rayqueue:0.2.0
+            image: &image registry.example.com/rayqueue:0.3.0
             resources: &resources
               requests:
                 cpu: "2"

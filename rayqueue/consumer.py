@@ -95,7 +95,7 @@ class Consumer:
         self._reading_thread: int | None = None
         self._callback_thread: int | None = None
         self._closing_thread: int | None = None
-        self._deferred_close: Callable[[], None] | None = None  # The rest of a signal handler's `close`.
+        self._deferred_close: Callable[[], None] | None = None  # A signal handler has called `close` inside a read.
         self._driver = driver = BlockingDriver(self._config, "rayqueue-consumer")
         try:
             self._core = ConsumerCore(
@@ -388,7 +388,6 @@ class Consumer:
         if outer_thread is not None and not outer_thread == thread == self._callback_thread:
             raise RayQueueError("Another call is reading from this consumer. Create one consumer for each thread.")
         if core.closing or driver.forked:
-            self._run_deferred_close()
             driver.check_usable()
             core.check_open()
         if timeout is not None and not (type(timeout) is float and timeout >= 0):
@@ -438,7 +437,8 @@ class Consumer:
             if membership is not None:
                 membership.polling = False
             if self._deferred_close is not None:
-                self._run_deferred_close()
+                close, self._deferred_close = self._deferred_close, None
+                close()
 
     def _restore_late_result(self, previous: object, error: BaseException) -> None:
         """Moves the positions back if a signal handler has raised `error` while `_read` was returning its result.
@@ -725,12 +725,8 @@ class Consumer:
         Records that another thread is still processing count as processed. To let it finish first, call `wakeup` and
         close the consumer in that thread. Further calls to `close` only wait for the first one.
 
-        If you close the consumer because of an exception, in a `with`, `finally` or `except` block, the records from
-        the last call are not committed. The group then processes them again.
-
-        If a signal handler calls this method while you are processing records that the consumer would commit, the call
-        returns immediately. The consumer closes at your next read or at the end of its `with` block. If the handler
-        exits the process instead, those records are not committed.
+        If you close the consumer in a signal handler, or because of an exception in a `with`, `finally` or `except`
+        block, the records from the last call are not committed. The group then processes them again.
 
         Args:
             timeout: The maximum time to wait for the group coordinator, in seconds. By default, the final commit can
@@ -742,18 +738,10 @@ class Consumer:
         thread = threading.get_ident()
         if driver.forked:
             return
-        if commit and self._interrupts_processing():
-            if not core.closing:
-                self._deferred_close = partial(self._close, seconds, commit)
-                core.begin_close()
-        elif not core.begin_close():
+        if not core.begin_close():
             # A callback or a signal handler must not wait for a call that can only continue after it has returned.
             if thread not in (self._closing_thread, self._callback_thread, self._reading_thread):
-                if self._deferred_close is not None and self._reading_thread is None:
-                    self._deferred_close = partial(self._close, seconds, commit)
-                    self._run_deferred_close()
-                else:
-                    driver.join(2 * driver.network.request_timeout if seconds is None else seconds)
+                driver.join(2 * driver.network.request_timeout if seconds is None else seconds)
         elif driver.can_wait:
             self._close(seconds, commit)
         elif thread == self._reading_thread:
@@ -762,22 +750,13 @@ class Consumer:
             self._discard_unprocessed()
             driver.submit(core.close(seconds, commit))
 
-    def _interrupts_processing(self) -> bool:
-        """Returns whether the caller is a signal handler, and the final commit would include unfinished records."""
-        config = self._config
-        commits_results = config.group_id is not None and config.enable_auto_commit and config.enable_auto_offset_store
-        is_processing = self._reading_thread is None and bool(self._core.subscriptions.returned)
-        return commits_results and is_processing and is_in_signal_handler()
-
-    def _run_deferred_close(self) -> None:
-        close, self._deferred_close = self._deferred_close, None
-        if close is not None and not self._driver.forked:
-            self._core.begin_close()  # The handler's thread may not have reached this step yet.
-            close()
-
     def _discard_unprocessed(self) -> None:
-        """Leaves the latest result out of the final commit if it has failed, or if a read will never return it."""
-        if self._reading_thread is not None or self._core.is_closed_by_exception():
+        """Leaves the latest result out of the final commit unless the application is known to have finished it.
+
+        A read that is in progress will never return the result. A signal handler can exit before the code that it has
+        interrupted finishes the result.
+        """
+        if self._reading_thread is not None or self._core.is_closed_by_exception() or is_in_signal_handler():
             self._driver.submit(self._core.discard_latest_result())
 
     def _close(self, seconds: float | None, commit: bool) -> None:

@@ -221,11 +221,11 @@ class BaseProducer(ABC, Generic[DriverT]):
             yield None if issubclass(kind, Exception) else INTERRUPTED_FLUSH_S
             return
         core = self._core
-        core.logs_failures = False
+        core.caller_reports_failures = True
         try:
             yield None
         finally:
-            core.logs_failures = True  # A close that was cancelled or could not wait continues in the background.
+            core.caller_reports_failures = False  # A close that was cancelled continues in the background.
         if not self._driver.forked and (error := core.context.failures.as_error()) is not None:
             raise error
 

@@ -2,7 +2,7 @@
 
 An installation lacks the extras that were not requested, and a light client also lacks Ray and pandas. Another package
 can bring an old version of an extra's package, as Ray does with protobuf, so a version that is too old counts as
-missing. `tests/test_installation.py` compares the requirements with those in pyproject.toml.
+missing. `tests/installation` compares the requirements with those in pyproject.toml.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -65,7 +66,7 @@ def to_seconds(value: Any, name: str) -> float:
     Raises:
         ConfigError: The value is not a duration.
     """
-    if isinstance(value, (int, float, Real)) and not isinstance(value, bool) and value == value:
+    if isinstance(value, (int, float, Real)) and not isinstance(value, bool) and not math.isnan(value):
         return float(value)
     if isinstance(value, timedelta):
         return value.total_seconds()

@@ -40,7 +40,7 @@ _ADVICE = {
 }
 
 
-class _UnknownArgument(ConfigError, TypeError):
+class UnknownArgument(ConfigError, TypeError):
     """Is a `TypeError`, like Python's error for any other unknown argument."""
 
 
@@ -77,7 +77,7 @@ def _check_keywords(label: str, parameters: Collection[str], keywords: Iterable[
             continue
         for name in parameters:
             if keyword in _KAFKA_NAMES.get(name, ()):
-                raise _UnknownArgument(f"{label}() has no argument {keyword!r}. Use {name!r}.")
+                raise UnknownArgument(f"{label}() has no argument {keyword!r}. Use {name!r}.")
         if keyword in _ADVICE:
             advice = "Use 'timeout', in seconds." if "timeout" in parameters else _ADVICE[keyword]
-            raise _UnknownArgument(f"{label}() has no argument {keyword!r}. {advice}")
+            raise UnknownArgument(f"{label}() has no argument {keyword!r}. {advice}")

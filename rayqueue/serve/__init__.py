@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import InitVar, dataclass, field
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal, TypeVar
 
@@ -27,10 +27,9 @@ from rayqueue.client.queue.core import RESPONSE_MARGIN_S
 from rayqueue.client.queue.handle import QueueHandle, item_count
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.config.clients import AdminConfig
-from rayqueue.config.environment import BOOTSTRAP_VARIABLE, with_environment
+from rayqueue.config.environment import BOOTSTRAP_VARIABLE, with_environment, without_environment
 from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT
 from rayqueue.config.names import check_topic_name
-from rayqueue.config.settings import merge
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, RequestTimeout, SerializationError
 from rayqueue.queue import Queue
 from rayqueue.serve.health import add_health_check
@@ -78,7 +77,7 @@ class QueueAdapterConfig:
         shutdown_timeout: The time for which a stopping replica waits for its running tasks, in seconds. Keep it at
             least five seconds below the deployment's `graceful_shutdown_timeout_s`, which is 20 by default.
         settings: Client settings, such as `cluster` or `token`.
-        bootstrap_servers: The addresses of the brokers. They become an entry of `settings`.
+        bootstrap_servers: The addresses of the brokers. They replace the entry of that name in `settings`.
 
     Raises:
         ConfigError: A value is invalid.
@@ -91,9 +90,9 @@ class QueueAdapterConfig:
     time_limit: Duration | None = None
     shutdown_timeout: Duration = 10.0
     settings: Mapping[str, Any] = field(default_factory=dict, repr=False)
-    bootstrap_servers: InitVar[str | Sequence[str] | None] = None
+    bootstrap_servers: str | Sequence[str] | None = None
 
-    def __post_init__(self, bootstrap_servers: str | Sequence[str] | None) -> None:
+    def __post_init__(self) -> None:
         if self.format not in ("json", "pickle"):
             raise ConfigError(f"format must be 'json' or 'pickle', not {self.format!r}.")
         # Serve pickles this object, and a replica of release 0.2 expects numbers.
@@ -104,13 +103,18 @@ class QueueAdapterConfig:
             raise ConfigError(f"time_limit must be at least a millisecond, or None, not {self.time_limit!r}.")
         object.__setattr__(self, "shutdown_timeout", _seconds(self.shutdown_timeout, "shutdown_timeout"))
         settings = dict(self.settings)
-        if bootstrap_servers is not None:
-            settings = merge(settings, {"bootstrap_servers": bootstrap_servers})
+        if self.bootstrap_servers is not None:
+            settings["bootstrap_servers"] = self.bootstrap_servers
         # The replicas do not inherit this process's environment. Without the variable here, they use their own.
         if os.environ.get(BOOTSTRAP_VARIABLE):
             settings = with_environment(settings)
         object.__setattr__(self, "settings", settings)
         AdminConfig.parse(self.settings)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "bootstrap_servers" not in state:  # Release 0.2 has pickled the object, and it ignored the environment.
+            state = state | {"settings": without_environment(state["settings"])}
+        self.__dict__.update(state)
 
 
 class QueueAdapter(TaskProcessorAdapter):

@@ -307,28 +307,18 @@ def test_signal_handler_can_end_a_waiting_loop(env: Env, topic, group, method):
 
 
 @pytest.mark.blocking_only
-def test_close_in_a_signal_handler_commits_the_current_record_when_it_is_finished(env: Env, topic, group):
-    consumer, offsets = env.consumer(topic, group_id=group), []
-    with signal_handler(consumer.close):
-        for message in consumer:
-            if message.offset == 4:
-                signal.raise_signal(signal.SIGUSR1)
-                signal.raise_signal(signal.SIGUSR1)
-            offsets.append(message.offset)
-    assert (offsets, committed(env, group), member_count(env, group)) == (list(range(5)), [5], 0)
-
-
-@pytest.mark.blocking_only
 def test_signal_handler_that_closes_and_exits_does_not_skip_the_current_record(env: Env, topic, group):
     def shut_down() -> None:
         consumer.close()
         raise SystemExit
 
-    with signal_handler(shut_down), pytest.raises(SystemExit), env.consumer(topic, group_id=group) as consumer:
+    consumer, revoked = env.consumer(group_id=group), []
+    consumer.subscribe(topic, on_revoke=lambda _, partitions: revoked.extend(partitions))
+    with signal_handler(shut_down), pytest.raises(SystemExit):
         for message in consumer:
             if message.offset == 4:
                 signal.raise_signal(signal.SIGUSR1)
-    assert (committed(env, group), member_count(env, group)) == ([4], 0)
+    assert (committed(env, group), member_count(env, group), len(revoked)) == ([4], 0, 1)
 
 
 @pytest.mark.blocking_only

@@ -69,13 +69,13 @@ def test_block_ends_normally_if_the_futures_were_inspected(env: Env, inspect: Ca
 
 
 @pytest.mark.blocking_only
-def test_block_ends_normally_after_a_done_callback_or_a_wait_that_timed_out(env: Env):
+def test_done_callback_notices_a_failure_but_a_wait_that_timed_out_does_not(env: Env):
     topic, done = env.topic(), []
-    with env.producer(linger_ms=10_000) as producer:
+    with pytest.raises(errors.InvalidTimestamp, match=" 1 record "), env.producer(linger_ms=10_000) as producer:
         producer.produce(topic, b"x", timestamp=FAR_FUTURE_MS).add_done_callback(done.append)
         with pytest.raises(errors.RequestTimeout):
             producer.produce(topic, b"x", timestamp=FAR_FUTURE_MS).result(0)
-    assert (len(done), producer.metrics()["record-error-total"]) == (1, 2)
+    assert len(done) == 1
 
 
 def test_block_ends_normally_after_an_aborted_transaction(env: Env, group, caplog):

@@ -19,6 +19,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
+from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
 from fractions import Fraction
@@ -426,9 +427,10 @@ class RowValidator:
             SchemaMismatch: The row is not a dict, or a column is unknown, is missing or has another type.
         """
         if type(row) is not dict and not isinstance(row, Mapping):
+            advice = " Pass dataclasses.asdict(value)." if is_dataclass(row) else ""
             raise SchemaMismatch(
                 f"Topic {self._topic!r} is typed, so the value must be a dict with the columns "
-                f"{', '.join(self._types)}, not {type(row).__name__}."
+                f"{', '.join(self._types)}, not {type(row).__name__}.{advice}"
             )
         if self._former_names is not None:
             with _explaining_conflicts(self._topic):

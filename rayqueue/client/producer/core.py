@@ -102,7 +102,7 @@ class ProducerCore:
     Attributes:
         topics: The topics that accept records, by name.
         expiry_warnings: The warnings about records that were already older than their topic's retention.
-        logs_failures: Whether `close` logs the failures that the application has not noticed.
+        caller_reports_failures: Whether the caller of `close` raises the unnoticed failures, instead of a log line.
 
     Raises:
         ConfigError: A serializer setting is invalid.
@@ -118,7 +118,8 @@ class ProducerCore:
     ) -> None:
         self.accumulator = RecordAccumulator(config, context.callbacks, context.failures.add)
         self.expiry_warnings = ExpiryWarnings(logs=identity is None)
-        self.logs_failures = True
+        self.caller_reports_failures = False
+        self._has_logged_failures = False
         on_failure = None
         if config.transactional_id is not None:
             on_failure = self._fail_transaction
@@ -491,8 +492,10 @@ class ProducerCore:
         return self._aborted_records
 
     def _log_failures(self) -> None:
-        if self.logs_failures and (error := self.context.failures.as_error()) is not None:
-            self.logs_failures = False  # Several threads can close the producer at the same time.
+        if self.caller_reports_failures or self._has_logged_failures:
+            return
+        if (error := self.context.failures.as_error()) is not None:
+            self._has_logged_failures = True  # Several threads can close the producer at the same time.
             log.error("%s: %s", type(error).__name__, error)
 
     async def flush_at_exit(self) -> None:

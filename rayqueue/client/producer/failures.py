@@ -51,7 +51,7 @@ class UnnoticedFailures:
             piece.is_counted_as_failure = True
 
     def notice(self, batch: TopicBatch, row: int) -> None:
-        """Records that the application has asked for the outcome of a record, or of `ALL_ROWS` of a table."""
+        """Records that the application receives the outcome of a record, or of `ALL_ROWS` of a table."""
         with self._lock:
             noticed = _noticed_rows(batch)
             if row in noticed:
@@ -83,7 +83,7 @@ class UnnoticedFailures:
         error = copy_error(cause)
         error.args = (
             f"The producer failed to deliver {records} to {topics}. To handle such a failure when it occurs, pass "
-            f"on_delivery or call result() on the future. The error was: {cause}",
+            f"on_delivery, or call result() on the future before the producer closes. The error was: {cause}",
         )
         return error
 

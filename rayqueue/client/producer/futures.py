@@ -213,13 +213,13 @@ class RecordFuture(_DeliveryFuture, frozen=True):
     def _outcome(self, timeout: Duration | None) -> tuple[BatchSlice, int]:
         """Returns the record's slice and its position in the slice. Every inspection of the future calls it."""
         batch = self._batch
-        outcome = batch.outcome(self._row)
-        if outcome is None or outcome[0].error is not None:
-            self._mark_inspected()
-        if outcome is None:
+        if batch.completed != batch.count:
             self._wait_for_outcome(timeout)
-            outcome = batch.outcome(self._row)
-        return outcome  # type: ignore[return-value]
+        outcome = batch.outcome(self._row)
+        assert outcome is not None
+        if outcome[0].error is not None:
+            self._mark_inspected()
+        return outcome
 
     def _wait_for_outcome(self, timeout: Duration | None) -> None:
         _wait(self._batch, self._row, timeout, time.monotonic())
@@ -273,13 +273,13 @@ class BatchFuture(_DeliveryFuture, frozen=True):
     def exception(self, timeout: Duration | None = None) -> RayQueueError | None:
         """Waits like `result`, and returns the first delivery error, or `None` on success."""
         started = time.monotonic()
-        self._mark_inspected()
         while (incomplete := self._first_incomplete()) is not None:
             _wait(*incomplete, timeout, started)
         slices = self._slices()
         errors = [piece.error for piece in slices if piece.error is not None]
         if not errors:
             return None
+        self._mark_inspected()
         cause = next((error for error in errors if isinstance(error, DeliveryTimeout)), errors[0])
         written = sum(len(piece.rows) for piece in slices if piece.error is None)
         total = sum(batch.count for batch in self._batches)
@@ -318,9 +318,7 @@ class AsyncRecordFuture(RecordFuture, frozen=True):
     """
 
     def __await__(self) -> Generator[Any, None, RecordMetadata]:
-        if not self._batch.is_done(self._row):
-            self._mark_inspected()
-            yield from _wait_on_loop(self._batch, self._row)
+        yield from _wait_on_loop(self._batch, self._row)
         return self.result()
 
     def _wait_for_outcome(self, timeout: Duration | None) -> None:
@@ -331,7 +329,6 @@ class AsyncBatchFuture(BatchFuture, frozen=True):
     """The result of `aio.Producer.produce_batch`. It can be awaited like an `AsyncRecordFuture`."""
 
     def __await__(self) -> Generator[Any, None, list[tuple[int, int, int]]]:
-        self._mark_inspected()
         for batch in self._batches:
             yield from _wait_on_loop(batch, ALL_ROWS)
         return self.result()

@@ -38,7 +38,9 @@ class _Pickler(Pickler):  # type: ignore[misc]
                 "The item contains an ObjectRef, which can become invalid while the queue keeps the item. Put the "
                 "result of ray.get() into the item instead."
             )
-        return super().reducer_override(item) if Pickler is not pickle.Pickler else NotImplemented
+        if Pickler is pickle.Pickler:  # Only cloudpickle has this method. `NotImplemented` selects the usual pickling.
+            return NotImplemented
+        return super().reducer_override(item)
 
 
 def _pickle(item: Any) -> bytes:

@@ -44,7 +44,6 @@ StoreOutcome = asyncio.Future[RayQueueError | None]
 MIN_BACKOFF_S = 0.01
 MAX_BACKOFF_S = 0.5
 MAX_DEAD_LETTER_BACKOFF_S = 5.0
-# A failure is logged after this many attempts, because a few are normal during an election.
 # A request waits this long for the share coordinator. The clients' default request timeouts are longer.
 COORDINATOR_WAIT_S = 5.0
 # The time that members have to reach the leader after a failover or a stall, as in a consumer group.

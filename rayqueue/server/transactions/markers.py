@@ -30,7 +30,6 @@ log = logging.getLogger(__name__)
 TIMEOUT_S = 3.0
 MIN_BACKOFF_S = 0.01
 MAX_BACKOFF_S = 0.5
-# A failure is logged after this many attempts, because a few are normal during an election.
 # The markers of several writers are written together, up to this number of partitions and groups.
 TARGETS_PER_ROUND = MAX_SHORT_LIST
 
