@@ -168,6 +168,7 @@ def _start_head() -> None:
             )
         if (path := _head_file()) is not None:
             path.write_text(json.dumps({**head._asdict(), "address": address}))
+        log.info("Ray is running at %s", address)
     except BaseException:
         if head is not None:
             _stop_head(head)

@@ -125,9 +125,12 @@ class Dependency(NamedTuple):
         command = shlex.join(["pip", "install", *(package.requirement for package in self.packages)])
         if not self.extra:
             return f"{self.feature} needs {self.packages[0].name}, but {fault} {place}. Run `{command}` there."
+        problem = f"{self.feature} needs the extra {self.extra!r}, but {fault} {place}."
+        if not RAY.packages[0].can_be_found():  # The whole extra would turn a light client into a full installation.
+            return f"{problem} Run `{command}` there."
         return (
-            f"{self.feature} needs the extra {self.extra!r}, but {fault} {place}. Run `pip install '.[{self.extra}]'` "
-            f"there in a clone of rayqueue's repository, or run `{command}`."
+            f"{problem} Run `pip install '.[{self.extra}]'` there in a clone of rayqueue's repository, or run "
+            f"`{command}`."
         )
 
 

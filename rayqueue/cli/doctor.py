@@ -51,7 +51,9 @@ MIN_OPEN_FILES = 4096
 LOW_DISK_BYTES = 5 << 30
 MIN_DISK_BYTES = 256 << 20
 MIN_SHARED_MEMORY_BYTES = 256 << 20
-_EXTENSION_ADVICE = "install a C++ compiler and Python's headers, install rayqueue again, and unset RAYQUEUE_CODEC"
+_EXTENSION_ADVICE = (
+    "install a C++ compiler and Python's headers, install rayqueue again, and unset RAYQUEUE_CODEC if it is set"
+)
 
 
 @dataclass(frozen=True)

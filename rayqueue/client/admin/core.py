@@ -746,7 +746,7 @@ class AdminCore:
         if response and response.members:
             has_static = any(member.instance_id for member in response.members)
             hint = " A stopped static member counts until its session.timeout.ms expires." if has_static else ""
-            raise GroupNotEmpty(f"Group {group!r} has active members. Stop its consumers first.{hint}")
+            raise GroupNotEmpty(f"Group {group!r} has active members. Stop its consumers or its stage first.{hint}")
         return response
 
     async def _check_in_range(

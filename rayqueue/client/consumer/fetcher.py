@@ -669,7 +669,7 @@ class Fetcher:
         problem = f"Offset {position} is outside {_range_of(state)}."
         strategy = self._out_of_range_reset
         if position < state.log_start:
-            problem += f" The records before offset {state.log_start} were deleted before this consumer read them."
+            problem += f" The records at {state.log_start - position} offsets were deleted before they were read."
             if not self._config.has_reset_policy:
                 strategy = "earliest"  # The default of "latest" would also skip all records that remain.
         self._warn(f"{problem} Resetting to {strategy}.")

@@ -315,7 +315,9 @@ def delete_group(group: ConsumerGroup) -> list[Record]:
     if group.size:
         has_stopped_member = any(member.left_temporarily for member in group.members.values())
         hint = " A stopped static member counts until its session.timeout.ms expires." if has_stopped_member else ""
-        raise GroupNotEmpty(f"Group {group.group_id!r} has active members. Stop its consumers first.{hint}")
+        raise GroupNotEmpty(
+            f"Group {group.group_id!r} has active members. Stop its consumers or its stage first.{hint}"
+        )
     records = offset_tombstones(group, sorted(group.offsets))
     records += subscription_tombstones(group, sorted(group.subscriptions))
     if group.metadata is not NO_METADATA:
