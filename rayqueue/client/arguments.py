@@ -66,12 +66,14 @@ def to_seconds(value: Any, name: str) -> float:
     Raises:
         ConfigError: The value is not a duration.
     """
-    if isinstance(value, (int, float, Real)) and not isinstance(value, bool) and not math.isnan(value):
-        return float(value)
+    if isinstance(value, (int, float, Real)) and not isinstance(value, bool):
+        with suppress(OverflowError):  # The error below describes the valid forms.
+            if not math.isnan(value):
+                return float(value)
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, str):
-        with suppress(ValueError):  # The error below describes the valid forms.
+        with suppress(ValueError):
             return parse_duration(value) / 1000
     raise ConfigError(
         f"{name} must be a number of seconds, a timedelta, or a text with a unit such as '500ms', '2s', '10m', '1h' or "

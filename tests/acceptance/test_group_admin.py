@@ -89,7 +89,7 @@ def test_invalid_arguments_are_rejected(env: Env, topic, group):
     for error, call in [
         (errors.OffsetOutOfRange, lambda: admin.reset_group_offsets(group, {(topic, 0): 11})),
         (errors.UnknownTopicOrPartition, lambda: admin.reset_group_offsets(group, {(topic, 2): 1})),
-        (errors.ConfigError, lambda: admin.reset_group_offsets(group, "beginning", topics=[topic])),
+        (errors.ConfigError, lambda: admin.reset_group_offsets(group, "first", topics=[topic])),
         (errors.ConfigError, lambda: admin.describe_group("")),
         (errors.ConfigError, lambda: admin.describe_group("\udcff")),
         (errors.GroupNotFound, lambda: admin.delete_group(group)),

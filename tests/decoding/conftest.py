@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
+from confluent_kafka.schema_registry import SchemaRegistryClient
 
 from rayqueue.testing import InProcessCluster
 from tests.acceptance.support import Env
@@ -24,6 +25,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessClust
 def env(cluster: InProcessCluster) -> Iterator[Env]:
     with closing(Env(cluster)) as env:
         yield env
+
+
+@pytest.fixture
+def registry_client(cluster: InProcessCluster) -> Iterator[SchemaRegistryClient]:
+    with SchemaRegistryClient({"url": cluster.schema_registry_url}) as client:
+        yield client
 
 
 @pytest.fixture

@@ -25,8 +25,7 @@ ROWS = [{"n": number, "place": {"city": city}} for number, city in enumerate(["O
 PLACE = {"type": "object", "properties": {"city": {"type": "string"}}}
 
 
-def serialize(env: Env, topic: str, language: str) -> list[bytes]:
-    client = SchemaRegistryClient({"url": env.cluster.schema_registry_url})
+def serialize(client: SchemaRegistryClient, topic: str, language: str) -> list[bytes]:
     rows: list[Any] = ROWS
     if language == "avro":
         subject = unique_name("place")
@@ -43,18 +42,18 @@ def serialize(env: Env, topic: str, language: str) -> list[bytes]:
 
 
 @pytest.mark.parametrize("language", ["avro", "protobuf", "json"])
-def test_values_of_each_serializer_are_decoded(env: Env, language: str) -> None:
+def test_values_of_each_serializer_are_decoded(env: Env, registry_client, language: str) -> None:
     topic, unknown = env.topic(), frame(2**32 - 1, b"")
-    env.write_table(topic, pa.table({"value": [*serialize(env, topic, language), unknown]}))
+    env.write_table(topic, pa.table({"value": [*serialize(registry_client, topic, language), unknown]}))
     for settings in ({}, {"schema_registry_url": env.cluster.schema_registry_url}):
         messages = env.read(topic, value_format="registry", on_bad_value="rescue", **settings)
         assert [message.rescued_value or message.value for message in messages] == [*ROWS, unknown]
 
 
 @pytest.mark.slow
-def test_console_decodes_searches_exports_and_queries_a_topic_with_a_subject(env: Env) -> None:
+def test_console_decodes_searches_exports_and_queries_a_topic_with_a_subject(env: Env, registry_client) -> None:
     topic, api = env.topic(), Api(env.cluster.console_url)
-    values = serialize(env, topic, "avro")
+    values = serialize(registry_client, topic, "avro")
     env.write_table(topic, pa.table({"value": [*values, values[0][:5] + b"\xfe\xff\xff\xff\xff\x01"]}))
 
     def search(**query: Any) -> list[dict[str, Any]]:
@@ -87,10 +86,10 @@ def test_console_tail_follows_new_columns(env: Env) -> None:
 
 
 @pytest.mark.slow
-def test_query_process_decodes_protobuf_with_types_that_duckdb_lacks(env: Env) -> None:
-    topic, client = env.topic(), SchemaRegistryClient({"url": env.cluster.schema_registry_url})
+def test_query_process_decodes_protobuf_with_types_that_duckdb_lacks(env: Env, registry_client) -> None:
+    topic = env.topic()
     create = message_class(proto_source("message M { uint64 n = 1; M parent = 2; E empty = 3; } message E {}"))
-    value = ProtobufSerializer(create, client)(
+    value = ProtobufSerializer(create, registry_client)(
         create(n=7, parent={"n": 1}, empty={}), SerializationContext(topic, "value")
     )
     env.write_table(topic, pa.table({"value": [value]}))

@@ -10,7 +10,6 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from confluent_kafka.schema_registry import SchemaRegistryClient
 
 import rayqueue
 from rayqueue.testing import wait_until
@@ -41,12 +40,12 @@ def target(env: Env) -> Iterator[str]:
     rayqueue.get_stage(name).delete()
 
 
-def test_table_has_each_change_once_through_schema_changes_and_deployments(env: Env, recipe, target: str) -> None:
+def test_table_has_each_change_once_through_schema_changes_and_deployments(
+    env: Env, recipe, registry_client, target: str
+) -> None:
     source = f"my-shop.public.{target}"
     env.admin.create_topic(source, partitions=2)
-    connector = recipe.Connector(
-        env.default_producer, SchemaRegistryClient({"url": env.cluster.schema_registry_url}), source
-    )
+    connector = recipe.Connector(env.default_producer, registry_client, source)
 
     # The source has neither records nor a subject yet. The table gains `coupon` while the stage runs.
     stage = recipe.deploy(source, target, bootstrap_servers=env.servers)

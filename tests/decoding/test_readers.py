@@ -314,7 +314,7 @@ def test_registry_with_tls_credentials_and_several_urls(env: Env, tmp_path: Path
         {"value_format": "json", "value_deserializer": "json"},
         {"key_format": "json", "key_deserializer": "json"},
         {"key_format": "json", "value_schema": pa.schema({"a": pa.int8()})},
-        {"value_format": "json", "value_schema": {"a": "int"}},
+        {"value_format": "json", "value_schema": {"a": "number"}},
         {"value_format": "registry", "schema_registry_url": "file:///etc/passwd"},
         {"value_format": "registry", "basic_auth_user_info": "a:b"},
     ],

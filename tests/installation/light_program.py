@@ -56,7 +56,7 @@ def use_the_log():
             producer.produce_batch("typed", [ROW])
             producer.produce("plain", b'{"n": 1}')
     with rayqueue.Consumer("typed", group_id="light", **FROM_START) as consumer:
-        assert_needs("pandas", lambda: next(consumer.iter_batches(format="pandas")))
+        assert_needs("pandas", lambda: next(consumer.iter_batches(batch_format="pandas")))
         assert [message.value for message in consumer] == [ROW, ROW]
     with rayqueue.Consumer("plain", value_format="json", **FROM_START) as consumer:
         assert consumer.consume_arrow(timeout=30)["n"].to_pylist() == [1]
