@@ -98,9 +98,18 @@ class Cluster:
                 with suppress(RayQueueError):  # The coordinator is unavailable.
                     for found in (await detector.list_hanging(Empty())).transactions:
                         is_deposed = found.leader_epoch < self._leader_epoch(found)
-                        assert is_deposed, f"torn transaction: no coordinator will end {found}"
+                        is_excused = is_deposed or self._has_shortened_leader(found)
+                        assert is_excused, f"torn transaction: no coordinator will end {found}"
 
         loop.spawn(search())
+
+    def _has_shortened_leader(self, transaction: OpenTransaction) -> bool:
+        """Returns whether a fault has cut the leader's log. The leader can lack the marker until it is replaced."""
+        if transaction.group_id is not None:
+            return False
+        index = transaction.partition.partition
+        leader = self.world.brokers.get(self.world.coordinator.partitions[index].leader)
+        return leader is not None and leader.replicas[index].shortened
 
     def _leader_epoch(self, transaction: OpenTransaction) -> int:
         if transaction.group_id is not None:
