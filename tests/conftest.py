@@ -81,8 +81,10 @@ def pytest_configure(config: pytest.Config) -> None:
     # The garbage collector runs as rarely as in the actors. A test that depends on a collection calls it.
     gc.set_threshold(*GC_THRESHOLDS)
     # Only CI is strict, so that a deprecation in a new release of a dependency does not break a user's `make test`.
+    # A `ResourceWarning` is left out, because Python attributes it to the code that a collection interrupts.
     if os.environ.get("CI"):
-        config.addinivalue_line("filterwarnings", r"error:::(rayqueue|tests)(\.|$)")
+        for category in ("DeprecationWarning", "FutureWarning", "RuntimeWarning", "UserWarning"):
+            config.addinivalue_line("filterwarnings", rf"error::{category}:(rayqueue|tests)(\.|$)")
 
 
 @functools.cache
