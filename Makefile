@@ -157,9 +157,10 @@ PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 compile-tests: $(TEST)
 	$(BIN)/python -m pytest --collect-only --quiet --quiet --disable-warnings | tail -n 1
 
+# -rfE lists only the failures at the end. Without the extension, the skipped tests would fill several screens.
 test: $(TEST)
 	@$(report_extension)
-	$(PYTEST) -n $(JOBS) $(ARGS)
+	$(PYTEST) -n $(JOBS) -rfE $(ARGS)
 
 # One process runs the tests that need Ray, and the other one runs the rest. A third one gains nothing on two cores.
 test-slow: $(DEV)

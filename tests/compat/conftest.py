@@ -59,7 +59,10 @@ def clusters_dir(ray_address: str, tmp_path_factory: pytest.TempPathFactory) -> 
     import ray
 
     ray.init(address=ray_address, log_to_driver=False, logging_level="ERROR")
-    yield tmp_path_factory.mktemp("clusters")
+    with pytest.MonkeyPatch.context() as patch:
+        # If a test disconnects, `rayqueue.start` would otherwise connect to the newest Ray instance on this machine.
+        patch.setenv("RAY_ADDRESS", ray_address)
+        yield tmp_path_factory.mktemp("clusters")
     ray.shutdown()
 
 
