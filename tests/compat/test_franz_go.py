@@ -41,7 +41,6 @@ ALLOWED = [
     "TestPauseIssue489",
     "TestPauseIssueOct2023",
     "TestPing",
-    "TestPooling",
     "TestShareGroup",
     "TestShareGroupAckOnClose",
     "TestShareGroupETL",
@@ -50,6 +49,7 @@ ALLOWED = [
     "TestUnknownGroupOffsetFetchPinned",
 ]
 EXCLUDED = {
+    "TestPooling": difference("A batch of up to 3 KiB is stored and returned uncompressed."),
     "TestConsumeMaxDecompressBatchBytes": difference("Fetched batches have other boundaries than produced ones."),
     "TestIssueProduceBrokerTooOldFailsRecords": difference(
         "Produce is advertised from version 0 although message formats 0 and 1 are rejected, so the test skips itself."
