@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any
 
 import rayqueue
-import rayqueue.ray_api  # In a light client, this first import of Ray raises the error that says what to install.
+import rayqueue.ray_api  # This is the first import of Ray. In a light client, it raises `MissingDependency`.
 from rayqueue._internal.progress import progress_bar
 from rayqueue.actors.deployment import lifecycle, local_ray, rolling
 from rayqueue.actors.deployment import upgrade as upgrades

@@ -1,4 +1,4 @@
-"""The features that need packages which an installation can lack, and the error that says how to install them.
+"""Declares the optional packages of each feature, and raises an error with the install command if one is missing.
 
 An installation lacks the extras that were not requested, and a light client also lacks Ray and pandas. Another package
 can bring an old version of an extra's package, as Ray does with protobuf, so a version that is too old counts as

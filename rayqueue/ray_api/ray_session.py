@@ -34,7 +34,7 @@ def attach(shows_output: bool = False) -> bool:
 
     Args:
         shows_output: Whether this process prints the output of its tasks and actors, as after a plain `ray.init()`.
-            Pass True if the user's program goes on to use the connection.
+            Pass True if the user's program keeps the connection after the call.
 
     Raises:
         ClusterNotRunning: Ray is not running.
