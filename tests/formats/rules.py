@@ -25,6 +25,7 @@ DIRECTORY = Path(__file__).parent
 # The SHA-256 of the file of each release. Add a line at a release, and never change one.
 DIGESTS = {
     "0.2.0": "eccd514787bd215edef8f4625f7eb3f7f82363bfc3eb12ed4f305eef853f62c6",
+    "0.3.0": "d46f0dbc7e48a6217b910100bd9ecaca0c6b6c9f900ac4f04ffe1880f51c50d1",
 }
 # No process serves both of these RPCs, and release 0.2.0 has published their key.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}

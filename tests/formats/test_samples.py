@@ -1,6 +1,6 @@
-"""Opens the sample that release 0.2.0 wrote. A failure means that an existing cluster could not be upgraded.
+"""Opens the samples that the releases wrote. A failure means that an existing cluster could not be upgraded.
 
-`write_sample_0_2.py` shows the content. The tests share one cluster, so each of them changes only its own part.
+`write_sample.py` shows the content. The tests of a sample share one cluster, so each of them changes only its own part.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import dataclasses
 import json
 import pickle
 import shutil
+import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -34,7 +35,7 @@ from rayqueue.stage.worker import StageWorker
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
 
-SAMPLE = Path(__file__).with_name("data-0.2")
+SAMPLE_0_2, SAMPLE_0_3 = Path(__file__).with_name("data-0.2"), Path(__file__).with_name("data-0.3")
 TIMESTAMP = 4_102_444_800_000
 HEADERS = [("h", b"1")]
 RECORDS = {
@@ -55,9 +56,14 @@ RECORDS = {
 }
 
 
-def open_sample(directory: Path, *omitted: str) -> Iterator[Env]:
+@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3], ids=lambda path: path.name)
+def sample(request: pytest.FixtureRequest) -> Path:
+    return request.param
+
+
+def open_sample(sample: Path, directory: Path, *omitted: str) -> Iterator[Env]:
     """Starts a cluster on a copy of the sample. The bucket in its metadata is redirected to the copy of the store."""
-    shutil.copytree(SAMPLE, directory, ignore=shutil.ignore_patterns(*omitted))
+    shutil.copytree(sample, directory, ignore=shutil.ignore_patterns(*omitted))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(obstore.store, "from_url", lambda *_, **__: obstore.store.LocalStore(directory / "store"))
         with InProcessCluster(directory / "cluster") as cluster, closing(Env(cluster)) as env:
@@ -77,15 +83,19 @@ def committed_offsets(env: Env, group: str) -> list[tuple[str, int]]:
     return [(offset.topic, offset.committed) for offset in env.admin.describe_group(group).offsets]
 
 
-def load(name: str) -> Any:
-    return pickle.loads((SAMPLE / "pickles" / f"{name}.pickle").read_bytes())
+def load(sample: Path, name: str) -> Any:
+    return pickle.loads((sample / "pickles" / f"{name}.pickle").read_bytes())
 
 
-class TestCluster:
+class ContentOfEverySample:
+    """The tests for the parts that all samples have. A subclass selects the sample."""
+
+    sample: Path
+
     @pytest.fixture(scope="class")
     @classmethod
     def env(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
-        yield from open_sample(tmp_path_factory.mktemp("formats") / "sample")
+        yield from open_sample(cls.sample, tmp_path_factory.mktemp("formats") / "sample")
 
     @pytest.mark.parametrize("topic", RECORDS)
     def test_topic_has_its_records_and_accepts_more(self, env, topic):
@@ -106,7 +116,8 @@ class TestCluster:
         env.admin.alter_topic_config("history", {"remote.upload.interval.ms": 100})
         store = env.cluster.data_dir.with_name("store")
         (manifests,) = store.glob("history-*/manifests/0")
-        last_in_sample = max(SAMPLE.glob("store/history-*/manifests/0/*.json")).name
+        last_in_sample = max(self.sample.glob("store/history-*/manifests/0/*.json")).name
+        env.default_producer.produce("history", {"id": 5}).result(TIMEOUT)
         wait_until(lambda: max(manifests.glob("*.json")).name > last_in_sample, TIMEOUT, "the next manifest")
         assert contents(env.read("history"))[:4] == RECORDS["history"]
 
@@ -145,6 +156,58 @@ class TestCluster:
         replies = env.admin.describe_queue("replies")
         assert (replies.max_size, replies.waiting) == (7, 1)
 
+    def test_dead_letter_has_its_source_and_its_error(self, env):
+        (letter,) = env.admin.list_dead_letters("jobs")
+        assert (letter.source_topic, letter.source_offset, letter.delivery_count) == ("jobs", 2, 1)
+        assert (pickle.loads(letter.value), letter.error) == ("rejected", "It is invalid.")
+
+    def test_stage_resumes_from_its_pickle_without_repeating_a_record(self, env):
+        stage = env.admin.describe_stage("copier")
+        assert (stage.source, stage.target, stage.records_in, stage.records_out) == ("numbers", "copies", 4, 4)
+        spec = dataclasses.replace(load(self.sample, "stage-spec"), connection={"bootstrap_servers": env.servers})
+        worker = StageWorker(spec, 0, lambda *_: 0)
+        with ThreadPoolExecutor(1) as executor:
+            running = executor.submit(worker.run)
+            try:
+                wait_until(lambda: running.done() or committed_offsets(env, "copier") == [("numbers", 6)], TIMEOUT)
+            finally:
+                worker.stop()
+            running.result()
+        wait_until(lambda: len(values(env, "copies")) >= 6, TIMEOUT, "the marker")
+        assert values(env, "copies") == [{"n": number} for number in range(6)]
+        assert env.admin.describe_stage("copier").records_in == 6
+
+    def test_stream_repeats_the_dataset_that_it_had_started(self, env):
+        started = rayqueue.TopicRange.load(self.sample / "started-range.json")
+        assert started.intervals == {0: ((2, 4),)}
+        # This is the part of `stream_topic` that needs no Ray. A new dataset would have all four remaining records.
+        settings = {"group_id": "streamer", "bootstrap_servers": env.servers}
+        with RangeConsumer("numbers", Trigger(available_now=True), 100, "error", settings) as stream:
+            assert stream.next_range() == started
+
+    def test_serve_tasks_have_their_arguments_and_results(self, env):
+        store = ResultStore("tasks", None, env.admin, {"bootstrap_servers": env.servers})
+        state, result = store.state_with_result(TaskId.parse((self.sample / "finished-task.txt").read_text()))
+        assert (state.status, result) == (TaskStatus.SUCCESS, b"42")
+        queue = rayqueue.Queue(name="tasks", format="bytes", bootstrap_servers=env.servers)
+        task = decode_message(queue.get(timeout=TIMEOUT))
+        assert (task.name, ArgumentFormat("pickle").decode(task)) == ("add", ([1], {"b": 2}))
+        assert store.state(task.task_id).status is TaskStatus.PENDING
+
+    def test_user_logs_in_and_has_the_same_permissions_and_quota(self, env):
+        login = {"sasl_username": "ana", "sasl_password": "the password of ana"}
+        assert values(env, "plain", **login)[0] == b"first"
+        with pytest.raises(TopicAuthorizationFailed):
+            env.read("rides", **login)
+        assert [(quota.user, quota.consumer_byte_rate) for quota in env.admin.list_quotas()] == [("ana", 50_000_000)]
+
+    def test_registry_has_its_schemas(self, env):
+        assert_has_subject(env)
+
+
+class TestRelease02(ContentOfEverySample):
+    sample = SAMPLE_0_2
+
     def test_queue_rejects_delays_and_time_limits_until_the_upgrade_is_finalized(self, env):
         with pytest.raises(rayqueue.errors.UnsupportedVersion):
             rayqueue.Queue(name="limited", time_limit=60, bootstrap_servers=env.servers)
@@ -166,53 +229,26 @@ class TestCluster:
             env.admin.create_queue(queue.name, exist_ok=True, format="json")
         queue.delete()
 
-    def test_dead_letter_has_its_source_and_its_error(self, env):
-        (letter,) = env.admin.list_dead_letters("jobs")
-        assert (letter.source_topic, letter.source_offset, letter.delivery_count) == ("jobs", 2, 1)
-        assert (pickle.loads(letter.value), letter.error) == ("rejected", "It is invalid.")
 
-    def test_stage_resumes_from_its_pickle_without_repeating_a_record(self, env):
-        stage = env.admin.describe_stage("copier")
-        assert (stage.source, stage.target, stage.records_in, stage.records_out) == ("numbers", "copies", 4, 4)
-        spec = dataclasses.replace(load("stage-spec"), connection={"bootstrap_servers": env.servers})
-        worker = StageWorker(spec, 0, lambda *_: 0)
-        with ThreadPoolExecutor(1) as executor:
-            running = executor.submit(worker.run)
-            try:
-                wait_until(lambda: running.done() or committed_offsets(env, "copier") == [("numbers", 6)], TIMEOUT)
-            finally:
-                worker.stop()
-            running.result()
-        wait_until(lambda: len(values(env, "copies")) >= 6, TIMEOUT, "the marker")
-        assert values(env, "copies") == [{"n": number} for number in range(6)]
-        assert env.admin.describe_stage("copier").records_in == 6
+class TestRelease03(ContentOfEverySample):
+    sample = SAMPLE_0_3
 
-    def test_stream_repeats_the_dataset_that_it_had_started(self, env):
-        started = rayqueue.TopicRange.load(SAMPLE / "started-range.json")
-        assert started.intervals == {0: ((2, 4),)}
-        # This is the part of `stream_topic` that needs no Ray. A new dataset would have all four remaining records.
-        settings = {"group_id": "streamer", "bootstrap_servers": env.servers}
-        with RangeConsumer("numbers", Trigger(available_now=True), 100, "error", settings) as stream:
-            assert stream.next_range() == started
+    def test_queue_has_its_format_its_time_limit_and_its_delays(self, env):
+        queue = rayqueue.Queue(name="reminders", bootstrap_servers=env.servers)
+        with queue.receive(timeout=TIMEOUT) as task:
+            assert task.value == {"ready": True}
+            assert 0 < task.time_left <= 600
+        assert env.admin.describe_queue("reminders").delayed == 2
 
-    def test_serve_tasks_have_their_arguments_and_results(self, env):
-        store = ResultStore("tasks", None, env.admin, {"bootstrap_servers": env.servers})
-        state, result = store.state_with_result(TaskId.parse((SAMPLE / "finished-task.txt").read_text()))
-        assert (state.status, result) == (TaskStatus.SUCCESS, b"42")
-        queue = rayqueue.Queue(name="tasks", format="bytes", bootstrap_servers=env.servers)
-        task = decode_message(queue.get(timeout=TIMEOUT))
-        assert (task.name, ArgumentFormat("pickle").decode(task)) == ("add", ([1], {"b": 2}))
-        assert store.state(task.task_id).status is TaskStatus.PENDING
+    def test_stored_stage_has_its_state_and_its_dead_letter(self, env):
+        stage = env.admin.describe_stage("checker")
+        assert (stage.state, stage.error, stage.dead_letters) == ("failed", "ValueError: The model is missing.", 1)
+        assert [letter.source_offset for letter in env.admin.list_dead_letters("checker")] == [0]
 
-    def test_user_logs_in_and_has_the_same_permissions_and_quota(self, env):
-        login = {"sasl_username": "ana", "sasl_password": "the password of ana"}
-        assert values(env, "plain", **login)[0] == b"first"
-        with pytest.raises(TopicAuthorizationFailed):
-            env.read("rides", **login)
-        assert [(quota.user, quota.consumer_byte_rate) for quota in env.admin.list_quotas()] == [("ana", 50_000_000)]
-
-    def test_registry_has_its_schemas(self, env):
-        assert_has_subject(env)
+    def test_subject_has_its_compatibility_policy(self, env):
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(f"{env.cluster.schema_registry_url}/config/history-value") as response:
+            assert json.load(response)["compatibilityPolicy"] == "LENIENT"
 
 
 def assert_has_subject(env: Env) -> None:
@@ -221,19 +257,20 @@ def assert_has_subject(env: Env) -> None:
     assert [field["name"] for field in json.loads(env.admin.get_schema(2).text)["fields"]] == ["id", "name"]
 
 
-def test_new_cluster_restores_the_tiered_topic_from_the_store(tmp_path):
-    shutil.copytree(SAMPLE / "store", tmp_path / "store")
+def test_new_cluster_restores_the_tiered_topic_from_the_store(sample, tmp_path):
+    shutil.copytree(sample / "store", tmp_path / "store")
     config = {"offsets.topic.num.partitions": 1}
     with InProcessCluster(tmp_path / "cluster", config=config) as cluster, closing(Env(cluster)) as env:
-        env.admin.restore_topic("history", tmp_path / "store", force=True)  # Release 0.2 leaves no mark.
-        assert contents(env.read("history")) == RECORDS["history"][:3]
+        # At a shutdown, release 0.2 neither uploads the last records nor leaves a mark.
+        env.admin.restore_topic("history", tmp_path / "store", force=sample == SAMPLE_0_2)
+        assert contents(env.read("history")) == RECORDS["history"][: 3 if sample == SAMPLE_0_2 else 4]
         assert committed_offsets(env, "historians") == [("history", 1)]
         assert_has_subject(env)
 
 
 @pytest.fixture
-def env_without_indexes(tmp_path: Path) -> Iterator[Env]:
-    yield from open_sample(tmp_path / "sample", "*.index")
+def env_without_indexes(sample: Path, tmp_path: Path) -> Iterator[Env]:
+    yield from open_sample(sample, tmp_path / "sample", "*.index")
 
 
 def test_indexes_are_rebuilt_from_the_segments(env_without_indexes):
@@ -241,40 +278,40 @@ def test_indexes_are_rebuilt_from_the_segments(env_without_indexes):
         assert contents(env_without_indexes.read(topic)) == expected
 
 
-def test_every_segment_is_a_plain_arrow_stream():
-    paths = SAMPLE.glob("cluster/0/partitions/rides-*/*.arrow")
+def test_every_segment_is_a_plain_arrow_stream(sample):
+    paths = sample.glob("cluster/0/partitions/rides-*/*.arrow")
     tables = [pa.ipc.open_stream(path.read_bytes()).read_all() for path in paths]
     for table in tables:
         table.validate(full=True)
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-def test_descriptions_from_ray_can_be_loaded():
+def test_descriptions_from_ray_can_be_loaded(sample):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
-    overview = load("overview")
+    overview = load(sample, "overview")
     assert overview.options.config.remote_storage_uri == "s3://sample"
     assert overview.options.settings.config().offsets_topic_num_partitions == 1
     members = overview.brokers[0], overview.replica_actors[0], overview.coordinators[0]
     assert [type(member).__name__ for member in members] == ["BrokerRecord", "ReplicaActorRecord", "CoordinatorRecord"]
     assert overview.quorum.membership.voters[0].coordinator_id == 0
-    assert (overview.controller.feature_level, overview.placement.problems) == (1, [])
+    assert (overview.controller.feature_level, overview.placement.problems) == (1 if sample == SAMPLE_0_2 else 2, [])
     (rides,) = [topic for topic in overview.metadata.topics if topic.name == "rides"]
     changes = {type(change).__name__ for change in rides.schema.updates[0].changes}
     assert changes >= {"AddField", "DropField", "RenameField", "WidenField"}
     assert rides.partitions[0].leader == 0
 
-    report = load("report")
-    assert (report.role, report.state, report.release.version) == ("broker", "running", "0.2.0")
-    status = load("stage-status").to_dict()
+    report, release = load(sample, "report"), sample.name.removeprefix("data-")
+    assert (report.role, report.state, report.release.version) == ("broker", "running", f"{release}.0")
+    status = load(sample, "stage-status").to_dict()
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
-def test_arguments_from_ray_can_be_loaded():
-    options = load("broker-options")
+def test_arguments_from_ray_can_be_loaded(sample):
+    options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))
     assert isinstance(options.config, BrokerConfig)
     assert options.config.log_retention_check_interval_ms == 100
-    (node,) = load("nodes")
+    (node,) = load(sample, "nodes")
     assert (node.address, node.labels, type(node.error)) == ("192.0.2.1", {"zone": "a"}, StorageError)
-    assert load("requests") == [StartSettings.parse({"retention.ms": 5})[0], RemoveBroker(3)]
-    assert contents([load("message")]) == RECORDS["plain"][:1]
+    assert load(sample, "requests") == [StartSettings.parse({"retention.ms": 5})[0], RemoveBroker(3)]
+    assert contents([load(sample, "message")]) == RECORDS["plain"][:1]

@@ -1,7 +1,7 @@
-"""Wrote the directory `data-0.2`, which `test_sample_0_2.py` opens.
+"""Writes the sample of a minor release, such as `data-0.3`, which `test_samples.py` opens.
 
-This script runs only with release 0.2.0, whose module paths it uses. Install commit 51dbdccb in another environment,
-and run that environment's Python with the path of this file. The next release gets its own script and its own sample.
+Run `python -m tests.formats.write_sample` once, at the release. Before that, extend the script with everything that the
+release has begun to store. The history of this file shows how the earlier samples were written.
 
     cluster/   the data directory of a cluster with one broker
     store/     the objects of its tiered topic
@@ -19,6 +19,7 @@ import dataclasses
 import json
 import os
 import pickle
+import re
 import shutil
 import socket
 import sys
@@ -41,6 +42,7 @@ _real_time_ns = time.time_ns
 _shift_ns = TIMESTAMP * 1_000_000 - _real_time_ns()
 time.time_ns = lambda: _real_time_ns() + _shift_ns
 time.time = lambda: time.time_ns() / 1e9
+os.environ["RAYQUEUE_CODEC"] = "plain"  # The extension would give records the timestamps of the real clock.
 socket.gethostname = lambda: "sample"  # The members of a group store their host name.
 
 import rayqueue
@@ -48,18 +50,19 @@ import rayqueue.actors.coordinator
 import rayqueue.aio
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.portable import Portable
-from rayqueue.client.serve.messages import ArgumentFormat, TaskMessage
-from rayqueue.client.serve.result_store import ResultStore, TaskStatus
 from rayqueue.data.stream import RangeConsumer, Trigger
 from rayqueue.errors import StorageError
-from rayqueue.server.coordination.drains import RemoveBroker
-from rayqueue.server.coordination.settings import StartSettings
+from rayqueue.serve.messages import ArgumentFormat, TaskMessage
+from rayqueue.serve.result_store import ResultStore, TaskStatus
+from rayqueue.server.controller.drains import RemoveBroker
+from rayqueue.server.controller.settings import StartSettings
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
 from rayqueue.stage.worker import StageWorker
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.stored_stage import StoredStage
 
-DESTINATION = Path(__file__).resolve().with_name("data-0.2")
+DESTINATION = Path(__file__).resolve().with_name(f"data-{rayqueue.__version__.removesuffix('.0')}")
 # Every start creates these files if they are missing. The hidden ones are the caches of libraries.
 RECREATED_FILES = (".*", "logs", "lock", "locks", "member-token", "nonce-*", "ports", "probe", "probe-*")
 TIMEOUT = 30.0
@@ -125,15 +128,16 @@ class SampleWriter:
     def write_subjects(self) -> None:
         with_name = [*SENSOR_SCHEMA["fields"], {"name": "name", "type": "string", "default": ""}]
         for schema in (SENSOR_SCHEMA, {**SENSOR_SCHEMA, "fields": with_name}):
-            request = urllib.request.Request(
-                f"{self.cluster.schema_registry_url}/subjects/history-value/versions",
-                json.dumps({"schema": json.dumps(schema)}).encode(),
-                {"Content-Type": "application/json"},
-            )
-            urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).close()
+            self.call_registry("POST", "subjects/history-value/versions", {"schema": json.dumps(schema)})
+        self.call_registry("PUT", "config/history-value", {"compatibilityPolicy": "LENIENT"})
+
+    def call_registry(self, method: str, path: str, body: dict[str, str]) -> None:
+        url, headers = f"{self.cluster.schema_registry_url}/{path}", {"Content-Type": "application/json"}
+        request = urllib.request.Request(url, json.dumps(body).encode(), headers, method=method)
+        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).close()
 
     def write_tiered_topic(self) -> None:
-        """Leaves offsets 0 and 1 only in the store, offset 2 in both places, and offset 3 only on the broker."""
+        """Leaves offsets 0 and 1 only in the store, and the others in both places. The shutdown uploads offset 3."""
         config = {"remote.storage.enable": True, "remote.upload.interval.ms": 100}
         self.admin.create_topic("history", schema=pa.schema({"id": pa.int32()}), config=config)
         self.send("history", {"id": 0}, b"k", headers={"h": b"1"})
@@ -218,6 +222,21 @@ class SampleWriter:
         wait_until(lambda: queue.dead_letters.qsize() == 1, TIMEOUT, "the dead letter")
         self.unfinished.append(locked)
 
+    def write_delayed_queue(self) -> None:
+        """Leaves an item that was put with a delay, one that was released with a delay, and one that is ready."""
+        queue = rayqueue.Queue(name="reminders", format="json", time_limit=600, **self.connection)
+        queue.put("delayed", delay=3600)
+        queue.put("released")
+        queue.receive(timeout=TIMEOUT).release(delay=3600)
+        queue.put({"ready": True})
+
+    def write_stored_stage(self) -> None:
+        """Stores the deployment of a stage that has given up one record and has then failed."""
+        self.admin.create_topic("dlq.checker")
+        stage = StoredStage(self.connection, "checker", "plain", "copies", "checker", "dlq.checker")
+        stage.give_up(1)
+        stage.report("failed", error="ValueError: The model is missing.")
+
     def write_pickles(self, spec: StageSpec) -> None:
         coordinator, broker = self.cluster._coordinators[0], self.cluster._brokers[0]
         overview = coordinator.overview()
@@ -255,6 +274,8 @@ def write() -> list[object]:
         writer.write_serve_tasks()
         spec = writer.write_stage_and_stream()
         writer.write_queue()
+        writer.write_delayed_queue()
+        writer.write_stored_stage()
         writer.write_pickles(spec)
     for path in Path("cluster").glob("0/shutdown/*.json"):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"boot_id": "", "device": 0}, indent=2) + "\n")
@@ -262,10 +283,11 @@ def write() -> list[object]:
 
 
 if __name__ == "__main__":
-    if rayqueue.__version__ != "0.2.0":
-        sys.exit(f"This script needs rayqueue 0.2.0, not {rayqueue.__version__}.")
+    if not re.fullmatch(r"\d+\.\d+\.0", rayqueue.__version__):
+        sys.exit(f"Only a minor release writes a sample, and this is rayqueue {rayqueue.__version__}.")
+    if DESTINATION.exists():
+        sys.exit(f"{DESTINATION.name} exists. The sample of a release is never written again.")
     with tempfile.TemporaryDirectory() as temporary, contextlib.chdir(temporary):
         unfinished = write()
-        shutil.rmtree(DESTINATION, ignore_errors=True)
         shutil.copytree(temporary, DESTINATION, ignore=shutil.ignore_patterns(*RECREATED_FILES))
     os._exit(0)  # The exit handlers of the unfinished clients would wait for the cluster, which has stopped.
