@@ -51,7 +51,7 @@ def list_workloads() -> None:
     """List the workloads and what they measure."""
     for workload in WORKLOADS:
         for index, metric in enumerate(workload.metrics):
-            click.echo(f"{'' if index else workload.name:18}{metric.title}")
+            click.echo(f"{'' if index else workload.name:20} {metric.title}")
 
 
 @main.command()

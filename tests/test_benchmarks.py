@@ -1,4 +1,4 @@
-"""A smoke test of the benchmarks. It needs neither Kafka nor Java."""
+"""Smoke tests of the benchmarks. They need neither Kafka nor Java."""
 
 from __future__ import annotations
 
@@ -41,3 +41,15 @@ def test_quick_run_is_saved_and_reported(tmp_path: Path) -> None:
     header_rows = 2
     assert sum(line.startswith("|") for line in report.splitlines()) == header_rows + len(saved["figures"])
     assert (tmp_path / "chart.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+def test_every_workload_runs(tmp_path: Path) -> None:
+    results, data_dir = tmp_path / "results.json", tmp_path / "data"
+    data_dir.mkdir()
+
+    benchmarks("run", "--quick", "--no-kafka", "--data-dir", data_dir, "--output", results)
+
+    workloads = {line.split()[0] for line in benchmarks("list").splitlines() if not line.startswith(" ")}
+    assert set(json.loads(results.read_text())["seconds"]) == workloads

@@ -11,10 +11,12 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import rayqueue
 from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
+from benchmarks.systems.base import wait_until
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 from benchmarks.workloads.latency import receiver, sender
 from rayqueue.cli.perf.latency import percentiles_ms
@@ -28,7 +30,6 @@ CONNECTIONS = 300
 PARTITIONS = 1000
 RATE = 100
 MEASURED_S = 5.0
-START_TIMEOUT_S = 60.0
 STOP_CHECK_INTERVAL_S = 0.1
 
 
@@ -43,17 +44,20 @@ def _frame(api: apis.KafkaApi, version: int, body: Message) -> bytes:
 def _flood(endpoint: str, token: str | None, topic: str) -> Iterator[Callable[[], int]]:
     """Overloads a process until the block ends. It yields a function that returns the number of responses so far."""
     host, _, port = endpoint.rpartition(":")
-    greeting = [
-        _frame(apis.SASL_HANDSHAKE, 1, {"mechanism": "PLAIN"}),
-        _frame(apis.SASL_AUTHENTICATE, 0, {"auth_bytes": f"\0flood\0{token or ''}".encode()}),
-    ]
+    # The server closes a new connection whose first request waits too long, so a small one precedes the flood.
+    greeting = [_frame(apis.API_VERSIONS, 0, {})]
+    if token is not None:
+        greeting += [
+            _frame(apis.SASL_HANDSHAKE, 1, {"mechanism": "PLAIN"}),
+            _frame(apis.SASL_AUTHENTICATE, 0, {"auth_bytes": f"\0flood\0{token}".encode()}),
+        ]
     partitions = [{"partition_index": number % PARTITIONS, "timestamp": -1} for number in range(MAX_ELEMENTS - 1)]
     requests = [
         _frame(apis.METADATA, 1, {"topics": None}),
         _frame(apis.METADATA, 1, {"topics": [{"name": f"missing-{number}"} for number in range(MAX_ELEMENTS)]}),
         _frame(apis.LIST_OFFSETS, 1, {"topics": [{"name": topic, "partitions": partitions}]}),
     ]
-    has_started, must_stop, responses = threading.Event(), threading.Event(), 0
+    must_stop, responses = threading.Event(), 0
 
     async def repeat(request: bytes, all_connected: asyncio.Barrier) -> None:
         nonlocal responses
@@ -70,7 +74,6 @@ def _flood(endpoint: str, token: str | None, topic: str) -> Iterator[Callable[[]
             while True:
                 await call(request)
                 responses += 1
-                has_started.set()
 
     async def run_all() -> None:
         all_connected = asyncio.Barrier(CONNECTIONS)
@@ -83,19 +86,18 @@ def _flood(endpoint: str, token: str | None, topic: str) -> Iterator[Callable[[]
             for task in tasks:
                 task.cancel()
 
-    thread = threading.Thread(target=asyncio.run, args=(run_all(),), daemon=True)
-    thread.start()
-    if not has_started.wait(START_TIMEOUT_S):
-        raise TimeoutError(f"The overloading client received no response in {START_TIMEOUT_S:g} s.")
-
     def count_responses() -> int:
-        if not thread.is_alive():
-            raise ConnectionError("The server has closed a connection of the overloading client.")
+        if flood.done():
+            flood.result()  # Raises the error that has ended the flood.
         return responses
 
-    yield count_responses
-    must_stop.set()
-    thread.join()
+    with ThreadPoolExecutor(1) as executor:
+        flood = executor.submit(asyncio.run, run_all())
+        try:
+            wait_until(lambda: count_responses() > 0, "a response to the overloading client")
+            yield count_responses
+        finally:
+            must_stop.set()
 
 
 def run(session: Session) -> dict[Metric, Figure]:

@@ -46,8 +46,16 @@ def _user(system: RayqueueSystem) -> Iterator[tuple[rayqueue.AdminClient, Settin
         admin.delete_user(name)
 
 
+def _superuser(system: RayqueueSystem) -> Settings:
+    """Returns the settings of the superuser. In a cluster without a token, that is any client without a login."""
+    settings = {"bootstrap.servers": system.connection["bootstrap_servers"]}
+    if (token := system.connection["token"]) is not None:
+        settings |= {"sasl.mechanism": "PLAIN", "sasl.username": "root", "sasl.password": token}
+    return settings
+
+
 def _kafka_producer(settings: Settings, **others: object) -> confluent_kafka.Producer:
-    login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"}
+    login = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "PLAIN"} if "sasl.username" in settings else {}
     return confluent_kafka.Producer(
         {**login, **settings, **{name.replace("_", "."): one for name, one in others.items()}}
     )
@@ -87,9 +95,7 @@ def run_acls(session: Session) -> dict[Metric, Figure]:
     with _user(system) as (admin, user), system.topic() as topic:
         others = [rayqueue.Acl(user["sasl.username"], "read", "topic", f"other-{n}") for n in range(OTHER_ACLS)]
         admin.create_acls(others)
-        # The superuser logs in with PLAIN too. Without a token, it can use any password.
-        superuser = user | {"sasl.username": "root", "sasl.password": system.connection["token"] or "any"}
-        logins = {RAYQUEUE: user, _SUPERUSER: superuser | {"sasl.mechanism": "PLAIN"}}
+        logins = {RAYQUEUE: user, _SUPERUSER: _superuser(system)}
         worker = session.worker(session.node_apart_from(system.leader_node(topic)))
         for metric, send in ((NATIVE_RATE, _send_native), (KAFKA_RATE, _send_kafka)):
             runs = {name: functools.partial(worker.run, send, login, topic, seconds) for name, login in logins.items()}
