@@ -228,7 +228,8 @@ class Actor(ABC, Generic[Options]):
     @property
     def external_address(self) -> Address | None:
         """The advertised address of the external listener, or None if it is not open."""
-        external, port = self.options.external, self.server.external.port
+        external = self.options.external
+        port = self.server.external.port
         return (external.advertised_host, port + external.port_shift) if external and port else None
 
     def start(self) -> None:
@@ -349,12 +350,14 @@ class Actor(ABC, Generic[Options]):
 
     def apply_security(self, state: ClusterState) -> None:
         """Applies revocations and quotas to the open connections. Call it after each change of `current_state`."""
-        is_new, self._applied_state = state is not self._applied_state, state
+        is_new = state is not self._applied_state
+        self._applied_state = state
         if is_new or state.revocations != self._applied_revocations:
             self.server.apply_revocations()
         if is_new or state.quota_changes != self._applied_quota_changes:
             self.server.apply_quotas(state.quotas)
-        self._applied_revocations, self._applied_quota_changes = state.revocations, state.quota_changes
+        self._applied_revocations = state.revocations
+        self._applied_quota_changes = state.quota_changes
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs a background task until it returns or the actor stops. An exception in the task is fatal."""
@@ -428,7 +431,9 @@ class Actor(ABC, Generic[Options]):
             port_offset: The distance of the actor's port from a listener's first port, if the settings have one.
             preferred_port: The internal port for the first run, or 0.
         """
-        config, server, external = self.config, self.server, self.options.external
+        config = self.config
+        server = self.server
+        external = self.options.external
         await self.load_certificates()
         port = config.port + port_offset if config.port else 0
         await self.open_port(server.internal, server.listen, name, port, preferred_port)
@@ -460,7 +465,8 @@ class Actor(ABC, Generic[Options]):
                 self._certificate_problem = problem
             else:
                 log.info("The %s has reloaded its TLS files", self._name)
-                loaded, self._certificate_problem = versions, ""
+                loaded = versions
+                self._certificate_problem = ""
 
     def use_certificates(self, contexts: TlsContexts) -> None:
         """Makes new connections use these contexts."""
@@ -486,9 +492,11 @@ class Actor(ABC, Generic[Options]):
     async def _open_port(
         self, listener: Listener, listen: Listen, port_file: Path, configured_port: int, preferred_port: int
     ) -> None:
-        host, setting = self.options.listen_host, "listen.host"
+        host = self.options.listen_host
+        setting = "listen.host"
         if not listener.is_internal and self.options.external is not None:
-            host, setting = self.options.external.listen_host, "external.listen.host"
+            host = self.options.external.listen_host
+            setting = "external.listen.host"
         stored_port = await self.run_blocking(read_port, port_file)
         port = configured_port or stored_port or preferred_port
         deadline = self.loop.time() + PORT_WAIT_S
@@ -569,7 +577,8 @@ class Actor(ABC, Generic[Options]):
         await self.run()
 
     def _heartbeat(self, due_s: float) -> None:
-        now_s, interval_s = time.monotonic(), min(self.config.broker_heartbeat_interval_ms / 1000, LOCK_HEARTBEAT_MAX_S)
+        now_s = time.monotonic()
+        interval_s = min(self.config.broker_heartbeat_interval_ms / 1000, LOCK_HEARTBEAT_MAX_S)
         self._loop_delay.observe(max(0.0, now_s - due_s))
         self.loop.call_later(interval_s, self._heartbeat, now_s + interval_s)
         for lock in self._locks:
@@ -711,7 +720,8 @@ class BrokerActor(Actor[BrokerOptions]):
         """Returns the actor's state without waiting for the event loop."""
         report = super().report()
         if report.state == "running" and (error := self._supervisor.error) is not None:
-            report.state, report.error = "failed", RayQueueError.code
+            report.state = "failed"
+            report.error = RayQueueError.code
             report.problem = f"Failed to start or stop another process of this node: {error}"
         return report
 
@@ -753,7 +763,8 @@ class BrokerActor(Actor[BrokerOptions]):
             self._settings = state.settings
             self.apply_settings(state.config, [Scope.DYNAMIC])
             self.pending_settings = self.config.differing(state.config, [Scope.RESTART])
-        is_first, self.registered = not self.registered, True
+        is_first = not self.registered
+        self.registered = True
         self.apply_security(state)
         self.on_metadata(state, records, index, is_snapshot or is_first)
         if not self._applies_in_background:

@@ -379,8 +379,11 @@ class Coordinator(Actor[CoordinatorOptions]):
                 await self.run_blocking(directory.save_addresses, self._committed_addresses)
 
     def _close_node(self, error: RayQueueError) -> None:
-        self.node, self._membership, self.quorum_role = None, None, ""
-        self._events, self._writes = [], []
+        self.node = None
+        self._membership = None
+        self.quorum_role = ""
+        self._events = []
+        self._writes = []
         self._publisher.set_epoch(rpc.NOT_ACTIVE)
         self._transport.retain(())
         for request_id in self._requests:
@@ -519,8 +522,10 @@ class Coordinator(Actor[CoordinatorOptions]):
         events.sort(
             key=lambda event: not (isinstance(event, effects.SessionEvent) and isinstance(event.event, Stalled))
         )
-        now_ms, timestamp_ms = boot_ms(), wall_ms()
-        image, end = node.image, node.image.end
+        now_ms = boot_ms()
+        timestamp_ms = wall_ms()
+        image = node.image
+        end = node.image.end
         for event in events:
             for effect in node.step(event, now_ms, timestamp_ms):
                 self._perform(node, effect)
@@ -667,7 +672,8 @@ class Coordinator(Actor[CoordinatorOptions]):
 
     async def _register(self) -> None:
         """Offers the registration to each coordinator until one accepts it. The known leader comes first."""
-        options, raft_node = self.options, self._open_node().raft
+        options = self.options
+        raft_node = self._open_node().raft
         request = rpc.RegisterCoordinator(
             options.coordinator_id,
             raft_node.me.directory_id,
@@ -700,7 +706,8 @@ class Coordinator(Actor[CoordinatorOptions]):
         return self._report_controller(self.node.controller, self.node.raft.status())
 
     def _report_controller(self, controller: Controller, quorum: QuorumStatus) -> ControllerReport:
-        state, placement = controller.state, self.placer.report if self.placer else PlacementReport()
+        state = controller.state
+        placement = self.placer.report if self.placer else PlacementReport()
         # The metadata does not contain a process that has never registered, so only the placer knows of it.
         unregistered = [
             f"{role} {number} on node {placed[number]} has not registered yet."
@@ -724,7 +731,8 @@ class Coordinator(Actor[CoordinatorOptions]):
         controller = node.controller
         if controller is None:
             raise node.not_controller_error()
-        state, quorum = controller.state, node.raft.status()
+        state = controller.state
+        quorum = node.raft.status()
         brokers = state.brokers_in_use()
         replica_actors = [actor for _, actor in sorted(state.replica_actors.items())]
         incarnations = [broker.incarnation for broker in brokers] + [actor.incarnation for actor in replica_actors]
@@ -749,11 +757,13 @@ class Coordinator(Actor[CoordinatorOptions]):
         )
 
     def _missing_actors(self, controller: Controller, quorum: QuorumStatus) -> dict[str, str]:
-        name, state = self.options.name, controller.state
+        name = self.options.name
+        state = controller.state
         running = {number for number, broker in state.brokers.items() if controller.has_session(broker.incarnation)}
         missing: dict[str, str] = {}
         if self.placer is not None:
-            placement, voters = self.placer.report, {voter.coordinator_id for voter in quorum.membership.voters}
+            placement = self.placer.report
+            voters = {voter.coordinator_id for voter in quorum.membership.voters}
             if not placement.is_complete:
                 missing[coordinator_name(name, self.options.coordinator_id)] = "is inspecting the nodes"
             for number in sorted(placement.brokers.keys() - running):

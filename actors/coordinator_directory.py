@@ -206,7 +206,8 @@ def recover_quorum(data_dir: str, voter: Voter, brokers: Collection[int], dry_ru
         StorageError: The log cannot be read or written, or the directory is in use.
     """
     path = Path(data_dir, f"coordinator-{voter.coordinator_id}")
-    log_path, lock = path / "metadata", ProcessLock(path / "lock")
+    log_path = path / "metadata"
+    lock = ProcessLock(path / "lock")
     try:
         if not dry_run and not lock.try_acquire():
             raise StorageError(f"{path} is in use by another process. Stop that process first.")

@@ -59,7 +59,8 @@ def _quota(directory: Path) -> float:
         if (directory / "cpu.max").exists():
             quota, period = (directory / "cpu.max").read_text().split()
         else:
-            quota, period = (directory / "cpu.cfs_quota_us").read_text(), (directory / "cpu.cfs_period_us").read_text()
+            quota = (directory / "cpu.cfs_quota_us").read_text()
+            period = (directory / "cpu.cfs_period_us").read_text()
     except OSError:
         return math.inf  # The CPU controller is not enabled for this cgroup.
     if quota == "max" or int(quota) <= 0:

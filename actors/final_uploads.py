@@ -36,7 +36,8 @@ def upload_remaining(run_round: Round, tiered_topics: Callable[[], list[str]], t
         What the store lacks. It has been logged as warnings.
     """
     deadline = time.monotonic() + timeout_s
-    next_progress, progress = time.monotonic() + PROGRESS_INTERVAL_S / 2, ""
+    next_progress = time.monotonic() + PROGRESS_INTERVAL_S / 2
+    progress = ""
     while True:
         remaining_s = deadline - time.monotonic()
         try:
@@ -48,7 +49,8 @@ def upload_remaining(run_round: Round, tiered_topics: Callable[[], list[str]], t
         if not waiting or remaining_s <= 0:
             break
         if time.monotonic() >= next_progress and _describe_progress(waiting) != progress:
-            next_progress, progress = time.monotonic() + PROGRESS_INTERVAL_S, _describe_progress(waiting)
+            next_progress = time.monotonic() + PROGRESS_INTERVAL_S
+            progress = _describe_progress(waiting)
             log.info("%s", progress)
         time.sleep(ROUND_INTERVAL_S)
     _report(missing)
@@ -56,7 +58,8 @@ def upload_remaining(run_round: Round, tiered_topics: Callable[[], list[str]], t
 
 
 def _describe_progress(waiting: list[MissingUpload]) -> str:
-    offsets, first = sum(upload.offsets or 0 for upload in waiting), waiting[0]
+    offsets = sum(upload.offsets or 0 for upload in waiting)
+    first = waiting[0]
     return f"Uploading the last records. Remaining offsets: {offsets:,}. Topic {first.topic}: {first.reason}"
 
 

@@ -96,7 +96,8 @@ class GroupCoordinator(BrokerActor):
         super().__init__("groups", options, **keywords)
         self._groups = CoordinatorRuntime(self, GROUPS_TOPIC, self._new_group_shard, self._perform)
         self._shares = CoordinatorRuntime(self, SHARE_STATE_TOPIC, ShareCoordinatorShard)
-        cluster, peers = ClusterService(self), PeerConnections(self)
+        cluster = ClusterService(self)
+        peers = PeerConnections(self)
         self._persister = ShardClient(self, cluster, peers, SHARE_STATE_TOPIC)
         self._describe_slots = asyncio.Semaphore(MAX_CONCURRENT_DESCRIBES)
         self._transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
@@ -167,7 +168,8 @@ class GroupCoordinator(BrokerActor):
         problems = self._groups.problems() + self._shares.problems() + self._transactions.runtime.problems()
         if report.state == "running" and problems:
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
-            report.problem, report.error = f"{problems[0]}{others}", problems[0].code
+            report.problem = f"{problems[0]}{others}"
+            report.error = problems[0].code
         report.hanging_transactions = self._hanging.reported
         for shard in self._transactions.runtime.shards:
             report.overdue_transactions += shard.machine.overdue_transactions(wall_ms())
@@ -197,7 +199,8 @@ class GroupCoordinator(BrokerActor):
         self._update_share_shards(state, records, is_snapshot)
         self._transactions.on_metadata(state, self.config)
         topics = self._updated_topics(state, records, is_snapshot)
-        topics_changed, self._topics = topics is not self._topics, topics
+        topics_changed = topics is not self._topics
+        self._topics = topics
         offsets_topic = state.topics.get(GROUPS_TOPIC)
         if offsets_topic is None:
             return
@@ -227,7 +230,8 @@ class GroupCoordinator(BrokerActor):
     def _updated_topics(self, state: ClusterState, records: list[Record], is_snapshot: bool) -> Topics:
         """Returns all topics. The result is the previous object if no partition or replica has changed."""
         if is_snapshot:
-            touched, topics = set(state.topics_by_id), {}
+            touched = set(state.topics_by_id)
+            topics = {}
         else:
             types = (TopicRecord, PartitionRecord, RemoveTopicRecord)
             touched = {record.topic_id for record in records if isinstance(record, types)}
@@ -289,7 +293,8 @@ class GroupCoordinator(BrokerActor):
 
     async def _delete_group(self, request: rpc.DeleteGroupRequest) -> Any:
         """Deletes a group. A share group loses its progress and its settings first, so that a retry finds the group."""
-        group_id, state = request.group_id, self.metadata.state
+        group_id = request.group_id
+        state = self.metadata.state
         is_share_group = group_id in self._groups.shard_for(group_id).machine.state.share_groups
         if is_share_group and request.partitions is None and not state.is_queue(group_id):
             await self._alter_share_offsets(share.AlterShareOffsetsRequest(group_id, deleted_topics=None))
@@ -371,7 +376,8 @@ class HeartbeatStream:
         Raises:
             ProtocolError: Too many members use this connection.
         """
-        member, number = (request.group_id, request.member_id), self._connection.number
+        member = (request.group_id, request.member_id)
+        number = self._connection.number
         if member not in self._members:
             if len(self._members) >= MAX_MEMBERS_PER_CONNECTION:
                 raise ProtocolError(f"At most {MAX_MEMBERS_PER_CONNECTION} group members can share a connection.")

@@ -144,7 +144,8 @@ class PartitionReplica(BrokerActor):
         self.slot = locks[await self.acquire_lock(list(locks), may_stand_by=options.standbys > 0)]
         state = self._shutdown_state = await self.retry(lambda: self.run_blocking(self._record_start))
 
-        cluster, peers = ClusterService(self), PeerConnections(self)
+        cluster = ClusterService(self)
+        peers = PeerConnections(self)
         transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
         context = ReplicaContext(
             options.broker_id,
@@ -200,7 +201,8 @@ class PartitionReplica(BrokerActor):
     def _serve_share_groups(
         self, manager: ReplicaManager, cluster: ClusterService, peers: PeerConnections
     ) -> SharePartitionManager:
-        context, reader = manager.context, ShareReader(manager.context)
+        context = manager.context
+        reader = ShareReader(manager.context)
         store = ShardClient(self, cluster, peers, SHARE_STATE_TOPIC)
         dead_letters = DeadLetterWriter(self, context, peers, reader)
         services = ShareServices(context, store, dead_letters.write, partial(secrets.token_hex, 8))
@@ -217,7 +219,8 @@ class PartitionReplica(BrokerActor):
         hanging: HangingTransactionDetector,
         transaction_coordinators: ShardClient,
     ) -> None:
-        server, partitions = self._kafka, LocalPartitions(manager, self.metadata)
+        server = self._kafka
+        partitions = LocalPartitions(manager, self.metadata)
         serve_kafka_clients(server, cluster)
         ProduceApi(server, partitions)
         FastProduce(server, partitions)
@@ -251,7 +254,8 @@ class PartitionReplica(BrokerActor):
         if self._hanging is not None:
             report.hanging_transactions = self._hanging.reported
         if self._share_monitor is not None:
-            report.share_problems, report.queues = self._share_monitor.problems, self._share_monitor.queues
+            report.share_problems = self._share_monitor.problems
+            report.queues = self._share_monitor.queues
         if report.state == "running" and self.manager is not None and (problems := self.manager.problems()):
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem = problems[0] + others
@@ -311,7 +315,8 @@ class PartitionReplica(BrokerActor):
         Raises:
             BrokerNotAvailable: Such a process is still running.
         """
-        directory, pool_size = self.options.directory, self.options.pool_size
+        directory = self.options.directory
+        pool_size = self.options.pool_size
         own = directory / "locks" / f"pool-{pool_size}"
         try:
             if self._pool_lock is None:
@@ -331,7 +336,8 @@ class PartitionReplica(BrokerActor):
 
     def _create_nonce(self) -> str:
         """Replaces the slot's nonce file, by which consumers on this host recognize the directory."""
-        directory, prefix = self.options.directory, f"{self.slot:02x}"
+        directory = self.options.directory
+        prefix = f"{self.slot:02x}"
         nonce = prefix + secrets.token_hex(15)
         try:
             for old in directory.glob(nonce_path("", f"{prefix}*")):

@@ -57,7 +57,9 @@ class ProcessId(NamedTuple):
             fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
         except OSError:
             return None
-        state, threads, start_time = fields[0], int(fields[17]), fields[19]
+        state = fields[0]
+        threads = int(fields[17])
+        start_time = fields[19]
         # A zombie keeps its locks and ports until its last thread has exited.
         return None if state in (b"Z", b"X") and threads <= 1 else cls(pid, start_time.decode())
 

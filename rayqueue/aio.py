@@ -654,8 +654,12 @@ class Consumer:
         convert: Callable[[T], T] | None = None,
     ) -> T | None:
         """Waits for a result of `take`. Returns None after the timeout, after `close` or at the end of an iteration."""
-        core, driver, task = self._core, self._driver, asyncio.current_task()
-        scheduler, fetcher, membership = driver.scheduler, core.fetcher, core.membership
+        core = self._core
+        driver = self._driver
+        task = asyncio.current_task()
+        scheduler = driver.scheduler
+        fetcher = core.fetcher
+        membership = core.membership
         recipient = self._recipient
         caller = None if recipient is None else recipient.begin_read()
         driver.bind()
@@ -722,7 +726,8 @@ class Consumer:
     async def _run_callbacks(self, nested: bool) -> None:
         """Runs the rebalance callbacks that are due. Unless `nested` is set, it then raises any pending error."""
         while (rebalance := await self._driver.run(self._core.next_rebalance(nested))) is not None:
-            callback, rebalance.started = self._callbacks.get(rebalance.callback), True
+            callback = self._callbacks.get(rebalance.callback)
+            rebalance.started = True
             ended = self._driver.bind().create_future()
             self._running_callbacks.append(ended)
             token = _enclosing_callbacks.set((*_enclosing_callbacks.get(), ended))
@@ -849,7 +854,9 @@ class Consumer:
         The latest records are not committed if the task that received them was cancelled or has raised an exception.
         If you cancel the call, the consumer continues to close in the background.
         """
-        seconds, core, driver = timeout_seconds(timeout), self._core, self._driver
+        seconds = timeout_seconds(timeout)
+        core = self._core
+        driver = self._driver
         if driver.forked:
             return
         if core.closing:
@@ -911,7 +918,8 @@ class _Iteration(AsyncIterator[T]):
 
     @notes_caller
     async def __anext__(self) -> T:
-        consumer, bounded = self._consumer, self._stop_at is not None
+        consumer = self._consumer
+        bounded = self._stop_at is not None
         if not self._started:
             consumer._core.check_open()
             if bounded:
@@ -1005,7 +1013,9 @@ class Producer(BaseProducer[AsyncioDriver]):
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
         self._calls_until_yield = _CALLS_PER_YIELD
         self._arrow_is_loaded = False
-        self._core, self._topics, self._future_type = core, core.topics, AsyncRecordFuture
+        self._core = core
+        self._topics = core.topics
+        self._future_type = AsyncRecordFuture
         self._driver = driver
 
     def _bind(self) -> None:
@@ -1125,7 +1135,8 @@ class Producer(BaseProducer[AsyncioDriver]):
             try:
                 return call()
             except WouldBlock as blocked:
-                wait, call = blocked.wait, blocked.resume or call
+                wait = blocked.wait
+                call = blocked.resume or call
             await self._driver.run(wait(None if deadline is None else max(0.0, deadline - time.monotonic())))
             if not self._arrow_is_loaded and any(topic.typed for topic in self._topics.values()):
                 # Arrow imports pandas when it first converts Python values, which would block the loop.
@@ -1160,7 +1171,8 @@ class Producer(BaseProducer[AsyncioDriver]):
     @asynccontextmanager
     async def transaction(self, consumer: Consumer | None = None) -> AsyncIterator[None]:
         """Runs an `async with` block in a transaction. See `rayqueue.Producer.transaction`."""
-        transactions, block = self._transactions(), object()
+        transactions = self._transactions()
+        block = object()
         core = None if consumer is None else consumer._core
         try:
             await self._driver.run(transactions.initialize_and_begin(block, rewinds=consumer is not None))

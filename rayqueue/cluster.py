@@ -214,7 +214,8 @@ class Cluster:
         def is_moving(partition: PartitionInfo) -> bool:
             return bool(partition.adding or partition.removing) and partition.leader_online
 
-        rate, deadline = _parse_throttle(throttle), _deadline(timeout_s)
+        rate = _parse_throttle(throttle)
+        deadline = _deadline(timeout_s)
         with ray_session.attached(), rayqueue.AdminClient(cluster=self.name) as admin:
             if rate is not None:
                 admin.reassign_partitions({}, rate)
@@ -247,7 +248,8 @@ class Cluster:
                         "'rayqueue status'."
                     )
                 time.sleep(MOVE_POLL_INTERVAL_S)
-                previous, (overview, pending) = pending, poll()
+                previous = pending
+                overview, pending = poll()
                 advance(previous - pending)
         self._update(overview)
         return overview
@@ -270,7 +272,8 @@ def _is_removed(broker_id: int, overview: ClusterOverview) -> bool:
 
 
 def _plan_rebalance(overview: ClusterOverview) -> dict[tuple[str, int], list[int]]:
-    config, metadata = overview.options.config, overview.metadata
+    config = overview.options.config
+    metadata = overview.metadata
     locations = {b.broker_id: Location(b.zone, b.node_id) for b in metadata.brokers if b.alive and b.drain is None}
     assignment = {
         (topic.name, partition.partition): partition.replicas
@@ -367,7 +370,8 @@ def start(
         raise ConfigError(f"preferred_port must be 0 or a port from 1024 to 65535, not {preferred_port!r}.")
     if node_selector is not None:
         check_selector(node_selector)
-    selector, level = None if node_selector is None else dict(node_selector), os.environ.get("RAYQUEUE_LOG", "INFO")
+    selector = None if node_selector is None else dict(node_selector)
+    level = os.environ.get("RAYQUEUE_LOG", "INFO")
     settings, token = StartSettings.parse(config, selector, has_broker_count=brokers is not None)
     started_ray = local_ray.attach_or_start(stay)
     try:
@@ -396,7 +400,8 @@ def _warn_about_other_cluster(overview: ClusterOverview) -> None:
 
 
 def _warn_about_few_nodes(overview: ClusterOverview, brokers: int) -> None:
-    used, nodes = len({broker.node_id for broker in overview.brokers}), overview.placement.nodes
+    used = len({broker.node_id for broker in overview.brokers})
+    nodes = overview.placement.nodes
     if used < min(DEFAULT_REPLICAS_MAX, brokers, nodes):
         log.warning(
             f"Cluster {overview.options.name!r} has brokers on only {used} of the {nodes} Ray nodes. It needs brokers "

@@ -357,7 +357,9 @@ class Consumer:
     @contextmanager
     def _stopping_at(self, stop_at: Any) -> Iterator[None]:
         """Limits the partitions for the duration of an iteration. None sets no limits."""
-        core, driver, token = self._core, self._driver, object()
+        core = self._core
+        driver = self._driver
+        token = object()
         try:
             if stop_at is not None:
                 driver.run(core.set_ends(stop_at, token))
@@ -382,8 +384,12 @@ class Consumer:
         This is the record path. It reads the sockets and decodes the records on the caller's thread. If an exception
         keeps a result from reaching the application, the positions move back before it.
         """
-        core, driver, thread = self._core, self._driver, threading.get_ident()
-        scheduler, fetcher, membership = driver.scheduler, core.fetcher, core.membership
+        core = self._core
+        driver = self._driver
+        thread = threading.get_ident()
+        scheduler = driver.scheduler
+        fetcher = core.fetcher
+        membership = core.membership
         outer_thread = self._reading_thread
         if outer_thread is not None and not outer_thread == thread == self._callback_thread:
             raise RayQueueError("Another call is reading from this consumer. Create one consumer for each thread.")
@@ -398,11 +404,14 @@ class Consumer:
             self._reading_thread = thread
             if membership is not None:
                 membership.polling = membership.polled = True
-            wait, interrupted, nested = not (fetcher.ready or bounded), False, self._callback_thread == thread
+            wait = not (fetcher.ready or bounded)
+            interrupted = False
+            nested = self._callback_thread == thread
             while True:
                 if interrupted or (core.needs_attention and not nested):
                     self._run_callbacks(nested)
-                    core.subscriptions.returned, wait = {}, False
+                    core.subscriptions.returned = {}
+                    wait = False
                 if core.closing:
                     return None
                 events: Sequence[Any] = ()
@@ -459,9 +468,11 @@ class Consumer:
         """Runs the rebalance callbacks that are due. Unless `nested` is set, it then raises any pending error."""
         outer = self._callback_thread
         while (rebalance := self._driver.run(self._core.next_rebalance(nested))) is not None:
-            callback, partitions = self._callbacks.get(rebalance.callback), rebalance.partitions
+            callback = self._callbacks.get(rebalance.callback)
+            partitions = rebalance.partitions
             try:
-                self._callback_thread, rebalance.started = threading.get_ident(), True
+                self._callback_thread = threading.get_ident()
+                rebalance.started = True
                 if callback is not None:
                     callback(self, partitions)
             finally:
@@ -734,7 +745,8 @@ class Consumer:
             commit: Whether to make the final automatic commit. Commits that are already pending are always sent.
         """
         seconds = timeout_seconds(timeout)
-        core, driver = self._core, self._driver
+        core = self._core
+        driver = self._driver
         thread = threading.get_ident()
         if driver.forked:
             return
@@ -760,7 +772,8 @@ class Consumer:
             self._driver.submit(self._core.discard_latest_result())
 
     def _close(self, seconds: float | None, commit: bool) -> None:
-        core, driver = self._core, self._driver
+        core = self._core
+        driver = self._driver
         deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
         try:
             self._closing_thread = threading.get_ident()

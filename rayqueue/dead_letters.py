@@ -93,14 +93,17 @@ class DeadLetterClient:
 
     def read(self, group: str, limit: int | None) -> list[DeadLetter]:
         """Implements `AdminClient.list_dead_letters`."""
-        limit, backlog = _checked_limit(limit), self._driver.run(self._admin.locate_dead_letters(group))
+        limit = _checked_limit(limit)
+        backlog = self._driver.run(self._admin.locate_dead_letters(group))
         with Consumer(self._settings, auto_offset_reset="earliest") as consumer:
             return list(islice(read_dead_letters(consumer, backlog, self._driver.check_usable), limit))
 
     def resend(self, group: str, limit: int | None, on_progress: Callable[[int], object] | None) -> ResendResult:
         """Implements `AdminClient.resend_dead_letters`."""
-        run, admin = self._driver.run, self._admin
-        limit, backlog = _checked_limit(limit), run(admin.locate_dead_letters(group))
+        run = self._driver.run
+        admin = self._admin
+        limit = _checked_limit(limit)
+        backlog = run(admin.locate_dead_letters(group))
         if backlog.stage_target:
             return self._request_from_stage(backlog, limit, on_progress)
         if not backlog.waiting or limit == 0:
@@ -136,7 +139,8 @@ class DeadLetterClient:
                 "newer one with its key. List the dead letters, and produce those that still matter to the source."
             )
         ends: dict[int, int] = {}
-        resent, skipped = 0, Counter[str]()
+        resent = 0
+        skipped = Counter[str]()
         with Consumer(self._settings, auto_offset_reset="earliest") as consumer:
             for letter in read_dead_letters(consumer, backlog, self._driver.check_usable):
                 if resent == limit:
@@ -163,7 +167,9 @@ class DeadLetterClient:
         """Resends the letters that were waiting at the start, so that a record which fails again is not repeated."""
         ends = {offset.partition: offset.last_stable_offset or 0 for offset in backlog.offsets}
         unfinished = {offset.partition for offset in backlog.offsets if offset.waiting}
-        remaining, resent, skipped = backlog.waiting, 0, Counter[str]()
+        remaining = backlog.waiting
+        resent = 0
+        skipped = Counter[str]()
         kept: list[Message] = []  # These stay locked until the end, so that they are not delivered again.
         sources = self._driver.run(self._admin.dead_letter_sources(backlog))
         while remaining > 0 and unfinished and resent != limit and len(kept) + BATCH_RECORDS <= MAX_RECORD_LOCKS:
@@ -267,7 +273,8 @@ class _QueueTarget:
 
     def write(self, letters: Mapping[int, DeadLetter]) -> dict[int, str]:
         """Works like `_TopicTarget.write`. A queue accepts every letter."""
-        values, keys = [one.value for one in letters.values()], [one.key for one in letters.values()]
+        values = [one.value for one in letters.values()]
+        keys = [one.key for one in letters.values()]
         items = encode_items(values, keys, [one.headers for one in letters.values()])
         self._driver.run(self._core.put(Put(items), block=True, timeout=None))
         return {}
@@ -328,8 +335,10 @@ def _noting_size(index: int, letter: DeadLetter, obstacles: dict[int, str]) -> I
 
 def _typed_tables(topic: TopicInfo, letters: Mapping[int, DeadLetter], obstacles: dict[int, str]) -> list[pa.Table]:
     """Converts dead letters as if a Kafka client had produced them. Adds those that do not fit to `obstacles`."""
-    schema, config = LogSchema(topic.schema), TopicConfig.parse(topic.configs)
-    codec, now_ms = JsonCodec(schema), wall_ms()
+    schema = LogSchema(topic.schema)
+    config = TopicConfig.parse(topic.configs)
+    codec = JsonCodec(schema)
+    now_ms = wall_ms()
 
     def convert(indexes: list[int]) -> list[pa.Table]:
         records = as_records([letters[index] for index in indexes], [now_ms] * len(indexes))

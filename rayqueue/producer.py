@@ -304,7 +304,9 @@ class Producer(BaseProducer[BlockingDriver]):
             core = ProducerCore(self._config, driver.metadata, driver.lock, context, identity=self._identity)
         driver.manage(self, core.close_abandoned, core.flush_at_exit)
         driver.on_fork(core.topics.clear)  # `produce` checks for a fork when it does not find its topic.
-        self._core, self._topics, self._future_type = core, core.topics, RecordFuture
+        self._core = core
+        self._topics = core.topics
+        self._future_type = RecordFuture
         self._driver = driver
 
     send = BaseProducer.produce
@@ -475,7 +477,8 @@ class Producer(BaseProducer[BlockingDriver]):
                 error, it seeks back to its group's offsets. It must have `enable.auto.commit=False`. The offsets that
                 a block commits never expire.
         """
-        transactions, block = self._transactions(), object()
+        transactions = self._transactions()
+        block = object()
         core = None if consumer is None else consumer._core
         try:
             self._driver.run(transactions.initialize_and_begin(block, rewinds=consumer is not None))

@@ -228,7 +228,8 @@ def _is_active(name: str) -> bool:
 
 def _check_same_deployment(running: CoordinatorOptions, request: StartRequest) -> None:
     """Raises `ConfigError` if one of the caller's arguments cannot change while the cluster is running."""
-    name, advice = running.name, "Shut it down first, or choose another cluster name."
+    name = running.name
+    advice = "Shut it down first, or choose another cluster name."
     if request.data_dir not in (None, running.requested_data_dir):
         current = running.requested_data_dir
         raise ConfigError(f"Cluster {name!r} is already running in {current}, not {request.data_dir}. {advice}")
@@ -360,7 +361,8 @@ def _existing_coordinators(name: str, first: Any | None) -> dict[str, Any]:
 
 def _wait_for_coordinator(name: str, first: Any | None, is_new: bool) -> None:
     """Waits until a coordinator is active, or until the first coordinator of a new cluster can be formatted."""
-    deadline, monitor = time.monotonic() + START_TIMEOUT_S, _StartMonitor()
+    deadline = time.monotonic() + START_TIMEOUT_S
+    monitor = _StartMonitor()
     while True:
         coordinators = _existing_coordinators(name, first)
         reports = ray_actors.reports(coordinators)
@@ -389,7 +391,8 @@ def _wait_until_ready(name: str, broker_id: int | None = None) -> ClusterOvervie
         parsed = ActorName.parse(actor)
         return parsed.role == "coordinator" or broker_id in (None, parsed.member_id)
 
-    deadline, monitor = time.monotonic() + START_TIMEOUT_S, _StartMonitor()
+    deadline = time.monotonic() + START_TIMEOUT_S
+    monitor = _StartMonitor()
     while True:
         cluster = overview(name, START_TIMEOUT_S)
         missing = {actor: reason for actor, reason in cluster.missing.items() if is_awaited(actor)}
@@ -412,7 +415,8 @@ def _wait_until_ready(name: str, broker_id: int | None = None) -> ClusterOvervie
 @on_cluster
 def wait_for_console(name: str, timeout_s: float = START_TIMEOUT_S) -> str | None:
     """Waits until the console is running and returns its URL. Returns None if the console is disabled."""
-    deadline, monitor = time.monotonic() + timeout_s, _StartMonitor()
+    deadline = time.monotonic() + timeout_s
+    monitor = _StartMonitor()
     while (cluster := overview(name)).console_broker is not None:
         actor = console_name(name, cluster.console_broker)
         report = ray_actors.reports(named_actors.find_each([actor])).get(actor)

@@ -243,7 +243,8 @@ def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
         return dataclasses.replace(node, error=ConfigError(f"Node {node} cannot set up the runtime_env. {error}"))
     except ray.exceptions.RayError as error:
         return dataclasses.replace(node, error=BrokerNotAvailable(f"No response from node {node}: {first_line(error)}"))
-    version, import_error = result.pop("version", ""), result.pop("import_error", "")
+    version = result.pop("version", "")
+    import_error = result.pop("import_error", "")
     unsupported = result.pop("unsupported", "")
     if version == rayqueue.__version__ and unsupported:
         return dataclasses.replace(node, error=UnsupportedVersion(f"On node {node}: {unsupported}"), **result)
@@ -272,7 +273,8 @@ def probe_all(data_dir: str) -> tuple[list[NodeReport], str]:
         alive = {node.node_id for node in list_nodes()}
         return [probe_result(tasks[node.node_id], node, data_dir) for node in nodes if node.node_id in alive]
 
-    reports, own_address = probe(""), ray.util.get_node_ip_address()
+    reports = probe("")
+    own_address = ray.util.get_node_ip_address()
     paths = {report.package_path for report in reports if report.address == own_address and report.data_dir}
     if all(path == package_path() or is_in_runtime_env_cache(path) for path in paths):
         return reports, ""

@@ -166,11 +166,14 @@ class RayPlacer:
             self._restart_voters(view)
 
     def _view(self) -> _CoordinatorView | None:
-        coordinator, node = self._coordinator, self._coordinator.node
+        coordinator = self._coordinator
+        node = self._coordinator.node
         if node is None or not coordinator.cluster_id:
             return None
         # The committed state is used, because stopping an actor cannot be undone if a change is lost.
-        quorum, state, cluster = node.raft.status(), node.image.state, None
+        quorum = node.raft.status()
+        state = node.image.state
+        cluster = None
         own = state.coordinators.get(quorum.me.coordinator_id)
         if node.controller is not None and own is not None and own.incarnation == coordinator.incarnation:
             cluster = ClusterView.of(state, node.controller.state.sessions, quorum)
@@ -186,11 +189,14 @@ class RayPlacer:
             # Another coordinator may have created directories since the nodes were probed. With outdated reports, a
             # broker that is restarting would be started a second time on another node.
             if self._epoch >= 0 or cluster.brokers:
-                self._reports, self._probes = {}, {}
+                self._reports = {}
+                self._probes = {}
             self._unseen_nodes = {node.node_id for node in probes.list_nodes()}
             self._unseen_until_s = time.monotonic() + probes.PROBE_TIMEOUT_S
-            self._epoch, self._planner = view.quorum.epoch, self._new_planner()
-            self.report, self._stopped_brokers = PlacementReport(), set()
+            self._epoch = view.quorum.epoch
+            self._planner = self._new_planner()
+            self.report = PlacementReport()
+            self._stopped_brokers = set()
         nodes = self._refresh_nodes(view.cluster_id, wait_s)
         self._unseen_nodes &= self._probes.keys() if time.monotonic() < self._unseen_until_s else set()
         self._planner.replacement_timeout_ms = self._options.config.broker_replacement_timeout_ms
@@ -198,7 +204,8 @@ class RayPlacer:
         return nodes
 
     def _execute(self, view: _CoordinatorView, cluster: ClusterView, nodes: list[NodeReport]) -> None:
-        name, plan = self._options.name, self._planner.plan(only_drains=bool(self._unseen_nodes))
+        name = self._options.name
+        plan = self._planner.plan(only_drains=bool(self._unseen_nodes))
         reports = {node.node_id: node for node in nodes}
         for request in plan.drains:
             reason = request.drain.reason

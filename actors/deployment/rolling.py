@@ -131,7 +131,8 @@ def problems(cluster: ClusterOverview) -> Iterator[Obstacle]:
     # While one voter is missing, stopping another one could cost the majority.
     for peer in cluster.quorum.peers:
         if peer.voter in cluster.quorum.membership.voters and (peer.idle_ms >= UNRESPONSIVE_MS or not peer.caught_up):
-            number, is_down = peer.voter.coordinator_id, peer.idle_ms >= UNRESPONSIVE_MS
+            number = peer.voter.coordinator_id
+            is_down = peer.idle_ms >= UNRESPONSIVE_MS
             description = f"coordinator {number} {'is not responding' if is_down else 'is catching up'}"
             yield Obstacle(coordinator_name(name, number), description, is_down)
     for topic in cluster.metadata.topics:
@@ -179,7 +180,8 @@ def wait_until(
                 return cluster
         except BrokerNotAvailable as error:
             found = [str(error).rstrip(".")]
-        now_s, summary = time.monotonic(), "; ".join(found[:MAX_LISTED_PROBLEMS])
+        now_s = time.monotonic()
+        summary = "; ".join(found[:MAX_LISTED_PROBLEMS])
         if now_s - started_s > timeout_s:
             raise RequestTimeout(f"Cluster {name!r} is not in sync after {timeout_s:g} s: {summary}.")
         if now_s - logged_s > PROGRESS_INTERVAL_S:

@@ -97,7 +97,8 @@ def _collect_reports(
     served = {(ActorName.parse(actor).member_id, report.slot) for actor, report in reports.items()}
     processes: list[tuple[Process, ProcessReport | None]] = []
     for actor in sorted(actors):
-        name, report = ActorName.parse(actor), reports.get(actor)
+        name = ActorName.parse(actor)
+        report = reports.get(actor)
         slots = range(brokers[name.member_id].pool_size if name.member_id in brokers else 1)
         is_spare = name.number not in slots or all((name.member_id, slot) in served for slot in slots)
         is_standby = name.role == "replica" and is_spare and (report is None or report.slot < 0)

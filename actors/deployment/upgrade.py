@@ -170,7 +170,8 @@ class _Upgrade:
         rolling.wait_until(self._name, self._timeout_s, self._problems)
 
     def _replace_broker(self, member: str, before: ClusterOverview, is_down: bool) -> None:
-        broker_id, check = ActorName.parse(member).member_id, self._start_check(member)
+        broker_id = ActorName.parse(member).member_id
+        check = self._start_check(member)
         if is_down:  # It has no partitions to hand over.
             with deferred_interrupts():
                 ray_actors.stop_broker(self._name, broker_id)
@@ -179,7 +180,8 @@ class _Upgrade:
         rolling.wait_until(self._name, self._timeout_s, partial(self._not_started, member, before), check)
 
     def _replace_coordinator(self, member: str, before: ClusterOverview) -> None:
-        options, check = self._coordinator_options(member, before), self._start_check(member)
+        options = self._coordinator_options(member, before)
+        check = self._start_check(member)
         with deferred_interrupts():  # No other process would start the only coordinator of a cluster.
             created = self._recreate_coordinator(member, options)
         try:
@@ -193,7 +195,8 @@ class _Upgrade:
 
     def _coordinator_options(self, member: str, cluster: ClusterOverview) -> CoordinatorOptions:
         """Returns the options of the active coordinator, adapted to another coordinator as its placer would do."""
-        active, node_id = cluster.options, self._node_ids(cluster)[member]
+        active = cluster.options
+        node_id = self._node_ids(cluster)[member]
         if node_id not in self._nodes or active.node_id not in self._nodes:
             raise BrokerNotAvailable("A coordinator has moved to a node that was not checked.")
         member_token = self._nodes[active.node_id].member_token

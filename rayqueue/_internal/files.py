@@ -141,7 +141,8 @@ class OsFiles:
         try:
             while data:
                 written = os.pwrite(fd, data, position)
-                data, position = data[written:], position + written
+                data = data[written:]
+                position = position + written
         finally:
             os.close(fd)
 

@@ -16,9 +16,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 def warn_of_former_name(former: str, current: str) -> None:
     """Issues a `DeprecationWarning` for the line outside of rayqueue that has made the current call."""
-    frame, level = sys._getframe(), 1
+    frame = sys._getframe()
+    level = 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("rayqueue."):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     message = f"{former} is deprecated, and rayqueue 0.4 will reject it. Use {current}."
     warnings.warn(message, DeprecationWarning, stacklevel=level)
 

@@ -54,7 +54,8 @@ def show_progress() -> Iterator[None]:
         yield
         return
     logger = logging.getLogger("rayqueue.cluster")
-    handler, level = logging.StreamHandler(sys.stderr), logger.level
+    handler = logging.StreamHandler(sys.stderr)
+    level = logger.level
     handler.setFormatter(_ProgressFormatter())
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)
@@ -285,7 +286,8 @@ def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None
 
         with ray_session.attached():
             if finalize:
-                recreated, level = [], api.finalize_upgrade(cluster)
+                recreated = []
+                level = api.finalize_upgrade(cluster)
             else:
                 recreated = _upgrade(cluster, timeout)
                 level = lifecycle.overview(cluster).controller.feature_level
@@ -353,7 +355,8 @@ def _shut_down(name: str, timeout_s: float) -> tuple[dict[str, object], str]:
     from rayqueue.ray_api import named_actors, ray_session
 
     named_actors.check_cluster_name(name)
-    overview, missing = None, []
+    overview = None
+    missing = []
     if ray_session.try_attach():
         try:
             overview = lifecycle.overview(name, OVERVIEW_TIMEOUT_S)
@@ -387,7 +390,8 @@ def _shut_down(name: str, timeout_s: float) -> tuple[dict[str, object], str]:
 
 def _start_command(overview: ClusterOverview) -> str:
     """Return the command that starts a cluster again. Its settings are stored in the data directory."""
-    options, words = overview.options, ["rayqueue", "start"]
+    options = overview.options
+    words = ["rayqueue", "start"]
     if options.name != "default":
         words += ["--name", options.name]
     data_dir = options.requested_data_dir or options.data_dir

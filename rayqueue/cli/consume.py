@@ -357,7 +357,8 @@ def _last_records(consumer: RecordConsumer, partition: TopicPartition, marks: Wa
 
     shortest = longest = count
     while not has_enough(longest):
-        shortest, longest = longest + 1, 2 * longest
+        shortest = longest + 1
+        longest = 2 * longest
     distance = shortest + bisect_left(range(shortest, longest), True, key=has_enough)
     return max(marks.low, marks.high - distance)
 
@@ -460,7 +461,8 @@ class LineWriter:
             output.binary_stdout().flush()
             return
         descriptor = self._file.fileno()
-        size, done = os.fstat(descriptor).st_size, 0
+        size = os.fstat(descriptor).st_size
+        done = 0
         try:
             while done < len(data):
                 done += os.write(descriptor, memoryview(data)[done:])

@@ -42,7 +42,9 @@ if TYPE_CHECKING:
     from rayqueue.admin import AdminClient, ClusterDescription
     from rayqueue.health.status import ClusterStatus
 
-OK, WARN, FAIL = "ok", "warn", "fail"
+OK = "ok"
+WARN = "warn"
+FAIL = "fail"
 _COLORS = {OK: "green", WARN: "yellow", FAIL: "red"}
 
 PACKAGES = ("rayqueue", "ray", "pyarrow", "msgspec", "google-crc32c", "click", "rich")
@@ -185,7 +187,8 @@ def _check_extras_of_nodes(name: str, nodes: list[NodeReport]) -> Iterator[Check
         cluster = lifecycle.overview(name, REQUEST_TIMEOUT_MS / 1000)
     except (BrokerNotAvailable, ClusterNotRunning):  # The checks of the cluster report this.
         return
-    missing, broker_nodes = extras.find_missing(cluster, nodes), extras.broker_node_ids(cluster)
+    missing = extras.find_missing(cluster, nodes)
+    broker_nodes = extras.broker_node_ids(cluster)
     for node, problem in missing:
         if node.node_id in broker_nodes:
             yield Check("extras", FAIL, f"node {node} lacks an extra that the cluster needs", problem)
@@ -304,7 +307,8 @@ def _check_local_extras(admin: AdminClient) -> Iterator[Check]:
 
 
 def _check_packages() -> Check:
-    installed, missing = [], []
+    installed = []
+    missing = []
     for name in PACKAGES:
         try:
             installed.append(f"{name} {importlib.metadata.version(name)}")

@@ -102,7 +102,8 @@ def is_record(line: bytes, columns: Collection[str]) -> bool:
     fields = _record_fields(line)
     if fields is None:
         return False
-    other_fields, has_object = fields.keys() - columns, _is_object(fields["value"])
+    other_fields = fields.keys() - columns
+    has_object = _is_object(fields["value"])
     if other_fields - {"value", "timestamp"}:
         return True
     if has_object and fields.keys() >= _ALWAYS_PRINTED and _decode_fields(fields["value"]).keys() >= _ALWAYS_PRINTED:

@@ -102,7 +102,8 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
             if isinstance(batch, inspection.Problem):
                 report(f"{batch.path}: skipped unreadable data at byte {batch.position}: {batch.message}")
                 continue
-            header, valid = batch.header, batch.rows is not None
+            header = batch.header
+            valid = batch.rows is not None
             if not valid:
                 report(
                     f"{batch.path}: the batch at byte {batch.position} is corrupt ({batch.length} bytes). "
@@ -124,7 +125,8 @@ def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
     from rayqueue.format.batch_header import ABORT_MARKER, CONTROL_BATCH, TRANSACTIONAL
     from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 
-    header, marker = batch.header, None
+    header = batch.header
+    marker = None
     if header.attributes & TRANSACTIONAL and header.attributes & CONTROL_BATCH:
         marker = "abort" if header.attributes & ABORT_MARKER else "commit"
     optional = [field.name for bit, field in UNTYPED_SCHEMA.names.optional_fields() if header.attributes & bit]
@@ -171,10 +173,12 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     from rayqueue.record_text.printed_records import table_records
 
     table = pa.Table.from_batches([batch.rows])
-    header, count = batch.header, table.num_rows
+    header = batch.header
+    count = table.num_rows
     offsets = range(header.base_offset, header.base_offset + count)
     if header.attributes & SPARSE_BATCH:  # A sparse batch stores its offsets.
-        offsets, table = table.column(-1), table.remove_column(table.num_columns - 1)
+        offsets = table.column(-1)
+        table = table.remove_column(table.num_columns - 1)
     position = timestamp_position(table.num_columns, header.attributes & ~SPARSE_BATCH)
     timestamps = [header.max_timestamp] * count if header.attributes & LOG_APPEND_TIME else table.column(position)
     match = _PARTITION_DIRECTORY.fullmatch(Path(batch.path).resolve().parent.name)
@@ -201,7 +205,8 @@ def _typed_records(leading: list[Any], stored: pa.Table, user_columns: int, head
     from rayqueue.format.schema.log_schema import MetadataColumns
     from rayqueue.record_text.printed_records import table_records
 
-    count, columns = stored.num_rows, stored.select(range(user_columns))
+    count = stored.num_rows
+    columns = stored.select(range(user_columns))
     names = MetadataColumns.for_columns(columns.column_names)
     present = iter(stored.columns[user_columns:])
     system = [

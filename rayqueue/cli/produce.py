@@ -248,7 +248,8 @@ def _read_chunks(stream: IO[bytes]) -> Iterator[tuple[int, bytes]]:
     while data := stream.read1(READ_BYTES):  # type: ignore[attr-defined]
         end = data.rfind(b"\n") + 1
         if end:
-            chunk, buffer = bytes(buffer) + data[:end], bytearray()
+            chunk = bytes(buffer) + data[:end]
+            buffer = bytearray()
             yield number, chunk
             number += chunk.count(b"\n")
         buffer += data[end:]
@@ -295,7 +296,8 @@ class LineParser:
         from rayqueue.cli.json_input import is_record, parse_record
         from rayqueue.record_text.input_records import InputRecord
 
-        schema, separator = self.schema, self._separator
+        schema = self.schema
+        separator = self._separator
         columns = {*schema.declared, *schema.root.former_names}
         for number, line in _split_lines(first, chunk):
             if (schema.typed or self._is_json) and not line.strip():

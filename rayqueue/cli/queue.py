@@ -249,7 +249,8 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
         queues = admin.describe_queues(names)
         if not yes:
             for queue in queues:
-                waiting, letters = output.count_text(queue.waiting, "waiting item"), queue.dead_letters
+                waiting = output.count_text(queue.waiting, "waiting item")
+                letters = queue.dead_letters
                 output.info(f"{queue.name} has {waiting} and {output.count_text(letters, 'dead letter')}.")
             confirm(f"Permanently delete {', '.join(names)} with all items and dead letters?")
         for name in names:

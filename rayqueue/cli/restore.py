@@ -47,7 +47,8 @@ def list_stored(uri: str | None, as_json: bool, connection: ConnectionOptions) -
             rows.append((topic.name, None, None, None, None, topic.uri))
             continue
         owner = "shut down" if topic.has_shut_down else "may be running"
-        size, uploaded = output.size_text(topic.size), _time_text(topic.uploaded_ms)
+        size = output.size_text(topic.size)
+        uploaded = _time_text(topic.uploaded_ms)
         rows.append((topic.name, topic.partitions, size, uploaded, owner, topic.uri))
     output.table(("TOPIC", "PARTITIONS", "SIZE", "LAST UPLOAD", "OWNER", "URI"), rows, right=("PARTITIONS", "SIZE"))
     for topic in topics:
@@ -128,7 +129,8 @@ def _topics_to_restore(admin: AdminClient, uri: str | None, read_only: bool, for
         raise UnknownTopicOrPartition(
             "The store has no topics. Pass the remote.storage.uri of the cluster that wrote them."
         )
-    existing, topics = set(admin.list_topics()), []
+    existing = set(admin.list_topics())
+    topics = []
     for topic in stored:
         present = admin.describe_topic(topic.name) if topic.name in existing else None
         if present is not None and present.remote_uri == topic.uri and present.read_only == read_only:
@@ -156,7 +158,8 @@ def _topics_to_restore(admin: AdminClient, uri: str | None, read_only: bool, for
 
 def _restore_all(topics: list[StoredTopic], restore_topic: Callable[[str, str], TopicRestore], as_json: bool) -> None:
     """Restore as many topics as possible. A damaged topic must not hold back the others."""
-    restored, failed = [], []
+    restored = []
+    failed = []
     for number, topic in enumerate(topics, 1):
         output.info(f"[{number}/{len(topics)}] Restoring topic {topic.name}...")
         try:

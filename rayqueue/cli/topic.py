@@ -244,10 +244,8 @@ def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOption
 
 
 def _print_topic(topic: TopicDescription) -> None:
-    partitions, records = (
-        output.count_text(len(topic.partitions), "partition"),
-        output.count_text(topic.records, "record"),
-    )
+    partitions = output.count_text(len(topic.partitions), "partition")
+    records = output.count_text(topic.records, "record")
     output.write(f"Topic {topic.name}: {partitions}, {records}, {output.size_text(topic.size)}")
     kind = _record_type(topic) + ("" if topic.schema is None else f", schema version {topic.schema_version}")
     output.write(f"ID {topic.topic_id}, replication factor {topic.replication_factor}, {kind}\n")

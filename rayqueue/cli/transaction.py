@@ -93,7 +93,8 @@ def _format_transaction(transaction: TransactionDescription) -> str:
         f"timeout {output.seconds_text(transaction.timeout_s) or 'none'}",
     ]
     if transaction.started_ms is not None:
-        age, start = output.seconds_text(transaction.age_s), output.time_text(transaction.started_ms)
+        age = output.seconds_text(transaction.age_s)
+        start = output.time_text(transaction.started_ms)
         lines.append(f"Open for {age}, since {start}")
         lines.append(f"Blocked partitions: {format_partitions(transaction.partitions) or 'none'}")
     if transaction.groups:
@@ -138,12 +139,15 @@ def abort(
         raise click.UsageError("--topic and --partition must be used together.")
     if [transactional_id, topic, group].count(None) != 2:
         raise click.UsageError("Pass either a transactional id, or --topic with --partition, or --group.")
-    key, aborted = None, dict[str, object]()
+    key = None
+    aborted = dict[str, object]()
     if topic is not None and partition is not None:
-        key, subject = (topic, partition), f"the hanging transactions in {topic}-{partition}"
+        key = (topic, partition)
+        subject = f"the hanging transactions in {topic}-{partition}"
         aborted = {"topic": topic, "partition": partition}
     elif group is not None:
-        subject, aborted = f"the hanging transactions of group {group}", {"group": group}
+        subject = f"the hanging transactions of group {group}"
+        aborted = {"group": group}
     else:
         subject = f"the transaction of {transactional_id}"
     with connection.admin() as admin:

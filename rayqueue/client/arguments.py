@@ -46,7 +46,8 @@ def worker_limits(concurrency: Any) -> tuple[int, int]:
     """Returns the lowest and the highest number of a stage's workers, or raises `ConfigError`."""
     is_pair = isinstance(concurrency, tuple | list) and len(concurrency) == 2
     lowest, highest = concurrency if is_pair else (concurrency, concurrency)
-    minimum, maximum = positive_int(lowest, "concurrency"), positive_int(highest, "concurrency")
+    minimum = positive_int(lowest, "concurrency")
+    maximum = positive_int(highest, "concurrency")
     if minimum > maximum:
         raise ConfigError(f"concurrency must be a number or (lowest, highest), not {concurrency!r}.")
     return minimum, maximum

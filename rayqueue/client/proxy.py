@@ -96,7 +96,8 @@ class Proxy:
     async def _refresh(self) -> None:
         """Listens for exactly the processes that the cluster has."""
         # The cache of the metadata stays empty, so the request goes only to the bootstrap servers.
-        metadata, first_port = self._driver.metadata, self._address.first_port
+        metadata = self._driver.metadata
+        first_port = self._address.first_port
         request = metadata.call_broker(rpc.DESCRIBE_PROXY_PORTS, Empty(), slow=True)
         ports = await self._driver.run(metadata.with_default_timeout(request))
         self.bootstrap_servers = format_addresses([(HOST, first_port + offset) for offset in ports.broker_offsets])
@@ -115,7 +116,8 @@ class Proxy:
 
     async def _open_tunnel(self, port_offset: int) -> NodeConnection | None:
         """Returns a tunnel through the first broker that can open it, or None. It runs on the driver's scheduler."""
-        network, request = self._driver.network, rpc.OpenTunnelRequest(port_offset, self._address)
+        network = self._driver.network
+        request = rpc.OpenTunnelRequest(port_offset, self._address)
         for broker in sorted(await self._driver.metadata.bootstrap(), key=lambda one: one == self._failed_broker):
             connection = NodeConnection(network, broker, Channel.PRODUCE)
             try:

@@ -531,9 +531,11 @@ class BrokerConfig(Config, kind="broker"):
     @property
     def external_tls(self) -> TlsSettings | None:
         """The TLS settings of the external listener, or None. It inherits those that it does not have itself."""
-        certificate, key = self.external_ssl_certificate_location, self.external_ssl_key_location
+        certificate = self.external_ssl_certificate_location
+        key = self.external_ssl_key_location
         if certificate is None:
-            certificate, key = self.ssl_certificate_location, self.ssl_key_location
+            certificate = self.ssl_certificate_location
+            key = self.ssl_key_location
         if certificate is None or (self.external_security_protocol or self.security_protocol) != "SSL":
             return None
         ca = self.external_ssl_ca_location or self.ssl_ca_location

@@ -549,7 +549,8 @@ class DeserializingConfig(CommonConfig, kind="client"):
         for attribute, required in _DECODING_REQUIREMENTS.items():
             is_default = getattr(self, attribute) in (None, "error")  # "error" is the default of `on.bad.value`.
             if not is_default and all(getattr(self, other) is None for other in required):
-                name, other = attribute.replace("_", "."), required[0].replace("_", ".")
+                name = attribute.replace("_", ".")
+                other = required[0].replace("_", ".")
                 raise ConfigError(f"{name} has no effect without {other}. Set {other}, or omit {name}.")
         if self.value_format is not None and self.value_deserializer is not None:
             raise ConfigError("value.format and value.deserializer both convert the values. Omit one of them.")

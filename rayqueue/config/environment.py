@@ -25,7 +25,8 @@ def with_environment(settings: Mapping[str, Any]) -> dict[str, Any]:
     Raises:
         ConfigError: The environment has a user name without a password.
     """
-    servers, given = os.environ.get(BOOTSTRAP_VARIABLE), _attributes(settings)
+    servers = os.environ.get(BOOTSTRAP_VARIABLE)
+    given = _attributes(settings)
     if not servers or _names_cluster(given):
         return without_environment(settings)
     found = {"bootstrap_servers": servers} | _login(given) | _encryption(given)
@@ -63,7 +64,8 @@ def _variables(*attributes: str) -> dict[str, str]:
 def _login(given: Mapping[str, Any]) -> dict[str, str]:
     if "token" in given or "sasl_username" in given:
         return {}
-    username, password = os.environ.get("RAYQUEUE_USERNAME"), os.environ.get("RAYQUEUE_PASSWORD", "")
+    username = os.environ.get("RAYQUEUE_USERNAME")
+    password = os.environ.get("RAYQUEUE_PASSWORD", "")
     if not username:
         return _variables("token")
     if not password and "sasl_password" not in given:

@@ -36,7 +36,8 @@ def weakening_changes(before: BrokerConfig, after: BrokerConfig, factors: Iterab
         after: The new settings.
         factors: The replication factors of the existing topics that inherit `min.insync.replicas`.
     """
-    old, new = TopicConfig.parse(before.topic_defaults), TopicConfig.parse(after.topic_defaults)
+    old = TopicConfig.parse(before.topic_defaults)
+    new = TopicConfig.parse(after.topic_defaults)
     # A topic can have its own cleanup policy and still inherit the limits, so the limits count under every policy.
     both = {"cleanup.policy": "compact,delete"}
     limits = deleting_changes(*(TopicConfig.parse(one.topic_defaults | both) for one in (before, after)))

@@ -59,7 +59,8 @@ async def create_user(request: web.Request) -> web.Response:
 @requires(on_cluster(Operation.ALTER))
 async def change_password(request: web.Request) -> web.Response:
     """Replaces the password of a user, which ends its sessions."""
-    name, new = read_id(request), await read_body(request, _NewPassword)
+    name = read_id(request)
+    new = await read_body(request, _NewPassword)
     await VISITOR.get().admin.alter_user(name, new.password)
     return json_response({})
 
@@ -101,7 +102,8 @@ class _NewAcl(_AclFields, forbid_unknown_fields=True):
 async def list_acls(request: web.Request) -> web.Response:
     """Returns one page of ACLs, by default in the order of their creation. A search tests the user and the name."""
     listing = read_query(request, Listing)
-    search, acls = listing.search.lower(), request.app[CONTEXT].state.authorizer.acls
+    search = listing.search.lower()
+    acls = request.app[CONTEXT].state.authorizer.acls
     found = [acl for acl in acls if search in acl.user.lower() or search in acl.name.lower()]
     return json_response(page_of(sort_rows(found, listing, _ACL_COLUMNS), listing, Acl.to_dict))
 
@@ -130,7 +132,8 @@ async def delete_acl(request: web.Request) -> web.Response:
 @requires(on_cluster(Operation.DESCRIBE_CONFIGS))
 async def list_settings(request: web.Request) -> web.Response:
     """Returns the broker settings and the defaults of topics."""
-    search, entries = read_query(request, Listing).search.lower(), await VISITOR.get().admin.describe_cluster_config()
+    search = read_query(request, Listing).search.lower()
+    entries = await VISITOR.get().admin.describe_cluster_config()
     return json_response([entry for name, entry in entries.items() if search in name])
 
 

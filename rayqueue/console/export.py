@@ -44,7 +44,8 @@ def setup(app: web.Application) -> None:
 @requires(on_topic(Operation.READ))
 async def export(request: web.Request) -> web.StreamResponse:
     """Sends the file. After an error in the middle of it, the connection is aborted so that the download fails."""
-    topic, selection = request.match_info["topic"], read_query(request, ExportRequest)
+    topic = request.match_info["topic"]
+    selection = read_query(request, ExportRequest)
     content_type, encode = _FORMATS[selection.format]
 
     def chunks(reader: TopicReader) -> Generator[bytes]:

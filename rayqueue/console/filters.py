@@ -111,7 +111,8 @@ class RecordFilter:
 
 
 def _compile(layout: StorageLayout, condition: FilterCondition) -> BatchTest:
-    field, names = condition.field, layout.metadata_columns
+    field = condition.field
+    names = layout.metadata_columns
     if field == "value" and layout.typed and condition.op in ("null", "not_null"):
         return lambda batch: _to_mask(batch.column(names.tombstone)) == (condition.op == "null")
     if field == "text" or (field == "value" and layout.typed):
@@ -138,7 +139,8 @@ def _search(layout: StorageLayout, condition: FilterCondition) -> BatchTest:
     if condition.op not in ("contains", "regex", "="):
         raise ConfigError(f"A search in all columns supports contains, regex and =, not {condition.op}.")
     columns = {name: column for name, column in layout.declared.items() if column.tensor is None}
-    names, test = layout.metadata_columns, partial(_any_leaf, _text_test(condition))
+    names = layout.metadata_columns
+    test = partial(_any_leaf, _text_test(condition))
     if layout.typed:
         system = [names.rescued_value, *([names.key, names.headers] if condition.field == "text" else [])]
         columns |= {name: ColumnType(layout.table_schema.field(name)) for name in system}
@@ -160,7 +162,8 @@ def _column_test(layout: StorageLayout, name: str, condition: FilterCondition) -
             f"Topic {layout.topic!r} has no column {name!r}. Its columns are {', '.join(layout.declared)}."
         )
     (first, *path), column = found
-    first_name, test = list(layout.declared)[first], _value_test(column, condition)
+    first_name = list(layout.declared)[first]
+    test = _value_test(column, condition)
     return lambda batch: test(pc.struct_field(batch.column(first_name), path) if path else batch.column(first_name))
 
 
@@ -214,7 +217,8 @@ def _value_test(column: ColumnType, condition: FilterCondition) -> ArrayTest:
         return partial(_any_leaf, _text_test(condition), column)
     if column.is_json and condition.op not in ("=", "!="):
         raise ConfigError(f"The JSON field {column.field.name!r} has no order. Use a SQL query to compare its content.")
-    function, value = _COMPARISONS[condition.op], _parse_value(column, condition.value)
+    function = _COMPARISONS[condition.op]
+    value = _parse_value(column, condition.value)
     if pa.types.is_floating(column.storage) and condition.op in ("=", "!=") and _is_nan(value):
         # Arrow considers NaN different from itself.
         return lambda array: validity(array) & (_to_mask(pc.is_nan(array.cast(pa.float64()))) == (condition.op == "="))
@@ -229,7 +233,8 @@ def _is_nan(value: pa.Scalar) -> bool:
 
 def _parse_value(column: ColumnType, text: str) -> pa.Scalar:
     """Converts the text of a value, which is its JSON form without the quotes of a string."""
-    rows, name = JsonRows([column]), encode_json(column.field.name)
+    rows = JsonRows([column])
+    name = encode_json(column.field.name)
     errors = []
     forms = (encode_json(text), text.encode())
     for value in reversed(forms) if column.is_json else forms:  # A JSON field accepts both, and 5 is not "5".
@@ -243,7 +248,8 @@ def _parse_value(column: ColumnType, text: str) -> pa.Scalar:
 
 def _text_test(condition: FilterCondition) -> LeafTest:
     """Returns a test of the text of an array without children."""
-    op, pattern = condition.op, condition.value
+    op = condition.op
+    pattern = condition.value
     # Searching without regard to case takes several times as long, so it is only done if there are letters.
     ignore_case = pattern.lower() != pattern.upper()
     whole = binary_array([pattern.encode()]).cast(pa.string())[0]

@@ -32,7 +32,8 @@ class Series:
 
     def add(self, time_ms: int, values: Sequence[float | None]) -> None:
         """Adds a point, and removes those that are too old."""
-        stored, width = self._values, len(self._names)
+        stored = self._values
+        width = len(self._names)
         while stored and stored[-width] // self._step_ms >= time_ms // self._step_ms:  # The clock can step back.
             del stored[-width:]
         while stored and stored[0] <= time_ms - DURATION_MS:

@@ -140,7 +140,8 @@ async def _handle_or_report(request: web.Request, handler: Handler) -> web.Strea
     try:
         return await handler(request)
     except web.HTTPError as error:
-        name, status = type(error).__name__.removeprefix("HTTP"), error.status
+        name = type(error).__name__.removeprefix("HTTP")
+        status = error.status
         body = _error_body(name, error.text or error.reason, status in (429, 503))
         headers = {key: error.headers[key] for key in ("Allow", "WWW-Authenticate") if key in error.headers}
     except (ConnectionError, web.HTTPException):  # The second one is a redirect.
@@ -152,7 +153,8 @@ async def _handle_or_report(request: web.Request, handler: Handler) -> web.Strea
     except Exception as error:
         log.exception("Failed to handle %s %r", request.method, request.path)
         message = f"The console failed with {type(error).__name__}. See its log file for details."
-        body, status = _error_body("InternalServerError", message, False), 500
+        body = _error_body("InternalServerError", message, False)
+        status = 500
     wants_events = request.headers.get("Accept") == _EVENT_STREAM_TYPE and not request.writer.output_size
     if wants_events or _EVENT_STREAM.get() is not None:
         await _send_event(request, "failure", body)

@@ -165,7 +165,9 @@ class Search:
 
     def _read_step(self, one: _PartitionSearch) -> None:
         """Searches the next offsets of a partition, and keeps as many matches as could still be sent."""
-        wanted, count, size = self._limit - self._matched, min(one.step, one.end - one.start), 1
+        wanted = self._limit - self._matched
+        count = min(one.step, one.end - one.start)
+        size = 1
         start = one.end - count if self._is_backward else one.start
         end = start + count
         matches: list[pa.RecordBatch] = []
@@ -214,7 +216,8 @@ def _parse_cursor(cursor: str) -> list[Slice]:
 async def get_record(request: web.Request) -> web.Response:
     """Returns one record without truncating it."""
     topic = request.match_info["topic"]
-    partition, offset = int(request.match_info["partition"]), int(request.match_info["offset"])
+    partition = int(request.match_info["partition"])
+    offset = int(request.match_info["offset"])
     value_format = read_query(request, RecordSelection).value_format
 
     def read(reader: TopicReader) -> Generator[web.Response]:
@@ -270,7 +273,8 @@ def _tail_events(reader: TopicReader, topic: str, selection: RecordSelection) ->
                 newest = pa.Table.from_batches([], layout.table_schema)
                 yield "schema", layout.describe()
             matches = pa.Table.from_batches(map(record_filter.apply, table.combine_chunks().to_batches()), table.schema)
-            size, matched = size + table.nbytes, matched + matches.num_rows
+            size = size + table.nbytes
+            matched = matched + matches.num_rows
             progress["scanned"] += table.num_rows
             newest = _newest(pa.concat_tables([newest, matches]))
         if size >= TAIL_BYTES:
@@ -318,7 +322,8 @@ class NewMessage(msgspec.Struct, forbid_unknown_fields=True):
 @requires(on_topic(Operation.WRITE))
 async def produce(request: web.Request) -> web.Response:
     """Produces one record and returns its position."""
-    context, name = request.app[CONTEXT], request.match_info["topic"]
+    context = request.app[CONTEXT]
+    name = request.match_info["topic"]
     message = await read_body(request, NewMessage)
     await context.wait_for_topic(name)
     schema = LogSchema(describe_topic(context.state, context.state.topics[name]).schema)

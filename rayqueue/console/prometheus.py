@@ -252,7 +252,8 @@ def _has_position(offset: GroupOffset) -> bool:
 
 
 def _release_info(metrics: ProcessMetrics) -> Rows:
-    release, codec = metrics.health.report.release, metrics.health.report.codec
+    release = metrics.health.report.release
+    codec = metrics.health.report.codec
     return [((release.version, release.min_level, release.max_level, codec), 1)] if release else []
 
 
@@ -730,7 +731,8 @@ _THREAD = web.AppKey("metrics thread", ThreadPoolExecutor)
 @requires(on_cluster(Operation.DESCRIBE))
 async def scrape(request: web.Request) -> web.Response:
     """Returns the metrics of the cluster, and those of the topics and groups that the visitor may see."""
-    app, sample = request.app, await visible_sample(request)
+    app = request.app
+    sample = await visible_sample(request)
     body = await asyncio.get_running_loop().run_in_executor(app[_THREAD], app[_RENDERER].render, sample)
     return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE})
 

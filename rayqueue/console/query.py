@@ -62,8 +62,10 @@ async def describe_queries(request: web.Request) -> web.Response:
 async def run_query(request: web.Request) -> web.Response:
     """Runs one SELECT statement on the selected records. The process is killed if the client disconnects."""
     QUERY.require()
-    sql, selection = (await read_body(request, _Statement)).sql, read_query(request, RecordSelection)
-    visitor, slots = VISITOR.get(), request.app[_SLOTS]
+    sql = (await read_body(request, _Statement)).sql
+    selection = read_query(request, RecordSelection)
+    visitor = VISITOR.get()
+    slots = request.app[_SLOTS]
     query = QueryRequest(visitor.client_settings(), request.match_info["topic"], selection, sql, TIMEOUT_S)
     await slots.wait(visitor.user, SLOT_WAIT_S)
     try:

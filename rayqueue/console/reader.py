@@ -100,7 +100,8 @@ class TopicReader(RangeReader):
         intervals = {}
         for partition, low, high, end in zip(partitions, lows, highs, ends, strict=True):
             # An offset is negative if no record is that recent.
-            first, last = max(low, selection.start_offset), min(high if end < 0 else end, selection.end_offset)
+            first = max(low, selection.start_offset)
+            last = min(high if end < 0 else end, selection.end_offset)
             if low >= 0 and first < last:
                 intervals[partition] = [(first, last)]
         offsets = range_of(info, intervals)
@@ -159,7 +160,8 @@ class TopicReader(RangeReader):
     def offsets_at(self, topic: str, partitions: Sequence[int], timestamp: int) -> list[int]:
         """Returns the offset of each partition for a time, `EARLIEST_TIMESTAMP` or `LATEST_TIMESTAMP`."""
         queries = [PartitionQuery(topic, partition, timestamp) for partition in partitions]
-        list_offsets, read_committed = self.core.metadata.list_offsets, self.core.config.read_committed
+        list_offsets = self.core.metadata.list_offsets
+        read_committed = self.core.config.read_committed
         results = self.driver.run(self.core.within(LOOKUP_TIMEOUT_S, list_offsets, queries, read_committed))
         return [result.offset for result in results]
 

@@ -56,7 +56,8 @@ class ReaderThreads:
         except BaseException:
             self._slots.release(visitor.user)
             raise
-        steps, thread = work(reader), ThreadPoolExecutor(1, "console-reader")
+        steps = work(reader)
+        thread = ThreadPoolExecutor(1, "console-reader")
 
         def close() -> None:
             with reader:

@@ -20,7 +20,9 @@ from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.record_text.printed_records import Record, format_json, table_records
 
 # The positions of the metadata columns in a batch.
-PARTITION, OFFSET, TIMESTAMP = 1, 2, 3
+PARTITION = 1
+OFFSET = 2
+TIMESTAMP = 3
 
 # Lists of records show at most this much of each key, value, header and cell.
 PREVIEW_BYTES = 1024

@@ -50,7 +50,8 @@ def setup(app: web.Application) -> None:
 @requires(on_topic(Operation.READ))
 async def describe_rescued(request: web.Request) -> web.Response:
     """Returns the reasons of the newest rescued records with counts and examples, and the fields that they need."""
-    context, name = request.app[CONTEXT], request.match_info["topic"]
+    context = request.app[CONTEXT]
+    name = request.match_info["topic"]
     await context.wait_for_topic(name)
     topic = describe_topic(context.state, context.state.topics[name])
     if not topic.typed:
@@ -71,7 +72,9 @@ def _scan(reader: TopicReader, layout: StorageLayout, offsets: TopicRange) -> It
     """Yields the partition, the offset, the rescued value and the reason of the newest records."""
     names = layout.metadata_columns
     columns = [names.partition, names.offset, names.rescued_value, names.rescued_error]
-    remaining, budget, deadline_s = deque(offsets), MAX_SCANNED_RECORDS, time.monotonic() + MAX_SCAN_S
+    remaining = deque(offsets)
+    budget = MAX_SCANNED_RECORDS
+    deadline_s = time.monotonic() + MAX_SCAN_S
     while remaining and budget:
         partition, start, end = remaining.popleft()
         first = max(start, end - min(budget, STEP_RECORDS))

@@ -59,8 +59,11 @@ async def _target_needs(request: web.Request) -> list[Action]:
 @requires(on_topic(Operation.READ), _target_needs)
 async def resend(request: web.Request) -> web.Response:
     """Appends a record with a new timestamp, and returns its new position."""
-    context, topic, target = request.app[CONTEXT], request.match_info["topic"], await read_body(request, _Target)
-    partition, offset = int(request.match_info["partition"]), int(request.match_info["offset"])
+    context = request.app[CONTEXT]
+    topic = request.match_info["topic"]
+    target = await read_body(request, _Target)
+    partition = int(request.match_info["partition"])
+    offset = int(request.match_info["offset"])
     await context.wait_for_topic(topic)
     await context.wait_for_topic(target.topic)
     target_info = describe_topic(context.state, context.state.topics[target.topic])
@@ -92,7 +95,8 @@ def _convert_bytes(record: pa.Table, target: TopicInfo) -> pa.Table:
     table = record.select(["key", "value", "headers"])
     if not target.typed:
         return table
-    schema, now = LogSchema(target.schema), pa.array([wall_ms()], TIMESTAMP_TYPE)
+    schema = LogSchema(target.schema)
+    now = pa.array([wall_ms()], TIMESTAMP_TYPE)
     (batch,) = pa.table([*table.columns, now], schema=DEFAULT_SCHEMA).to_batches()
     try:
         converted = JsonCodec(schema).to_batch(batch, TopicConfig.parse(target.configs))
@@ -110,7 +114,8 @@ def _convert_row(record: pa.Table, source: StorageLayout, target: TopicInfo) -> 
             f"Topic {target.name!r} has no typed column {missing[0]!r}. Choose a topic that has the columns of "
             f"{source.topic!r}."
         )
-    table, names = with_declared_types(record.select(source.value_columns), source.declared), schema.names
+    table = with_declared_types(record.select(source.value_columns), source.declared)
+    names = schema.names
     system_columns = {
         names.key: source.schema.record_keys(record.to_batches()[0]),
         names.headers: record.column(HEADERS),

@@ -139,8 +139,10 @@ class Sampler:
                 self._wanted.clear()
                 if self.timeline.flush():
                     self._publish()  # The events do not wait for a process that hangs.
-                started_s, cpu_s = time.monotonic(), time.thread_time()
-                self._latest, self._latest_started_s = await self._take_sample(), started_s
+                started_s = time.monotonic()
+                cpu_s = time.thread_time()
+                self._latest = await self._take_sample()
+                self._latest_started_s = started_s
                 self.history.add(self._latest)
                 self.timeline.on_sample(self._latest)
                 self._publish()
@@ -284,7 +286,8 @@ class MetadataView:
     """
 
     def __init__(self, context: ConsoleContext) -> None:
-        state, self._options = context.state, context.options
+        state = context.state
+        self._options = context.options
         self._metadata = describe_cluster(state, MetadataRequest(None), context.metadata_index, ("", 0), -1)
         self.processes = expected_processes(state)
         self.brokers = descriptions.describe_cluster(self._metadata).brokers
@@ -476,7 +479,8 @@ class TrafficMeter:
         if (oldest := _slide(self._windows[process], now_s, traffic, TRAFFIC_WINDOW_S)) is None:
             return
         age_s, before = oldest
-        idle, zero = Rates(), Traffic()
+        idle = Rates()
+        zero = Traffic()
         rates = self._rates[process] = {}
         for topic_id, new in traffic.items():
             old = before.get(topic_id, zero)
@@ -504,7 +508,8 @@ class ProgressMeter:
         return {group.group: self._measure(group, now_s) for group in groups}
 
     def _measure(self, group: GroupDescription, now_s: float) -> GroupSample:
-        window, lag = self._windows[group.group], group.lag
+        window = self._windows[group.group]
+        lag = group.lag
         if lag is not None:
             end = sum(offset.last_stable_offset or 0 for offset in group.offsets)
             committed = [offset.committed for offset in group.offsets if offset.committed is not None]

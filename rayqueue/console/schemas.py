@@ -54,7 +54,8 @@ class _Version(msgspec.Struct):
 @requires(on_topic(Operation.DESCRIBE))
 async def describe_schema(request: web.Request) -> web.Response:
     """Returns all versions, newest first, and the columns of one version. The default is the current one."""
-    context, name = request.app[CONTEXT], request.match_info["topic"]
+    context = request.app[CONTEXT]
+    name = request.match_info["topic"]
     await context.wait_for_topic(name)
     definition = describe_topic(context.state, context.state.topics[name]).schema
     requested = read_query(request, _Version).version

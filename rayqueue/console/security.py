@@ -210,11 +210,13 @@ async def _check_declarations(app: web.Application) -> None:
 
 @web.middleware
 async def _protect(request: web.Request, handler: Handler) -> web.StreamResponse:
-    options, authenticator = request.app[CONTEXT].options, request.app[AUTHENTICATOR]
+    options = request.app[CONTEXT].options
+    authenticator = request.app[AUTHENTICATOR]
     # A page that uses DNS rebinding cannot know the token, and Prometheus often uses the name of a service.
     if not authenticator.has_bearer_token(request):
         _check_host(request, options)
-    is_api, is_routed = is_api_path(request.path), request.match_info.http_exception is None
+    is_api = is_api_path(request.path)
+    is_routed = request.match_info.http_exception is None
     if is_api:
         _check_same_origin(request, options)
     needs = needs_of(request.match_info.route) if is_routed else None
@@ -326,7 +328,8 @@ def _check_host(request: web.Request, options: BrokerOptions) -> None:
 
 def _check_same_origin(request: web.Request, options: BrokerOptions) -> None:
     # Browsers send fetch metadata only to HTTPS and loopback addresses. They send `Origin` with every write.
-    site, origin = request.headers.get("Sec-Fetch-Site"), request.headers.get("Origin")
+    site = request.headers.get("Sec-Fetch-Site")
+    origin = request.headers.get("Origin")
     if site is not None:
         is_link = request.path in ("/metrics", _LOGIN_PATH) and request.headers.get("Sec-Fetch-Mode") == "navigate"
         is_allowed = site in ("same-origin", "none") or is_link
@@ -383,7 +386,8 @@ class _Login(msgspec.Struct):
 @public
 async def describe_session(request: web.Request) -> web.Response:
     """Returns whether the browser must log in. If not, the result also describes the visitor and the console."""
-    options, authenticator = request.app[CONTEXT].options, request.app[AUTHENTICATOR]
+    options = request.app[CONTEXT].options
+    authenticator = request.app[AUTHENTICATOR]
     session = authenticator.user_session(request)
     is_authenticated = session is not None or authenticator.is_superuser(request)
     result: dict[str, object] = {"token_required": options.token is not None, "authenticated": is_authenticated}
@@ -406,7 +410,8 @@ async def describe_session(request: web.Request) -> web.Response:
 @not_a_write
 async def log_in(request: web.Request) -> web.Response:
     """Exchanges the token or a password for a session cookie. As with SASL, the token is also a valid password."""
-    authenticator, login = request.app[AUTHENTICATOR], await read_body(request, _Login)
+    authenticator = request.app[AUTHENTICATOR]
+    login = await read_body(request, _Login)
     name = login.user[: MAX_USER_CHARACTERS + 1]
 
     async def verify_as_password() -> LoginSession | None:

@@ -100,7 +100,8 @@ class SqlTable:
         return fields
 
     def _field(self, column: ColumnType, path: str) -> pa.Field:
-        field, kind = column.storage_field, column.storage
+        field = column.storage_field
+        kind = column.storage
         if pa.types.is_struct(kind):
             return field.with_type(pa.struct(self._fields(column.children, f"{path}.")))
         if column.children:
@@ -144,10 +145,12 @@ def _convert(array: pa.Array, kind: pa.DataType) -> pa.Array:
 def _distinct_names(names: list[str]) -> list[str]:
     """Appends a number to each name that DuckDB cannot represent or cannot tell from another name."""
     counts = Counter(map(_fold, names))
-    taken, distinct = set(counts), []
+    taken = set(counts)
+    distinct = []
     for name in names:
         if not name or "\0" in name or counts[_fold(name)] > 1:
-            stem, number = name.replace("\0", "_"), 1
+            stem = name.replace("\0", "_")
+            number = 1
             while _fold(name := f"{stem}_{number}") in taken:
                 number += 1
             taken.add(_fold(name))

@@ -43,7 +43,8 @@ async def list_subjects(request: web.Request) -> web.Response:
 @requires()
 async def describe_subject(request: web.Request) -> web.Response:
     """Returns the versions of a subject, and the schema of the selected version with the names of its references."""
-    selection, admin = read_query(request, _Selection), VISITOR.get().admin
+    selection = read_query(request, _Selection)
+    admin = VISITOR.get().admin
     subject = await admin.describe_subject(selection.id)
     schema = await admin.get_schema(subject.schema_id_of(selection.version), as_source=True)
     selected = {

@@ -152,7 +152,8 @@ class Timeline:
             if reason != self._drains.get(broker_id):
                 severity, message = _DRAINS[reason]
                 yield _Change("broker", severity, message.format(broker_id))
-        self._processes, self._drains = processes, drains
+        self._processes = processes
+        self._drains = drains
 
     def _compare_topic(self, state: ClusterState, topic_id: bytes) -> Iterable[tuple[_Change, _Subject]]:
         name, old_partitions, old_version = self._topics.pop(topic_id, ("", [], 0))

@@ -54,7 +54,8 @@ from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action
 from rayqueue.types import TopicPartition
 
-TOPIC, GROUP = ResourceType.TOPIC, ResourceType.GROUP
+TOPIC = ResourceType.TOPIC
+GROUP = ResourceType.GROUP
 
 MAX_EVENTS = 100
 MAX_DEAD_LETTERS = 50
@@ -209,7 +210,8 @@ def _summarize_topic(topic: TopicSample) -> Json:
 @requires()
 async def list_topics(request: web.Request) -> web.Response:
     """Returns one page of topics."""
-    listing, sample = read_query(request, Listing), await visible_sample(request)
+    listing = read_query(request, Listing)
+    sample = await visible_sample(request)
     search = listing.search.lower()
     topics = [
         topic
@@ -227,7 +229,8 @@ class _NameFilter(msgspec.Struct):
 @requires()
 async def list_topic_names(request: web.Request) -> web.Response:
     """Returns the number of partitions of each topic that is not internal, and that allows the given `operation`."""
-    operation, topics = read_query(request, _NameFilter).operation, (await visible_sample(request)).topics
+    operation = read_query(request, _NameFilter).operation
+    topics = (await visible_sample(request)).topics
     names = [name for name, one in topics.items() if not one.internal and VISITOR.get().may(operation, TOPIC, name)]
     return json_response({name: len(topics[name].status.partitions) for name in names})
 
@@ -236,7 +239,8 @@ async def list_topic_names(request: web.Request) -> web.Response:
 @requires(on_topic(Operation.DESCRIBE))
 async def describe_topic(request: web.Request) -> web.Response:
     """Returns a topic with its schema, settings, groups and history, and one page of its partitions."""
-    name, sampler = request.match_info["topic"], request.app[SAMPLER]
+    name = request.match_info["topic"]
+    sampler = request.app[SAMPLER]
     sample = await visible_sample(request)
     if (topic := sample.topics.get(name)) is None:
         raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
@@ -303,7 +307,8 @@ class _TopicChange(msgspec.Struct):
 
 
 async def _change_needs(request: web.Request) -> list[Action]:
-    name, change = request.match_info["topic"], await read_body(request, _TopicChange)
+    name = request.match_info["topic"]
+    change = await read_body(request, _TopicChange)
     is_needed = {Operation.ALTER_CONFIGS: bool(change.settings), Operation.ALTER: change.partitions is not None}
     return [Action(operation, TOPIC, name) for operation in is_needed if is_needed[operation]]
 
@@ -315,7 +320,8 @@ async def change_topic(request: web.Request) -> web.Response:
 
     A change that deletes records needs `confirmed`. Without it, the response has status 409 and describes the effect.
     """
-    name, admin = request.match_info["topic"], VISITOR.get().admin
+    name = request.match_info["topic"]
+    admin = VISITOR.get().admin
     change = await read_body(request, _TopicChange)
     if change.settings:
         if not change.confirmed and (
@@ -360,7 +366,8 @@ def _summarize_group(group: GroupSample) -> Json:
 @requires()
 async def list_groups(request: web.Request) -> web.Response:
     """Returns one page of groups. `complete` is false while a group coordinator does not respond."""
-    listing, sample = read_query(request, Listing), await visible_sample(request)
+    listing = read_query(request, Listing)
+    sample = await visible_sample(request)
     groups = [group for group_id, group in sample.groups.items() if listing.search.lower() in group_id.lower()]
     page = page_of(sort_rows(groups, listing, _GROUP_COLUMNS), listing, _summarize_group)
     return json_response({**page, "complete": sample.groups_complete})
@@ -370,7 +377,8 @@ async def list_groups(request: web.Request) -> web.Response:
 @requires(on_id(Operation.DESCRIBE, GROUP))
 async def describe_group(request: web.Request) -> web.Response:
     """Returns a group with its members and history, and one page of its offsets."""
-    group_id, sampler = read_id(request), request.app[SAMPLER]
+    group_id = read_id(request)
+    sampler = request.app[SAMPLER]
     sample = await visible_sample(request)
     if (group := sample.groups.get(group_id)) is None:
         if not sample.groups_complete:
@@ -427,7 +435,8 @@ async def _reset_needs(request: web.Request) -> list[Action]:
 @not_a_write
 async def preview_reset(request: web.Request) -> web.Response:
     """Returns the offsets that a reset would commit."""
-    group_id, target = read_id(request), await read_body(request, _ResetTarget)
+    group_id = read_id(request)
+    target = await read_body(request, _ResetTarget)
     topics = [target.topic] if target.topic else None
     return json_response(await VISITOR.get().admin.reset_group_offsets(group_id, target.to, True, topics))
 
@@ -436,7 +445,8 @@ async def preview_reset(request: web.Request) -> web.Response:
 @requires(on_id(Operation.READ, GROUP), _reset_needs)
 async def reset_offsets(request: web.Request) -> web.Response:
     """Commits exactly the offsets of a preview, even if the partitions have grown since."""
-    group_id, changes = read_id(request), await read_body(request, list[OffsetReset])
+    group_id = read_id(request)
+    changes = await read_body(request, list[OffsetReset])
     offsets = {TopicPartition(change.topic, change.partition): change.after for change in changes}
     await VISITOR.get().admin.reset_group_offsets(group_id, offsets)
     return await _changed(request)
@@ -489,7 +499,8 @@ async def _dead_letter_needs(request: web.Request) -> list[Action]:
 
 async def _resend_needs(request: web.Request) -> list[Action]:
     """The sources of a share group's dead letters are not known before they are read. The brokers check those."""
-    state, group_id = request.app[CONTEXT].state, read_id(request)
+    state = request.app[CONTEXT].state
+    group_id = read_id(request)
     actions = _dead_letter_actions(state, group_id, Operation.READ)
     if state.is_queue(group_id):
         actions.append(Action(Operation.WRITE, TOPIC, group_id))
@@ -500,7 +511,8 @@ async def _resend_needs(request: web.Request) -> list[Action]:
 @requires()
 async def list_queues(request: web.Request) -> web.Response:
     """Returns one page of queues."""
-    listing, sample = read_query(request, Listing), await visible_sample(request)
+    listing = read_query(request, Listing)
+    sample = await visible_sample(request)
     queues = [queue for name, queue in sample.queues.items() if listing.search.lower() in name.lower()]
     return json_response(
         page_of(sort_rows(queues, listing, _QUEUE_COLUMNS), listing, partial(_summarize_queue, sample))
@@ -511,13 +523,15 @@ async def list_queues(request: web.Request) -> web.Response:
 @requires(on_topic(Operation.DESCRIBE, "queue"), _queue_needs)
 async def describe_queue(request: web.Request) -> web.Response:
     """Returns a queue with its history and the settings of its group."""
-    name, sampler = request.match_info["queue"], request.app[SAMPLER]
+    name = request.match_info["queue"]
+    sampler = request.app[SAMPLER]
     sample = await visible_sample(request)
     if (queue := sample.queues.get(name)) is None:
         raise UnknownTopicOrPartition(f"Queue {name!r} does not exist.")
     state = request.app[CONTEXT].state
     settings = describe_group_config(state.group_overrides.get(name, {}), state.group_defaults(name))
-    visitor, history = VISITOR.get(), sampler.history.queue(name)
+    visitor = VISITOR.get()
+    history = sampler.history.queue(name)
     sees_dead_letters = visitor.may(Operation.DESCRIBE, TOPIC, dead_letter_queue_name(name))
     return json_response(
         {
@@ -581,7 +595,8 @@ class _Resend(msgspec.Struct, forbid_unknown_fields=True):
 @requires(_resend_needs)
 async def resend_dead_letters(request: web.Request) -> web.Response:
     """Resends dead letters. A queue receives only as many as it has room for, so that the request does not wait."""
-    group_id, limit = read_id(request), (await read_body(request, _Resend)).limit
+    group_id = read_id(request)
+    limit = (await read_body(request, _Resend)).limit
     context = request.app[CONTEXT]
     queue = await VISITOR.get().admin.describe_queue(group_id) if context.state.is_queue(group_id) else None
     if queue is not None and queue.max_size:
@@ -615,7 +630,8 @@ def _summarize_stage(sample: Sample, stage: StageDescription) -> Json:
 @requires()
 async def list_stages(request: web.Request) -> web.Response:
     """Returns one page of stages. `complete` is false while a group coordinator does not respond."""
-    listing, sample = read_query(request, Listing), await visible_sample(request)
+    listing = read_query(request, Listing)
+    sample = await visible_sample(request)
     search = listing.search.lower()
     stages = [stage for stage in sample.stages if search in stage.group_id.lower() or search in stage.name.lower()]
     page = page_of(sort_rows(stages, listing, _STAGE_COLUMNS), listing, partial(_summarize_stage, sample))
@@ -638,8 +654,10 @@ async def describe_stage(request: web.Request) -> web.Response:
     """Returns the stage of a group with its finding, its workers and its history."""
     sample = await visible_sample(request)
     stage = _requested_stage(request, sample)
-    group, history = sample.groups[stage.group_id], request.app[SAMPLER].history.group(stage.group_id)
-    argument, problem = command_argument(stage, sample.stages), stage_problem(stage, group.description)
+    group = sample.groups[stage.group_id]
+    history = request.app[SAMPLER].history.group(stage.group_id)
+    argument = command_argument(stage, sample.stages)
+    problem = stage_problem(stage, group.description)
     letters = _stage_letter_topic(sample, stage.group_id)
     return json_response(
         {
@@ -713,7 +731,8 @@ def _summarize_transaction(transaction: TransactionDescription) -> Json:
 @requires()
 async def list_transactions(request: web.Request) -> web.Response:
     """Returns one page of open transactions. `complete` is false while a transaction coordinator does not respond."""
-    listing, sample = read_query(request, Listing), await visible_sample(request)
+    listing = read_query(request, Listing)
+    sample = await visible_sample(request)
     found = [one for one in sample.transactions if listing.search.lower() in one.transactional_id.lower()]
     page = page_of(sort_rows(found, listing, _TRANSACTION_COLUMNS), listing, _summarize_transaction)
     return json_response({**page, "complete": sample.transactions_complete})
@@ -735,7 +754,8 @@ class _Producer(msgspec.Struct):
 @requires(on_cluster(Operation.ALTER))
 async def abort_hanging_transaction(request: web.Request) -> web.Response:
     """Aborts the hanging transactions in the partitions and groups that a producer without a known id blocks."""
-    producer_id, admin = read_query(request, _Producer).producer_id, VISITOR.get().admin
+    producer_id = read_query(request, _Producer).producer_id
+    admin = VISITOR.get().admin
     for transaction in await admin.list_transactions():
         if transaction.state == HANGING and transaction.producer_id == producer_id:
             for partition in transaction.partitions:

@@ -39,7 +39,8 @@ _HIDDEN_STAGE_TEXT = "The reason and the last error need DESCRIBE on the dead-le
 
 async def visible_sample(request: web.Request) -> Sample:
     """Returns the part of the latest sample that the visitor may see."""
-    sample, visitor = await request.app[SAMPLER].sample(), VISITOR.get()
+    sample = await request.app[SAMPLER].sample()
+    visitor = VISITOR.get()
     return sample if visitor.user is None else Visibility(visitor).sample(sample)
 
 
@@ -71,7 +72,8 @@ class Visibility:
 
     def sample(self, sample: Sample) -> Sample:
         """Returns the visible part of a sample."""
-        sees_topic, sees_group = self.sees_topic, self.sees_group
+        sees_topic = self.sees_topic
+        sees_group = self.sees_group
         topics = {name: self._topic(topic) for name, topic in sample.topics.items() if sees_topic(name)}
         # The topics of a stage may have been deleted, so they are not all among those of the sample.
         restricted_stages = {stage.group_id for stage in sample.stages if self._stage(stage) is not stage}
@@ -116,7 +118,8 @@ class Visibility:
 
     def _metrics(self, metrics: ProcessMetrics) -> ProcessMetrics:
         """Filters the only part of a process's response from which `/metrics` takes names."""
-        change, report = msgspec.structs.replace, metrics.health.report
+        change = msgspec.structs.replace
+        report = metrics.health.report
         rejections = [one for one in report.rejections if not one.topic or self.sees_topic(one.topic)]
         return change(metrics, health=change(metrics.health, report=change(report, rejections=rejections)))
 

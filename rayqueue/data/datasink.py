@@ -352,7 +352,8 @@ def _restore_types(table: pa.Table, schema: pa.Schema) -> pa.Table:
     for index, name in enumerate(table.column_names):
         if name not in schema.names or (kind := declared_type(schema.field(name))).is_pickled:
             continue
-        column, target = table.column(index), kind.storage
+        column = table.column(index)
+        target = kind.storage
         if _has_time_zone(target) and pa.types.is_timestamp(column.type) and not _has_time_zone(column.type):
             table = table.set_column(index, name, column.cast(pa.timestamp(column.type.unit, "UTC")))
         elif pa.types.is_integer(target) and pa.types.is_floating(column.type):

@@ -314,7 +314,8 @@ def measure_range(
     points = max(_MIN_SPLIT_POINTS_PER_INTERVAL, SPLIT_POINTS // max(1, len(slices)))
     results = client.run(measure(client.metadata, offsets, points, read_committed))
     intervals = []
-    total_bytes, total_records = dict.fromkeys(layout.stored_columns, 0.0), 0
+    total_bytes = dict.fromkeys(layout.stored_columns, 0.0)
+    total_records = 0
     for requested, result in zip(slices, results, strict=True):
         check_available(offsets.topic, requested, Watermarks(result.offsets[0], result.offsets[-1]), on_missing)
         if records := result.records[-1]:
@@ -622,7 +623,8 @@ def _get_journal() -> Any:
     if private.uses_ray_client():
         return actor_class.options(resources={HEAD_RESOURCE: 0.001}).remote()
     context = ray.get_runtime_context()
-    node_id, job_id = context.get_node_id(), context.get_job_id()
+    node_id = context.get_node_id()
+    job_id = context.get_job_id()
     journal = _journals.get((node_id, job_id))
     if journal is None:
         journal = _journals[node_id, job_id] = actor_class.options(label_selector={"ray.io/node-id": node_id}).remote()
@@ -656,7 +658,8 @@ def rebatch(tables: Iterable[pa.Table], rows: int, computed: Collection[str]) ->
         joined = concat_tables(buffered)
         for start in range(0, count - rows + 1, rows):
             yield _combine_computed_columns(joined.slice(start, rows), computed)
-        buffered, count = [joined.slice(count - count % rows)], count % rows
+        buffered = [joined.slice(count - count % rows)]
+        count = count % rows
     if count:
         yield _combine_computed_columns(concat_tables(buffered), computed)
 

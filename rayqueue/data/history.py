@@ -64,7 +64,9 @@ class HistoryReader:
     def _read_row_group(self, start: int, end: int, columns: tuple[str, ...] | None) -> tuple[list[PartitionRows], int]:
         file, number, group = self._log.row_group_at(start)
         end = min(end, group.end_offset)
-        selection, source, names = self._layout.project(columns), file.layout.log_schema, file.layout.names
+        selection = self._layout.project(columns)
+        source = file.layout.log_schema
+        names = file.layout.names
         selected = projection(source, OPTIONAL_COLUMNS, self._layout.schema, selection.stored)
         stored = source.stored(OPTIONAL_COLUMNS)
         stored = pa.schema(map(stored.field, selected.decoded or stored.names))
@@ -75,13 +77,15 @@ class HistoryReader:
         rows = file.read(number, [*file_names, *[names.offset] * has_gaps, *[names.timestamp_type] * needs_types])
 
         offsets: range | Offsets = range(group.start_offset, group.end_offset)
-        first, stop = start - group.start_offset, end - group.start_offset
+        first = start - group.start_offset
+        stop = end - group.start_offset
         if has_gaps:
             offsets = int64_values(rows.column(names.offset))
             first, stop = np.searchsorted(offsets, [start, end]).tolist()
         if first == stop:
             return [], end
-        rows, offsets = rows.slice(first, stop - first), offsets[first:stop]
+        rows = rows.slice(first, stop - first)
+        offsets = offsets[first:stop]
 
         arrays = [convert(rows.column(name), kind) for name, kind in zip(file_names, stored.types, strict=True)]
         records = pa.RecordBatch.from_arrays(arrays, schema=stored)

@@ -164,7 +164,8 @@ class RangeReader(InternalConsumer):
 
         Pass the result's `current_columns` to other readers as their `value.schema`.
         """
-        config, fixed = self._decoders.config, self._decoders.fixed_columns
+        config = self._decoders.config
+        fixed = self._decoders.fixed_columns
         if (config.value_format and fixed.values is None) or (config.key_format and fixed.keys is None):
             # A bad value in the sample is reported later, by the reader that reaches it.
             self._decoders.configure(replace(config, on_bad_value="rescue"))
@@ -219,7 +220,8 @@ class RangeReader(InternalConsumer):
             if history_end <= start:
                 break
             try:
-                layout, decoders = self._layout(info, offsets), self.core.fetcher.decoders
+                layout = self._layout(info, offsets)
+                decoders = self.core.fetcher.decoders
                 decoder = None if decoders is None else decoders.of(layout)
                 decode = None if decoder is None else partial(self._with_schemas, decoder.decode)
                 history = HistoryReader(info.remote_uri, partition, pointer.sequence, layout, decode)
@@ -337,7 +339,8 @@ def _sample(offsets: TopicRange) -> Iterator[Slice]:
     """Yields the first and the last offsets of evenly spaced partitions."""
     partitions = list(offsets.intervals.items())
     for partition, intervals in partitions[:: math.ceil(len(partitions) / _SAMPLE_PARTITIONS) or 1]:
-        (start, first_end), (last_start, end) = intervals[0], intervals[-1]
+        start, first_end = intervals[0]
+        last_start, end = intervals[-1]
         head_end = min(first_end, start + _SAMPLE_OFFSETS)
         yield Slice(partition, start, head_end)
         if head_end < end:

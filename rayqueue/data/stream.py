@@ -254,11 +254,13 @@ class TopicStream(Generic[T]):
         try:
             with consumer:
                 while (offsets := consumer.next_range()) is not None:
-                    self.range, self._output = offsets, _Output.NOT_WRITTEN
+                    self.range = offsets
+                    self._output = _Output.NOT_WRITTEN
                     yield self._create_dataset(consumer, offsets)  # A `break` or an exception ends the generator here.
                     self._finish(consumer, offsets)
         finally:
-            self._consumer, self._output = None, _Output.NOT_ALLOWED
+            self._consumer = None
+            self._output = _Output.NOT_ALLOWED
 
     def _create_dataset(self, consumer: RangeConsumer, offsets: TopicRange) -> T:
         """Returns the dataset for a range, however long the cluster is unavailable."""
@@ -329,7 +331,8 @@ class TopicStream(Generic[T]):
                 "to another topic, run another stream with its own group_id. To retry a write, continue the loop."
             )
         self._output = _Output.UNCONFIRMED
-        consumer, offsets = self._consumer, self.range
+        consumer = self._consumer
+        offsets = self.range
         options = {"ray_remote_args": ray_remote_args, "concurrency": concurrency}
         pause = _OUTAGE_WAIT_S
         while True:
@@ -366,7 +369,8 @@ class TopicStream(Generic[T]):
         if not self._source.typed:
             return frozenset()
         with connect(self._connection) as (client, _):
-            source, target = client.topic(self._source.name), client.topic(topic, refresh=True)
+            source = client.topic(self._source.name)
+            target = client.topic(topic, refresh=True)
         if not target.typed or source.topic_id != self._source.topic_id:
             return frozenset()
         known_ids = {column.id for column in TopicLayout(self._source).schema.root.children}
@@ -439,7 +443,8 @@ class Trigger(NamedTuple):
             trigger = {"seconds": trigger}
         if isinstance(trigger, Mapping):
             values = _TriggerConfig.defaults() | _TriggerConfig.normalize(trigger)
-            seconds, records = values["seconds"], values["records"]
+            seconds = values["seconds"]
+            records = values["records"]
             if seconds is not None or records is not None:
                 return cls(None if seconds is None else round(1000 * seconds), records)
         raise ConfigError(
@@ -548,7 +553,8 @@ class StreamPlanner:
 
 def _limit_evenly(pending: Mapping[int, Interval], max_records: int) -> dict[int, Interval]:
     """Returns at most `max_records` offsets from the starts of the intervals, divided as evenly as possible."""
-    limited, remaining = {}, max_records
+    limited = {}
+    remaining = max_records
     shortest_first = sorted(pending.items(), key=lambda item: item[1][1] - item[1][0])
     for index, (partition, (start, end)) in enumerate(shortest_first):
         count = min(end - start, -(-remaining // (len(shortest_first) - index)))
@@ -624,7 +630,8 @@ class RangeConsumer(InternalConsumer):
                 continue
             if any(0 <= state.readable_end < position for state, position in self._positions().items()):
                 self._refresh_watermarks()
-            pending, now_ms = self._pending(), _now_ms()
+            pending = self._pending()
+            now_ms = _now_ms()
             if self._planner.next_dataset(pending, now_ms):
                 if (dataset := self._begin_range()) is not None:
                     return dataset
@@ -748,7 +755,8 @@ class RangeConsumer(InternalConsumer):
     def _begin_range(self) -> TopicRange | None:
         """Returns None if no range with records is due after all, or if partitions have just moved to other members."""
         self._refresh_watermarks()
-        pending, now_ms = self._pending(), _now_ms()
+        pending = self._pending()
+        now_ms = _now_ms()
         intervals = self._planner.next_dataset(pending, now_ms)
         if not intervals:
             return None

@@ -244,7 +244,8 @@ def _subtract(intervals: Iterable[Interval], removed: Sequence[Interval]) -> lis
         index = bisect_right(removed, start, key=itemgetter(1))
         while index < len(removed) and removed[index][0] < end:
             remaining.append((start, removed[index][0]))
-            start, index = removed[index][1], index + 1
+            start = removed[index][1]
+            index = index + 1
         remaining.append((start, end))
     return [(start, end) for start, end in remaining if start < end]
 
@@ -335,7 +336,8 @@ def resolve_range(
             _wait_until_stable(client, source)
         return info, range_of(info, source.intervals, source.schema_version)
 
-    starts, ends = _positions_by_partition(info, start_offset), _positions_by_partition(info, end_offset)
+    starts = _positions_by_partition(info, start_offset)
+    ends = _positions_by_partition(info, end_offset)
     if isinstance(end_offset, Mapping) and (without_start := ends.keys() - starts.keys()):
         raise ConfigError(
             f"end_offset lists partitions {sorted(without_start)}, which start_offset omits. Add them to start_offset."
@@ -500,7 +502,8 @@ def check_available(topic: str, requested: Slice, watermarks: Watermarks, on_mis
     Raises:
         OffsetOutOfRange: The log ends before the slice does, or the start was deleted and `on_missing` is "error".
     """
-    (partition, start, end), (low, high) = requested, watermarks
+    partition, start, end = requested
+    low, high = watermarks
     if start < low and on_missing == "error":
         raise OffsetOutOfRange(
             f"Offset {start} of {topic}-{partition} was deleted, and the log now starts at {low}. Pass "

@@ -144,8 +144,10 @@ def train_iterator(
             f"All {world_size} workers must read the same range. Call rayqueue.topic_range({source!r}) once and pass "
             "the result to every worker."
         )
-    batch_size, prefetch = positive_int(batch_size, "batch_size"), positive_int(prefetch, "prefetch")
-    convert, on_missing = batch_converter(batch_format), parse_on_missing(on_missing)
+    batch_size = positive_int(batch_size, "batch_size")
+    prefetch = positive_int(prefetch, "prefetch")
+    convert = batch_converter(batch_format)
+    on_missing = parse_on_missing(on_missing)
     check_no_address(source)
     options = ConsumerConfig.normalize(
         {name: settings.pop(name) for name in list(settings) if not AdminConfig.find(name)}
@@ -221,7 +223,8 @@ def _rank_from_ray_train() -> tuple[int, int] | None:
 
 def _rank_from_environment() -> tuple[Any, Any]:
     """Returns the values that `torchrun` sets. Invalid values are returned unparsed, for the error message."""
-    rank, world_size = os.environ.get("RANK"), os.environ.get("WORLD_SIZE")
+    rank = os.environ.get("RANK")
+    world_size = os.environ.get("WORLD_SIZE")
     if rank is None and world_size is None:
         return 0, 1
     try:
@@ -253,7 +256,8 @@ class TrainIterator:
 
     def _seek(self, whole: TopicRange, remaining: TopicRange, epoch: int) -> None:
         self.close()
-        self._whole, self.epoch = whole, epoch
+        self._whole = whole
+        self.epoch = epoch
         self._plan = self._create_plan(remaining, whole, epoch)
         self._step = 0  # The number of the plan's batches that have been yielded.
 
@@ -273,7 +277,8 @@ class TrainIterator:
         while len(self):
             try:
                 if self._prefetcher is None:
-                    self._plan, self._step = self._create_plan(self._remaining(), self._whole, self.epoch), 0
+                    self._plan = self._create_plan(self._remaining(), self._whole, self.epoch)
+                    self._step = 0
                     self._prefetcher = self._start_prefetcher(self._plan, self._whole)
                 batch = self._prefetcher.take()
             except BaseException:
@@ -295,7 +300,8 @@ class TrainIterator:
         The state is the same on all ranks if they have taken the same number of batches, so call this method between
         training steps.
         """
-        whole, remaining = self._whole.to_dict(), self._remaining().to_dict()
+        whole = self._whole.to_dict()
+        remaining = self._remaining().to_dict()
         return {"format": _STATE_FORMAT, "epoch": self.epoch, "whole": whole, "left": remaining}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -313,7 +319,8 @@ class TrainIterator:
                     f"The state has format {state['format']!r}, but this version of rayqueue reads format "
                     f"{_STATE_FORMAT}."
                 )
-            whole, remaining = TopicRange.from_dict(state["whole"]), TopicRange.from_dict(state["left"])
+            whole = TopicRange.from_dict(state["whole"])
+            remaining = TopicRange.from_dict(state["left"])
             epoch = int(state["epoch"])
         except (KeyError, TypeError) as error:
             raise ConfigError(f"The value is not a result of TrainIterator.state_dict(): {error!r}") from error
@@ -420,7 +427,8 @@ class TrainingPlan:
             if selected and selected[-1].partition == partition and (partition, selected[-1].end, first) in self._gaps:
                 first = selected.pop().start
             selected.append(Slice(partition, first, stop + index_to_offset))
-            start, number = stop, number + 1
+            start = stop
+            number = number + 1
         return selected
 
 
@@ -514,17 +522,21 @@ class _ShardCursor:
         """Yields the records of the next part of the shard. There may be none if the topic is compacted."""
         partition, start, end = part
         while self._table is not None or self._advance():
-            table, row, offsets = self._table, self._next_row, self._offsets
+            table = self._table
+            row = self._next_row
+            offsets = self._offsets
             if self._partition != partition or not start <= offsets[row] < end:
                 return  # The next record belongs to a later part.
             stop = int(np.searchsorted(offsets, end))
-            self._table, self._next_row = (None if stop == len(offsets) else table), stop
+            self._table = None if stop == len(offsets) else table
+            self._next_row = stop
             yield table.slice(row, stop - row)
             if self._table is not None or offsets[-1] == end - 1:
                 return
 
     def _advance(self) -> bool:
-        self._table, self._next_row = next(self._tables, None), 0
+        self._table = next(self._tables, None)
+        self._next_row = 0
         if self._table is None:
             return False
         self._partition = self._table.column(-2)[0].as_py()
@@ -608,7 +620,8 @@ def batch_converter(batch_format: BatchFormat | Literal["torch"]) -> Callable[[p
 
 
 def _to_tensor(torch: Any, column: pa.ChunkedArray, kind: ColumnType) -> Any:
-    array, name = column_to_numpy(column, kind), kind.field.name
+    array = column_to_numpy(column, kind)
+    name = kind.field.name
     if kind.tensor is not None and kind.tensor.shape is None and kind.tensor.dtype.kind in "biuf":
         if column.null_count:
             raise null_error(column, name)

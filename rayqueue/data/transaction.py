@@ -53,7 +53,8 @@ class TransactionPlan(NamedTuple):
         The id depends on the dataset's first partition, which one member owns at a time. Streams that share a group
         therefore do not fence each other, but a stream that repeats a dataset fences the one that has started it.
         """
-        first, group_id = min(progress.positions), progress.group_id
+        first = min(progress.positions)
+        group_id = progress.group_id
         digest = hashlib.blake2b(f"{first.topic} {group_id}".encode(), digest_size=8).hexdigest()
         return cls(f"stream-{group_id[:_MAX_NAME_PREFIX]}-{digest}-{first.partition}", progress)
 

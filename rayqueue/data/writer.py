@@ -187,7 +187,8 @@ class RowRouter:
             positions = np.empty_like(order)
             positions[order] = np.arange(len(order)) - np.repeat(np.cumsum(counts) - counts, counts)
             remaining = np.flatnonzero(positions >= skipped[partitions])
-            batch, partitions = batch.take(pa.array(remaining)), partitions[remaining]
+            batch = batch.take(pa.array(remaining))
+            partitions = partitions[remaining]
         if batch.num_rows:
             yield RoutedRows(batch, partitions)
 
@@ -316,7 +317,8 @@ class RowWriter:
         """
         driver = self._driver
         identity = self._writer or FixedIdentity(producer_id, {})
-        most_written, attempts_without_progress = -1, 0
+        most_written = -1
+        attempts_without_progress = 0
         while True:
             progress = driver.run(self._describe_producer(producer_id), self._config.delivery_timeout_ms / 1000)
             next_sequences = {number: result.next_sequence for number, result in enumerate(progress)}
@@ -346,7 +348,8 @@ class RowWriter:
 
     async def _describe_producer(self, producer_id: int) -> list[ProducerResult]:
         """Returns the committed progress of a producer in each partition."""
-        target, metadata = self._target, self._driver.metadata
+        target = self._target
+        metadata = self._driver.metadata
         info = await metadata.topic(target.topic)
         target.check(info)
 
@@ -385,7 +388,8 @@ class _Attempt(InternalProducer):
 
         Errors of `rows` are raised instead. They can have the same types, but another attempt would not help.
         """
-        target, count = self._target, 0
+        target = self._target
+        count = 0
         try:
             topic, _ = self.call_core(self.core.find_topic, target.topic, target.partitions - 1)
             target.check(topic.info)

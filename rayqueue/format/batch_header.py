@@ -195,7 +195,8 @@ def entry_is_valid(entry: bytes) -> bool:
 
 def count_valid_entries(entries: bytes) -> int:
     """Returns the number of index entries before the first corrupt or incomplete one."""
-    count, crc32c = len(entries) // ENTRY_SIZE, google_crc32c.value
+    count = len(entries) // ENTRY_SIZE
+    crc32c = google_crc32c.value
     first = 0
     while (end := first + _BLOCK_ENTRIES) <= count:
         if crc32c(entries[first * ENTRY_SIZE : end * ENTRY_SIZE]) != _VALID_BLOCK_CRC:

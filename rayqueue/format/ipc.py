@@ -201,7 +201,8 @@ def split_message(message: pa.Buffer) -> IpcMessage:
         body_size = _INT64.unpack_from(metadata, body_length_at)[0] if body_length_at else 0
         rows_at, nodes_at, buffers_at, compression_at = _table_fields(metadata, batch_at)
         rows = _INT64.unpack_from(metadata, rows_at)[0] if rows_at else 0
-        nodes, buffers = _struct_vector(metadata, nodes_at), _struct_vector(metadata, buffers_at)
+        nodes = _struct_vector(metadata, nodes_at)
+        buffers = _struct_vector(metadata, buffers_at)
         codec = "none"
         if compression_at:
             codec_at = _table_fields(metadata, compression_at)[0]
@@ -263,7 +264,8 @@ def check_schema_message(data: bytes) -> None:
         if PREFIX.unpack_from(data)[0] != CONTINUATION or not type_at or not schema_at or data[type_at] != SCHEMA:
             raise SchemaMismatch("The data is not a serialized Arrow schema.")
         _, fields_at, schema_metadata_at = _table_fields(data, schema_at, 3)
-        fields, metadata_vectors = list(elements(fields_at, _MIN_FIELD_BYTES)), [metadata_at, schema_metadata_at]
+        fields = list(elements(fields_at, _MIN_FIELD_BYTES))
+        metadata_vectors = [metadata_at, schema_metadata_at]
         while fields:
             name_at, _, type_id_at, type_at, _, children_at, metadata_at = _table_fields(data, fields.pop(), 7)
             elements(name_at, 1)
@@ -319,8 +321,10 @@ def declared_decompressed_size(data: Bytes) -> int:
 
 def metadata_template(message: IpcMessage) -> tuple[bytes, bytes]:
     """Returns the parts of a message's stored metadata that come before and after the batch header."""
-    nodes, buffers = message.nodes, message.buffers
-    buffers_at, table = _NODES + len(nodes) + 8, _RECORD_BATCH_TABLE
+    nodes = message.nodes
+    buffers = message.buffers
+    buffers_at = _NODES + len(nodes) + 8
+    table = _RECORD_BATCH_TABLE
     before = (
         PREFIX.pack(CONTINUATION, buffers_at + len(buffers)),
         _ROOT_AND_VTABLES[message.codec != "none"],

@@ -16,7 +16,8 @@ def from_current_leaders(reports: Iterable[Report], topics: Mapping[bytes, Topic
     """Leaves out the reports of deposed leaders and of unknown partitions. `topics` is by topic id."""
     current = []
     for report in reports:
-        topic, number = topics.get(report.partition.topic_id), report.partition.partition
+        topic = topics.get(report.partition.topic_id)
+        number = report.partition.partition
         if topic is None or number >= len(topic.partitions):
             continue
         if report.leader_epoch >= topic.partitions[number].leader_epoch:

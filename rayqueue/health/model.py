@@ -69,7 +69,8 @@ class HealthModel:
             now_ms: The current time, in milliseconds since the epoch.
             lost_nodes: The Ray nodes that are known to be lost. They affect only the wording of the findings.
         """
-        metadata, controller = self._metadata, report.controller
+        metadata = self._metadata
+        controller = report.controller
         processes = {process: self._process_status(process, one, controller) for process, one in report.processes}
         status = ClusterStatus(
             name="",
@@ -111,7 +112,8 @@ class HealthModel:
                     kinds[one.topic, one.error].append(one)
         recent = []
         for (topic, error), rejections in kinds.items():
-            latest, count = max(rejections, key=attrgetter("time_ms")), sum(one.count for one in rejections)
+            latest = max(rejections, key=attrgetter("time_ms"))
+            count = sum(one.count for one in rejections)
             if now_ms - latest.time_ms <= RECENT_REJECTIONS_MS:
                 recent.append(RejectionStatus(topic, error, count, latest.time_ms, latest.client, latest.message))
         return sorted(recent, key=attrgetter("time_ms"), reverse=True)[:MAX_REJECTIONS]
@@ -121,7 +123,8 @@ class HealthModel:
     ) -> ProcessStatus:
         state, problem = _process_state(process, report, controller)
         report = report or ProcessReport(process.role, 0, process.incarnation, state)
-        is_coordinator, is_replica = process.role == "coordinator", process.role == "replica"
+        is_coordinator = process.role == "coordinator"
+        is_replica = process.role == "replica"
         return ProcessStatus(
             role=process.role,
             broker_id=-1 if is_coordinator else process.member_id,
@@ -191,7 +194,8 @@ def process_findings(processes: list[ProcessStatus], lost_nodes: Container[str])
     for process in processes:
         if process.role in _OPTIONAL_ROLES or (process.state == "gone" and process.node_id in lost):
             continue
-        subject, name = "coordinator" if process.role == "coordinator" else "brokers", process.name.capitalize()
+        subject = "coordinator" if process.role == "coordinator" else "brokers"
+        name = process.name.capitalize()
         if process.state != "running":
             description = f"{name} {'has' if process.state == 'failed' else 'is'} {process.state}"
             description += f": {process.problem.removesuffix('.')}." if process.problem else "."

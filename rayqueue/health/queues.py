@@ -84,7 +84,8 @@ def queue_statuses(reports: Iterable[ProcessReport], topics: Topics) -> list[Que
     offline = {topic.name for topic in topics.values() if topic.name in names and not topic.partitions[0].leader_online}
     statuses = []
     for name in sorted(names - set(map(dead_letter_queue_name, names))):
-        queue, letters = by_name.get(name), by_name.get(dead_letter_queue_name(name))
+        queue = by_name.get(name)
+        letters = by_name.get(dead_letter_queue_name(name))
         letter_count: int | None = 0 if letters is None else letters.waiting + letters.in_flight
         if dead_letter_queue_name(name) in offline:
             letter_count = None

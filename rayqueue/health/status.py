@@ -630,7 +630,8 @@ class ClusterStatus:
 
     def _port_summary(self) -> list[str]:
         """Lists the ports, except those of an internal listener that only its own machine can reach."""
-        lines, ports = [], self.ports
+        lines = []
+        ports = self.ports
         for heading, listed in (
             ("for external clients", [one for one in ports if one.listener == "external"]),
             (

@@ -19,7 +19,8 @@ def blocked_by(
     transactions: Iterable[OpenTransaction], topics: Mapping[bytes, TopicInfo]
 ) -> tuple[list[tuple[str, int]], list[str]]:
     """Returns the sorted partitions and groups that the result of `from_current_leaders` blocks."""
-    partitions, groups = set(), set()
+    partitions = set()
+    groups = set()
     for transaction in transactions:
         if transaction.group_id is None:
             partitions.add((topics[transaction.partition.topic_id].name, transaction.partition.partition))

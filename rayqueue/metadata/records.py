@@ -35,7 +35,9 @@ FIRST_GENERATION = 1
 ActorKey = tuple[int, int]
 # Any other process is identified by the id of its broker or coordinator and one of these values in place of a slot.
 ProcessKey = tuple[int, int]
-BROKER, COORDINATOR, GROUPS = -1, -2, -3
+BROKER = -1
+COORDINATOR = -2
+GROUPS = -3
 # A cluster has one console, so its key does not depend on the broker.
 CONSOLE: ProcessKey = (0, -4)
 
@@ -210,7 +212,8 @@ class PartitionRecord(BaseRecord, frozen=True, tag=6):
         assert self.slot >= 0
         assert len({replica.broker_id for replica in self.unclean}) == len(self.unclean)
         if self.target or self.adding:
-            original, target = self.original_replicas, set(self.target)
+            original = self.original_replicas
+            target = set(self.target)
             assert original and self.replicas == [*original, *self.adding]
             assert target <= replicas and len(target) == len(self.target)
             assert set(self.adding) == target - set(original)

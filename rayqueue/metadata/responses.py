@@ -64,7 +64,8 @@ def _describe_broker(state: ClusterState, broker: BrokerRecord) -> BrokerInfo:
 def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
     """Describes a topic with its effective settings and its partitions."""
     partitions = [_describe_partition(state, partition) for partition in topic.partitions]
-    remote, catalog = state.remote_logs.get(topic.topic_id), None
+    remote = state.remote_logs.get(topic.topic_id)
+    catalog = None
     if remote is not None:
         for partition in partitions:
             partition.remote = topic.remote_pointer(partition.partition)

@@ -251,10 +251,12 @@ class ClusterState:
                     raise CorruptRecord(
                         f"The metadata log has two cluster ids, {self.cluster_id} and {record.cluster_id}."
                     )
-                self.cluster_id, self.created_ms = record.cluster_id, record.created_ms
+                self.cluster_id = record.cluster_id
+                self.created_ms = record.created_ms
                 self.feature_level = record.feature_level
             case SettingsRecord():
-                self.settings, self.config = record, record.config()
+                self.config = record.config()
+                self.settings = record
             case CoordinatorRecord():
                 self.coordinators[record.coordinator_id] = record
             case RetireCoordinatorRecord():
@@ -404,10 +406,12 @@ class ClusterState:
 
     def _replay_partition(self, record: PartitionRecord) -> None:
         topic = self._created_topic(record.topic_id)
-        old_factor, old_replicas = None, []
+        old_factor = None
+        old_replicas = []
         if record.partition < len(topic.partitions):
             previous = topic.partitions[record.partition]
-            old_factor, old_replicas = previous.replication_factor, previous.replicas
+            old_factor = previous.replication_factor
+            old_replicas = previous.replicas
             topic.partitions[record.partition] = record
         elif record.partition == len(topic.partitions):
             topic.partitions.append(record)

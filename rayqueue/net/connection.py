@@ -234,7 +234,8 @@ class FramedConnection(asyncio.BufferedProtocol, ABC):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed = True
-        self._large_frame, self._unparsed = None, b""
+        self._large_frame = None
+        self._unparsed = b""
         self._drain_callbacks.clear()
         callbacks, self._close_callbacks = self._close_callbacks, []
         for callback in callbacks:
@@ -354,7 +355,8 @@ class ClientConnection(FramedConnection):
         correlation_id, code = RESPONSE_HEADER.unpack_from(frame, SIZE.size)
         message, buffers = framing.split_body(frame, RESPONSE_HEADER_END, copy)
         error = from_code(code, str(message, "utf-8", "replace")) if code else None
-        stream, call = self._streams.get(correlation_id), self._calls.get(correlation_id)
+        stream = self._streams.get(correlation_id)
+        call = self._calls.get(correlation_id)
         if error is not None and (stream is not None or not correlation_id):
             raise error
         receiver = stream or call

@@ -166,5 +166,6 @@ class ClientMemory:
         position = message.address - self._address
         if not 0 <= position < self._size:
             return False
-        batch.position, batch.size = position, message.size
+        batch.position = position
+        batch.size = message.size
         return True

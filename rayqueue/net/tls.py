@@ -60,7 +60,8 @@ def load_contexts(config: BrokerConfig) -> TlsContexts:
     Raises:
         ConfigError: A file is missing, unreadable or invalid, or a key does not match its certificate.
     """
-    internal, external = config.internal_tls, config.external_tls if config.has_external_listener else None
+    internal = config.internal_tls
+    external = config.external_tls if config.has_external_listener else None
     return TlsContexts(
         _server_context(internal) if internal else None,
         _server_context(external) if external else None,
@@ -87,7 +88,9 @@ def _outgoing_context(settings: TlsSettings) -> ssl.SSLContext:
 
 
 def _load_certificate(context: ssl.SSLContext, settings: TlsSettings) -> None:
-    certificate, key, prefix = settings.certificate_location, settings.key_location, settings.prefix
+    certificate = settings.certificate_location
+    key = settings.key_location
+    prefix = settings.prefix
     try:
         # Without a password argument, OpenSSL would prompt for the password of an encrypted key.
         context.load_cert_chain(certificate, key, password="")

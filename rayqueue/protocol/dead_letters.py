@@ -86,7 +86,8 @@ def original_headers(headers: Iterable[tuple[str, bytes | None]]) -> Headers:
 def read_error(headers: Iterable[tuple[str, bytes | None]]) -> tuple[str | None, str | None]:
     """Returns the last error of a dead letter and the end of its traceback. Each is None if the headers lack it."""
     values = dict(headers)
-    report, stored_trace = values.get(share.DEAD_LETTER_MESSAGE), values.get(share.DEAD_LETTER_TRACEBACK)
+    report = values.get(share.DEAD_LETTER_MESSAGE)
+    stored_trace = values.get(share.DEAD_LETTER_TRACEBACK)
     if report is None:
         return None, None
     message, trace = _split(report.decode(errors="replace"))

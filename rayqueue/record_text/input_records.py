@@ -80,7 +80,8 @@ class RecordConverter:
         arrays = [to_declared(pa.chunked_array([one]), kind) for one, kind in zip(stored, self._columns, strict=True)]
         table = pa.table(arrays, schema=pa.schema([column.field for column in self._columns]))
 
-        schema, names = self.schema, self.schema.names
+        schema = self.schema
+        names = self.schema.names
         keys = [record.key for record in records]
         if schema.key_column and keys.count(None) < len(keys):
             keys = self._keys_that_differ(records, stored[list(schema.declared).index(schema.key_column)])
@@ -120,7 +121,8 @@ class RecordConverter:
     def _key_value(self, key: bytes) -> bytes | str:
         """Returns the JSON form of the key column for a key."""
         column = self.schema.declared[self.schema.key_column]
-        types, kind = pa.types, column.storage
+        types = pa.types
+        kind = column.storage
         if not (column.extension == UUID or types.is_integer(kind) or kind in (pa.string(), pa.large_string())):
             return key
         try:

@@ -94,7 +94,8 @@ class _Resolution:
         self._results: dict[tuple[str, str], list[str]] = {}
 
     def compare(self, read: Any, written: Any, place: str) -> list[str]:
-        (read_kind, read), (written_kind, written) = self._reader.resolve(read), self._writer.resolve(written)
+        read_kind, read = self._reader.resolve(read)
+        written_kind, written = self._writer.resolve(written)
         if written_kind == "union":
             return [problem for branch in written for problem in self.compare(read, branch, place)]
         if read_kind == "union":

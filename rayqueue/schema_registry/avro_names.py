@@ -54,7 +54,8 @@ def _normalize(node: Any, namespace: str, defined: set[str]) -> Any:
 
 def definitions(schema: Any) -> dict[str, dict[str, Any]]:
     """Returns the named types in the result of `normalize` by their full names."""
-    found, pending = {}, [schema]
+    found = {}
+    pending = [schema]
     while pending:
         node = pending.pop()
         if isinstance(node, dict) and node["type"] in NAMED_TYPES:
@@ -165,7 +166,8 @@ def _collect_definitions(node: Any, namespace: str, found: dict[str, dict[str, A
     """Adds the definition of each named type under its full name. The definitions state their namespace."""
     if isinstance(node, dict) and node["type"] in NAMED_TYPES:
         name, definition = _with_namespace(node, namespace)
-        found[name], namespace = definition, definition["namespace"]
+        found[name] = definition
+        namespace = definition["namespace"]
     for nested in _nested_types(node):
         _collect_definitions(nested, namespace, found)
 
@@ -177,7 +179,8 @@ def _with_namespace(definition: dict[str, Any], namespace: str) -> tuple[str, di
 
 
 def _full_name(definition: dict[str, Any], namespace: str) -> str:
-    name, own_namespace = definition["name"], definition.get("namespace")
+    name = definition["name"]
+    own_namespace = definition.get("namespace")
     if not isinstance(name, str) or not name:
         raise ValueError(f"{name!r} is not the name of a type.")
     return check_name_length(qualify(name, own_namespace if isinstance(own_namespace, str) else namespace))

@@ -22,7 +22,9 @@ from rayqueue.schema_registry.json_keywords import NEWER_KEYWORDS
 from rayqueue.schema_registry.json_references import JsonSchema
 
 _NUMBERS = frozenset({"integer", "fraction"})
-_STRINGS, _ARRAYS, _OBJECTS = frozenset({"string"}), frozenset({"array"}), frozenset({"object"})
+_STRINGS = frozenset({"string"})
+_ARRAYS = frozenset({"array"})
+_OBJECTS = frozenset({"object"})
 _ALL_TYPES = _NUMBERS | _STRINGS | _ARRAYS | _OBJECTS | {"null", "boolean"}
 _PROPERTIES = ("properties", "additionalProperties", "patternProperties", "unevaluatedProperties")
 
@@ -70,7 +72,8 @@ class _Comparison:
         self._assumed: dict[tuple[int, int], None] = {}
 
     def compare(self, reader: JsonSchema, writer: JsonSchema, path: str) -> list[str]:
-        pair, known = (id(reader.content), id(writer.content)), len(self._assumed)
+        pair = (id(reader.content), id(writer.content))
+        known = len(self._assumed)
         if writer.content is False or pair in self._assumed:
             return []
         if reader.content is False:
@@ -125,7 +128,9 @@ class _Comparison:
 
     def _apply_rule(self, constraint: _Constraint, writer: JsonSchema, path: str) -> Iterator[str]:
         reader, group, name = constraint
-        keyword, read, written = group[0], reader.keywords, writer.keywords
+        keyword = group[0]
+        read = reader.keywords
+        written = writer.keywords
         is_implied = True
         match keyword:
             case "properties":
@@ -156,7 +161,8 @@ class _Comparison:
             case "type":
                 is_implied = _types(writer) <= _named_types(read[keyword])
             case "enum":
-                values, allowed = _values(writer), _values(reader) or set()
+                values = _values(writer)
+                allowed = _values(reader) or set()
                 is_implied = values is not None and values <= allowed
             case "minimum" | "minLength" | "minItems" | "minProperties":
                 is_implied = _bound(written, group, 1) >= _bound(read, group, 1)
@@ -196,7 +202,8 @@ class _Comparison:
     def _compare_patterns(self, reader: JsonSchema, writer: JsonSchema, path: str) -> Iterator[str]:
         """Checks the properties that neither schema names, and that match a pattern."""
         read, written = (schema.keywords.get("patternProperties", {}) for schema in (reader, writer))
-        (read_other,), (written_other,) = _property_schemas(reader, None), _property_schemas(writer, None)
+        (read_other,) = _property_schemas(reader, None)
+        (written_other,) = _property_schemas(writer, None)
         for pattern in {**read, **written}:
             if pattern in read and pattern in written:
                 sources = [written[pattern]]
@@ -209,7 +216,8 @@ class _Comparison:
                 yield from self.compare(target, writer.child(source), f"{path}./{pattern}/")
 
     def _compare_items(self, reader: JsonSchema, writer: JsonSchema, path: str) -> Iterator[str]:
-        read, written = _item_schemas(reader), _item_schemas(writer)
+        read = _item_schemas(reader)
+        written = _item_schemas(writer)
         count = max(len(read), len(written))
         for index in range(count):
             parts = reader.child(read[min(index, len(read) - 1)]), writer.child(written[min(index, len(written) - 1)])
@@ -238,7 +246,8 @@ class _Comparison:
 
 def _is_same(first: JsonSchema, first_part: Any, second: JsonSchema, second_part: Any) -> bool:
     """Returns whether parts of two schemas are equal, and so are the targets of all their references."""
-    pending, visited = [(first, first_part, second, second_part)], set()
+    pending = [(first, first_part, second, second_part)]
+    visited = set()
     while pending:
         first, first_part, second, second_part = pending.pop()
         if type(first_part) is not type(second_part) or first_part != second_part:
@@ -308,7 +317,8 @@ def _without_zero_fraction(value: Any) -> Any:
 
 def _bound(keywords: dict[str, Any], group: tuple[str, ...], sign: int) -> tuple[float, bool]:
     """Returns a limit and whether it is exclusive. A larger result is stricter, and `sign` is -1 for a maximum."""
-    inclusive, exclusive = keywords.get(group[0]), keywords.get(group[-1]) if len(group) > 1 else None
+    inclusive = keywords.get(group[0])
+    exclusive = keywords.get(group[-1]) if len(group) > 1 else None
     bounds = [(0.0 if sign > 0 and len(group) == 1 else float("-inf"), False)]  # A length is never negative.
     if inclusive is not None:
         bounds.append((sign * inclusive, exclusive is True))  # In draft 4, the second keyword modifies the first.
@@ -355,7 +365,8 @@ def _python_pattern(pattern: str) -> str:
 
 def _parts(schema: JsonSchema) -> list[JsonSchema]:
     """Returns a schema and all others that apply to the same value."""
-    parts, visited = [schema], {id(schema.content)}
+    parts = [schema]
+    visited = {id(schema.content)}
     for part in parts:
         for nested in (*part.conjuncts(), *part.branches("anyOf"), *part.branches("oneOf")):
             if id(nested.content) not in visited:

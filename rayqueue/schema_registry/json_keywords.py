@@ -20,7 +20,10 @@ ERROR = "rayqueue:error"
 DEFINITIONS = ("definitions", "$defs")
 
 _TYPES = ("null", "boolean", "integer", "number", "string", "array", "object")
-_NUMBERS, _STRINGS, _ARRAYS, _OBJECTS = ("integer", "number"), ("string",), ("array",), ("object",)
+_NUMBERS = ("integer", "number")
+_STRINGS = ("string",)
+_ARRAYS = ("array",)
+_OBJECTS = ("object",)
 
 Check = Callable[[Any], bool]
 
@@ -45,7 +48,8 @@ def _is_number(value: Any) -> bool:
     return type(value) in (int, float)
 
 
-_is_schema, _is_names = _is(dict | bool), _list_of(_is(str))
+_is_schema = _is(dict | bool)
+_is_names = _list_of(_is(str))
 _SCHEMA_OBJECTS = ("properties", "patternProperties", "dependencies", "dependentSchemas", *DEFINITIONS)
 
 # The form of each keyword that contains schemas, and the types of the values that it constrains.

@@ -70,7 +70,8 @@ class JsonSchema(NamedTuple):
         """Parses a schema. Raises `InvalidSchema` if it is invalid."""
         document, references = parse_json_schema(schema)
         root = _dialect(document, _DEFAULT_DRAFT).create_resource(document)
-        base, registry = root.id() or "", jsonschema_specifications.REGISTRY
+        base = root.id() or ""
+        registry = jsonschema_specifications.REGISTRY
         try:
             for name, reference in references.items():
                 resource = _dialect(reference, _DEFAULT_DRAFT).create_resource(reference)
@@ -83,7 +84,8 @@ class JsonSchema(NamedTuple):
 
     def find_flaws(self) -> Iterator[str]:
         """Yields each `$ref` without a target, and each malformed definition, among the parts that are in use."""
-        pending, visited = [self], set()
+        pending = [self]
+        visited = set()
         while pending:
             schema = pending.pop()
             if id(schema.content) in visited:

@@ -149,7 +149,8 @@ class _Parser:
         field.label = _LABELS.get(label, _Field.LABEL_OPTIONAL)
         if label == "optional" and self._file.syntax == "proto3" and not field.HasField("oneof_index"):
             field.proto3_optional = True
-        kind, nested = self._name(), None
+        kind = self._name()
+        nested = None
         if kind == "map" and self._accept("<"):
             nested = self._map_entry(messages)
             field.label = _Field.LABEL_REPEATED

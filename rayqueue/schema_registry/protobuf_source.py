@@ -170,7 +170,8 @@ class _Printer:
         for method in service.method:
             request = f"{'stream ' if method.client_streaming else ''}{method.input_type}"
             response = f"{'stream ' if method.server_streaming else ''}{method.output_type}"
-            head, options = f"rpc {method.name}({request}) returns ({response})", self._option_statements(method)
+            head = f"rpc {method.name}({request}) returns ({response})"
+            options = self._option_statements(method)
             lines += _block(head, options) if options else [f"{head};"]
         return _block(f"service {service.name}", lines)
 

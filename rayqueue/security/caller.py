@@ -142,7 +142,8 @@ class Caller:
     def _deny(self, operation: Operation, kind: ResourceType, name: str | bytes) -> None:
         """Raises the error for an action that is not allowed, unless its topic is deleted."""
         if isinstance(name, bytes):
-            topic_id, topic = name, self._metadata().topic_name(name)
+            topic_id = name
+            topic = self._metadata().topic_name(name)
             if topic is None and self._metadata().is_deleted(topic_id):
                 return
             if topic is None:
@@ -162,5 +163,6 @@ def describe_denial(user: str | None, operation: Operation, kind: ResourceType, 
     name = name[:MAX_USER_CHARACTERS]
     resource = "the cluster" if kind is ResourceType.CLUSTER else f"{kind.replace('_', ' ')} {name!r}"
     if operation is Operation.IDEMPOTENT_WRITE:  # This permission alone would not help the producer.
-        operation, resource = Operation.WRITE, "the topic"
+        operation = Operation.WRITE
+        resource = "the topic"
     return f"{subject} lacks the permission {operation.upper()} on {resource}. {GRANT_ADVICE}"

@@ -103,7 +103,8 @@ class SaslServer:
         first = _CLIENT_FIRST.fullmatch(message)
         if first is None or first["acts_as"] not in (None, "", first["user"]):
             raise _malformed()
-        mechanism, user = ScramMechanism(self._mechanism), first["user"].replace("=2C", ",").replace("=3D", "=")
+        mechanism = ScramMechanism(self._mechanism)
+        user = first["user"].replace("=2C", ",").replace("=3D", "=")
         decoy = self._decoy(mechanism, user)
         credential = next((one for one in self._credentials_of(user) if one.mechanism is mechanism), decoy)
         response = f"r={first['nonce']}{self._nonce},s={_to_base64(credential.salt)},i={credential.iterations}"
@@ -119,7 +120,8 @@ class SaslServer:
             raise _malformed()
         if _from_base64(final["header"]) != first["header"].encode():
             raise _malformed()
-        mechanism, proof = credential.mechanism, _from_base64(final["proof"])
+        mechanism = credential.mechanism
+        proof = _from_base64(final["proof"])
         transcript = f"{first['bare']},{response},{final['bare']}".encode()
 
         def verify() -> bytes:
@@ -188,7 +190,8 @@ class SaslClient:
         challenge = _SERVER_FIRST.fullmatch(message)
         if challenge is None or not challenge["nonce"].startswith(self._nonce):
             raise _malformed()
-        salt, iterations = _from_base64(challenge["salt"]), int(challenge["iterations"])
+        salt = _from_base64(challenge["salt"])
+        iterations = int(challenge["iterations"])
         if not MIN_ITERATIONS <= iterations <= MAX_ITERATIONS:
             raise _malformed()
         mechanism = ScramMechanism(self._credentials.mechanism)

@@ -170,7 +170,8 @@ class QueueAdapter(TaskProcessorAdapter):
             ClusterNotRunning: No cluster is running. Call `rayqueue.start()` first.
             InvalidTopic: A name is invalid, or belongs to a topic that is not a queue.
         """
-        config, options = self._config, self._options
+        config = self._config
+        options = self._options
         # The items are JSON, which a new queue stores as its format. The adapter converts them itself.
         create_queue = partial(Queue, format="json", **self._settings)
         create_queue(
@@ -259,7 +260,8 @@ class QueueAdapter(TaskProcessorAdapter):
             raise ConfigError(f"args must be a list of arguments, not {type(args).__name__}. Pass args=[value].")
         arguments = self._arguments.encode(() if args is None else args, kwargs or {})
         task_id, created_at = self._store.create()
-        tasks, item = self._queues.tasks, msgspec.json.encode(TaskMessage(str(task_id), task_name, *arguments))
+        tasks = self._queues.tasks
+        item = msgspec.json.encode(TaskMessage(str(task_id), task_name, *arguments))
         on_current_queue(tasks, partial(tasks.put, [item], True, None, delay))
         return TaskResult(id=str(task_id), status=TaskStatus.PENDING.value, created_at=created_at, result=None)
 

@@ -61,7 +61,8 @@ class BacklogMonitor:
         except Exception as error:  # After any failure, the previous measurement must not stay in use.
             if not self._is_failing:
                 log.warning("The replicas stay as they are, because the backlog is unknown: %s", error)
-            self._backlog, self._is_failing = None, True
+            self._backlog = None
+            self._is_failing = True
             self._handles = self._new_handles()  # The queue or the cluster may be created again.
         else:
             self._backlog = sum(size.size - size.delayed + size.in_flight for size in sizes)

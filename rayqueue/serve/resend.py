@@ -77,7 +77,8 @@ class FailedTaskSender:
     def _resend(self, message: TaskMessage) -> None:
         state = self._store.state(message.task_id)
         if state.status not in (TaskStatus.SUCCESS, TaskStatus.REVOKED):
-            tasks, item = self._queues.tasks, msgspec.json.encode(msgspec.structs.replace(message, resent=True))
+            tasks = self._queues.tasks
+            item = msgspec.json.encode(msgspec.structs.replace(message, resent=True))
             on_current_queue(tasks, partial(tasks.put, [item], True, None))
             self._store.reopen(message.task_id, state)
             self._resent.add(message.task_id)

@@ -107,7 +107,8 @@ class ResultStore:
     """
 
     def __init__(self, queue_name: str, ttl: float | None, admin: AdminClient, settings: Mapping[str, Any]) -> None:
-        self.status_topic, self.result_topic = f"serve-status.{queue_name}", f"serve-results.{queue_name}"
+        self.status_topic = f"serve-status.{queue_name}"
+        self.result_topic = f"serve-results.{queue_name}"
         _create_topic(admin, self.status_topic, ttl, STATUS_SCHEMA, has_retention=False)
         _create_topic(admin, self.result_topic, ttl, None, has_retention=True)
         self._queue_name = queue_name
@@ -166,7 +167,8 @@ class ResultStore:
         Returns:
             The time after which to call this method again, in seconds.
         """
-        now_ms, partition = wall_ms(), TopicPartition(self.status_topic, 0)
+        now_ms = wall_ms()
+        partition = TopicPartition(self.status_topic, 0)
         ttl_ms = int(self._admin.describe_topic_config(self.result_topic)["retention.ms"].value)
         if ttl_ms < 0:
             return MAX_EXPIRATION_INTERVAL_S
@@ -186,7 +188,8 @@ class ResultStore:
         """Returns the state of a task. It reflects every write that had returned before this call."""
         state = TaskState()
         for record in self._records(task_id):
-            status, result_offset = TaskStatus(record["status"].decode()), int(record["result_offset"])
+            status = TaskStatus(record["status"].decode())
+            result_offset = int(record["result_offset"])
             has_failed = state.status is TaskStatus.FAILURE
             if record["offset"] == task_id.first_offset:
                 state = TaskState(status, int(record["timestamp"]) / 1000)
@@ -229,7 +232,8 @@ class ResultStore:
     def _records(self, task_id: TaskId) -> Iterator[np.void]:
         low, high = self._statuses.watermarks()
         self._forget_blocks_before(low // BLOCK_RECORDS)
-        start, first_block = max(low, task_id.first_offset), task_id.first_offset // BLOCK_RECORDS
+        start = max(low, task_id.first_offset)
+        first_block = task_id.first_offset // BLOCK_RECORDS
         if start >= high:
             return
         for number in range(start // BLOCK_RECORDS, (high - 1) // BLOCK_RECORDS + 1):
@@ -322,7 +326,9 @@ class _RangeReader:
         Raises:
             RequestTimeout: The records did not arrive within `request.timeout.ms`.
         """
-        consumer, topic, deadline = self._consumer, self._partition.topic, time.monotonic() + self._timeout
+        consumer = self._consumer
+        topic = self._partition.topic
+        deadline = time.monotonic() + self._timeout
         if not self._lock.acquire(timeout=self._timeout):
             raise self._timeout_error()
         try:

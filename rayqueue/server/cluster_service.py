@@ -87,7 +87,8 @@ class ClusterService:
         """Returns an id that no other producer has."""
         while not self._producer_ids or self._producer_ids[0] < self._metadata.state.min_new_producer_id:
             await self._allocation.run()
-        producer_id, self._producer_ids = self._producer_ids[0], self._producer_ids[1:]
+        producer_id = self._producer_ids[0]
+        self._producer_ids = self._producer_ids[1:]
         return producer_id
 
     async def allocate_producer_ids(self) -> None:

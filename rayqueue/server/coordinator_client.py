@@ -88,8 +88,10 @@ class MetadataLoader:
             self.failed = True
             self._on_error(type(error)(f"Failed to load the metadata log after index {self.index}. {error}"))
             return
-        self.state, self.index = state, batch.end_index
-        now_s, fenced = time.monotonic(), map(state.incarnation_of, state.fenced_actors)
+        self.state = state
+        self.index = batch.end_index
+        now_s = time.monotonic()
+        fenced = map(state.incarnation_of, state.fenced_actors)
         self.fenced_since_s = {incarnation: self.fenced_since_s.get(incarnation, now_s) for incarnation in fenced}
         self._listener(state, records, self.index, is_snapshot)
         self._advanced.notify()
@@ -261,7 +263,8 @@ class CoordinatorClient:
                 # The previous coordinator may hang. Closing its connection fails the calls that wait for it.
                 self._active.close()
             log.info("Coordinator %s:%d is active in epoch %d", *address, response.coordinator_epoch)
-            self._active, self.active_address = connection, address
+            self._active = connection
+            self.active_address = address
             self._changed.notify()
         self.epoch = response.coordinator_epoch
         # Another coordinator may have delivered records since the request was sent.

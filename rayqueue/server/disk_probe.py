@@ -66,7 +66,8 @@ class DiskProbe:
                 if problem := probe.result():
                     self.problem = problem
                 elif self._needed_bytes == size:  # Otherwise a larger append has failed during the probe.
-                    self.problem, self._needed_bytes = "", 0
+                    self.problem = ""
+                    self._needed_bytes = 0
                 await asyncio.sleep(INTERVAL_S)
         finally:
             thread.shutdown(wait=False)

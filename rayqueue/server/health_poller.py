@@ -35,7 +35,8 @@ def expected_processes(state: ClusterState) -> list[Process]:
         if number not in state.retiring:
             add(coordinator_name("", number), "coordinator", number, -1, coordinator.node_id, coordinator)
     for broker in state.brokers_in_use():
-        number, node_id = broker.broker_id, broker.node_id
+        number = broker.broker_id
+        node_id = broker.node_id
         add(broker_name("", number), "broker", number, -1, node_id, broker)
         for slot in range(broker.pool_size):
             add(
@@ -105,7 +106,8 @@ class HealthService:
         return await asyncio.shield(self._next_poll)
 
     async def _poll_in_turn(self) -> ClusterReport:
-        loop, metadata = self._actor.loop, self._actor.metadata
+        loop = self._actor.loop
+        metadata = self._actor.metadata
         async with self._polling:
             await asyncio.sleep(max(0.0, self._earliest_poll_s - loop.time()))
             self._next_poll = None

@@ -66,7 +66,8 @@ class PublishedLog:
         """
         del self._records[: self._snapshot_index - self._boundaries[0]]
         del self._boundaries[: bisect_left(self._boundaries, self._snapshot_index)]
-        self._snapshot, self._snapshot_index = snapshot, self.end
+        self._snapshot_index = self.end
+        self._snapshot = snapshot
 
     def read(self, index: int) -> tuple[int, int, list[bytes]]:
         """Returns the start index, the end index and the records of the next batch. A snapshot starts at 0."""
@@ -153,7 +154,8 @@ class MetadataPublisher:
         """
         self._epoch = epoch
         for native, subscriber in self._subscribers.items():
-            subscriber.has_session, subscriber.applied_index = False, -1
+            subscriber.has_session = False
+            subscriber.applied_index = -1
             self._respond(native, subscriber)
 
     def publish(self) -> None:
@@ -192,7 +194,8 @@ class MetadataPublisher:
             subscriber = self._subscribers[native] = _Subscriber(request, 0.0)
             native.connection.on_close(partial(self._disconnect, native))
         self._respond(native, subscriber)
-        subscriber.request, subscriber.pending = request, correlation_id
+        subscriber.request = request
+        subscriber.pending = correlation_id
         subscriber.last_heartbeat_s = self._loop.time()
         if self._is_active_for(request) and request.fetch_index != NO_FETCH:
             if request.fetch_index > self.log.end:

@@ -33,14 +33,17 @@ from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action, Caller
 from rayqueue.server.network.access import Permission
 
-ALTER, ALTER_CONFIGS, CREATE, DELETE = Operation.ALTER, Operation.ALTER_CONFIGS, Operation.CREATE, Operation.DELETE
-DESCRIBE, DESCRIBE_CONFIGS, READ, WRITE = (
-    Operation.DESCRIBE,
-    Operation.DESCRIBE_CONFIGS,
-    Operation.READ,
-    Operation.WRITE,
-)
-TOPIC, GROUP, TRANSACTIONAL_ID = ResourceType.TOPIC, ResourceType.GROUP, ResourceType.TRANSACTIONAL_ID
+ALTER = Operation.ALTER
+ALTER_CONFIGS = Operation.ALTER_CONFIGS
+CREATE = Operation.CREATE
+DELETE = Operation.DELETE
+DESCRIBE = Operation.DESCRIBE
+DESCRIBE_CONFIGS = Operation.DESCRIBE_CONFIGS
+READ = Operation.READ
+WRITE = Operation.WRITE
+TOPIC = ResourceType.TOPIC
+GROUP = ResourceType.GROUP
+TRANSACTIONAL_ID = ResourceType.TRANSACTIONAL_ID
 
 Needs = Callable[[Any, ClusterState], Iterable[Action]]
 
@@ -179,7 +182,9 @@ def _queue_settings(state: ClusterState, name: str) -> dict[str, str]:
 
 def _open_queue(request: controller.OpenQueueRequest, state: ClusterState) -> Iterator[Action]:
     """A user of an existing queue may pass the settings that the queue already has."""
-    name, topic, dead_letters = request.name, state.topics.get(request.name), dead_letter_queue_name(request.name)
+    name = request.name
+    topic = state.topics.get(request.name)
+    dead_letters = dead_letter_queue_name(request.name)
     yield Action(DESCRIBE, TOPIC, name)
     if topic is None:
         yield from _topics(CREATE, [name, dead_letters])

@@ -57,7 +57,8 @@ def is_environment_error(error: BaseException, retry_exceptions: Sequence[type[B
 
     HTTP libraries raise their own classes, and some suppress the context. The chain still contains the socket's error.
     """
-    pending, seen = [error], set()
+    pending = [error]
+    seen = set()
     while pending:
         current = pending.pop()
         if id(current) in seen:

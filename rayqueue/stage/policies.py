@@ -42,7 +42,8 @@ class Autoscaler:
 
     def set_limits(self, minimum: int, maximum: int) -> None:
         """Changes the limits, and moves `target` only as far as they require."""
-        self._minimum, self._maximum = minimum, maximum
+        self._minimum = minimum
+        self._maximum = maximum
         self.target = min(max(self.target, minimum), maximum)
 
     @property
@@ -74,11 +75,13 @@ class Autoscaler:
         if not is_underused:
             self._underused_since_s = None
         elif self._underused_since_s is None:
-            self._underused_since_s, self._needed = now_s, needed
+            self._underused_since_s = now_s
+            self._needed = needed
         else:
             self._needed = max(self._needed, needed)
             if now_s - self._underused_since_s >= SCALE_DOWN_DELAY_S:
-                self.target, self._underused_since_s = min(max(self._needed, self._minimum), self.target), None
+                self.target = min(max(self._needed, self._minimum), self.target)
+                self._underused_since_s = None
 
 
 class CrashTracker:

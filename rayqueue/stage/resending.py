@@ -116,7 +116,8 @@ class Resender:
     def _convert(self, letters: list[DeadLetter]) -> list[ResentBatch]:
         if not letters:
             return []
-        source, batch_size = self._look_up(self._spec.source), self._spec.batch_size
+        source = self._look_up(self._spec.source)
+        batch_size = self._spec.batch_size
         options = ConsumerOptions(create_layout=self._input.create_layout)
         batches: list[ResentBatch] = []
         with closing(RangeReader(decoding_settings(self._spec), options=options)) as reader:

@@ -228,7 +228,9 @@ class CallSchedule:
 
     def start(self, call: Call, now_s: float) -> None:
         self._sequence += 1
-        call.sequence, call.started_s, call.has_returned = self._sequence, now_s, False
+        call.sequence = self._sequence
+        call.started_s = now_s
+        call.has_returned = False
         call.attempts += 1
         self.running = (*self.running, call)
 
@@ -250,7 +252,9 @@ class CallSchedule:
             self._recovered_s = call.started_s
             for waiting in self._unfinished():
                 if waiting.failed_sequence is not None and waiting.failed_period <= call.failed_period:
-                    waiting.failed_sequence, waiting.strikes, waiting.attempts = None, 0, 0
+                    waiting.failed_sequence = None
+                    waiting.strikes = 0
+                    waiting.attempts = 0
                     waiting.due_s = -math.inf
         elif self.is_outage:
             for waiting in self._failing:  # Their next attempts show whether the environment has recovered.
@@ -277,7 +281,8 @@ class CallSchedule:
         elif self._success_sequence > call.failed_sequence:
             call.strikes += 1
             call.failed_sequence = self._sequence
-        call.has_failed_alone, call.failed_period = True, self._successes
+        call.has_failed_alone = True
+        call.failed_period = self._successes
         call.due_s = now_s + self.delay_s(max(0, call.attempts - 1))
         self._failing.add(call)
         self._awaits_read = True
@@ -322,7 +327,8 @@ class CallSchedule:
         parts = []
         for start, end in pairwise(bounds):
             part = Call(call.batch.slice(start, end), retries, is_part=True, sequence=call.sequence, deaths=call.deaths)
-            part.failed_sequence, part.failed_period = call.failed_sequence, call.failed_period
+            part.failed_sequence = call.failed_sequence
+            part.failed_period = call.failed_period
             part.strikes = call.strikes
             parts.append(part)
         calls = self._lanes[call.batch.lane]

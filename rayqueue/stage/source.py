@@ -62,7 +62,8 @@ class _DecodedLayout(TopicLayout):
 
     @cached_property
     def table_schema(self) -> pa.Schema:
-        names, default = self.metadata_columns, super().table_schema
+        names = self.metadata_columns
+        default = super().table_schema
         extra = [field for field in self.extra_fields() if field.name not in default.names]
         raw_key = names.key if self.decoded_key is None else self.decoded_columns.raw_key
         extra.sort(key=lambda field: (field.name == names.headers, field.name == raw_key))
@@ -152,7 +153,8 @@ class StageInput:
 
     def _with_deployed_alternatives(self, table: pa.Table, deployed: pa.Field) -> pa.Table:
         """Gives a column the form for several event types if and only if it had that form at the deployment."""
-        name, column = deployed.name, table[deployed.name]
+        name = deployed.name
+        column = table[deployed.name]
         if adds_alternatives(column.type, deployed.type):
             raise SchemaMismatch(
                 f"Topic {self._spec.source!r} has a new event type, in which the field {name!r} has another type. The "

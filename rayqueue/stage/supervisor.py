@@ -215,7 +215,8 @@ class _EntryFollower:
         if self.entry is not None and not self.has_entry:
             self.has_entry = True
             stored_spec.remember_entry(self.deployment_id)
-        self.has_responded, self.problem = True, ""
+        self.has_responded = True
+        self.problem = ""
         return True
 
     async def describe(self) -> tuple[StageDescription | None, int]:
@@ -285,11 +286,14 @@ class StageSupervisor:
     def _state(self, ready: int) -> StageReport:
         state: StageState
         if self._has_failed:
-            state, reason = "failed", self._status.error.partition("\n")[0]
+            state = "failed"
+            reason = self._status.error.partition("\n")[0]
         elif self._stop_deadline_s is not None:
-            state, reason = "stopped" if self._supervising.done() else "stopping", ""
+            state = "stopped" if self._supervising.done() else "stopping"
+            reason = ""
         elif self._cluster.problem:
-            state, reason = "retrying", self._cluster.problem
+            state = "retrying"
+            reason = self._cluster.problem
         else:
             workers = list(self._workers.values())
             state, reason = _judge_workers(workers, self._recent_deaths, self._missing_resources, self._stall_s)
@@ -319,7 +323,8 @@ class StageSupervisor:
     def _fail(self, error: str) -> None:
         if not self._has_failed:
             log.error("The stage %r has failed: %s", self._spec.label, error)
-            self._has_failed, self._status = True, replace(self._status, error=error)
+            self._status = replace(self._status, error=error)
+            self._has_failed = True
             self._begin_stop(FAILURE_GRACE_S)
 
     def _is_wanted(self, slot: int) -> bool:
@@ -373,7 +378,8 @@ class StageSupervisor:
     async def _fill_slot(self, slot: int) -> None:
         """Runs a worker until it has stopped, and replaces it whenever it dies."""
         actor_class: Any = ray.remote(StageWorkerActor).options(**self._spec.actor_options, max_concurrency=3)
-        failures, fenced_at_s = 0, -math.inf
+        failures = 0
+        fenced_at_s = -math.inf
         while self._is_wanted(slot):
             is_suspicious = self._crashes.is_suspicious(time.monotonic())
             spec = replace(self._spec, has_entry=self._cluster.has_entry)
@@ -426,7 +432,9 @@ class StageSupervisor:
             if new.error != old.error and not self._has_failed:
                 self._status = replace(self._status, error=new.error)
             self.failures.observe(worker.actor_id, new.successes)
-            worker.report, worker.is_ready, worker.silent_since_s = new, worker.is_ready or new.is_ready, None
+            worker.report = new
+            worker.is_ready = worker.is_ready or new.is_ready
+            worker.silent_since_s = None
 
     # The cluster
 

@@ -214,7 +214,8 @@ class StageWorker:
         problem = self._problem or self._environment_problem or self._resend_problem
         if self._ready_at_s is None:
             return WorkerState(problem=problem, error=self._error)
-        now_s, waiting_since_s = time.monotonic(), self._waiting_since_s
+        now_s = time.monotonic()
+        waiting_since_s = self._waiting_since_s
         running = [call for call in self._schedule.running if not call.has_returned]
         call_s = now_s - running[0].started_s if running else 0.0
         is_overdue = self._spec.batch_timeout is not None and call_s > self._spec.batch_timeout
@@ -299,7 +300,8 @@ class StageWorker:
 
     def _construct(self) -> None:
         """Waits for the constructor. An error of the environment is retried, because a worker can start at any time."""
-        spec, failures = self._spec, 0
+        spec = self._spec
+        failures = 0
         outcomes: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
         while True:
             self._function.construct(outcomes.put)
@@ -383,7 +385,8 @@ class StageWorker:
             return
         finally:
             self._polled_s = time.monotonic()
-            self._waiting_since_s, self._idle_s = None, self._idle_s + self._polled_s - started_s
+            self._waiting_since_s = None
+            self._idle_s = self._idle_s + self._polled_s - started_s
         for batch in self._input.batches(table):
             self._schedule.add(batch)
         if not table.num_rows and self._commit_at_s == math.inf and not self._needs_rewind:
@@ -426,7 +429,8 @@ class StageWorker:
             self._commit()
 
     def _handle_outcome(self, call: Call, results: ResultBuilder, error: BaseException | None) -> None:
-        spec, schedule = self._spec, self._schedule
+        spec = self._spec
+        schedule = self._schedule
         try:
             if error is None:
                 schedule.succeed(call, results.finish())
@@ -487,7 +491,9 @@ class StageWorker:
 
     def _give_up(self, call: Call, error: BaseException) -> None:
         """Adds the dead letter of one record to the output, with the headers of KIP-1191."""
-        spec, batch, offset = self._spec, call.batch, int(call.batch.offsets[0])
+        spec = self._spec
+        batch = call.batch
+        offset = int(call.batch.offsets[0])
         self._error = with_traceback(error)
         place = self._place(batch)
         if spec.dead_letter_topic is None:
@@ -498,10 +504,12 @@ class StageWorker:
             content: RecordContent | str
             if batch.letters:
                 (letter,) = batch.letters
-                content, timestamp_ms = RecordContent(letter.key, letter.value, letter.headers), letter.source_timestamp
+                content = RecordContent(letter.key, letter.value, letter.headers)
+                timestamp_ms = letter.source_timestamp
             else:
                 content, timestamp_ms = self._retry(partial(self._records.read, batch.partition, offset))
-            attempts, report = max(1, call.attempts), error_report(error)
+            attempts = max(1, call.attempts)
+            report = error_report(error)
             failure = Failure(spec.group_id, spec.source, batch.partition, offset, attempts, report, timestamp_ms)
             self._output.add_letter(failure, content)
             self._finish(call).dead_letters += 1
@@ -538,7 +546,8 @@ class StageWorker:
         if self._spec.has_entry or isinstance(error, _DeploymentFailed):
             return
         cause = error.__cause__ if isinstance(error, StageFailed) else error
-        consumer, deadline_s = self._consumer, time.monotonic() + ASSIGNMENT_TIMEOUT_S
+        consumer = self._consumer
+        deadline_s = time.monotonic() + ASSIGNMENT_TIMEOUT_S
         self._needs_rewind = True
         try:
             if self._ready_at_s is None:
@@ -571,9 +580,11 @@ class StageWorker:
             self._resend_problem = f"It cannot read the dead letters that were resent: {summary(error)}."
             log.warning("The stage %r tries again later. %s", self._spec.label, self._resend_problem)
             return
-        self._resend_check_s, self._resend_problem = time.monotonic() + interval_s, ""
+        self._resend_check_s = time.monotonic() + interval_s
+        self._resend_problem = ""
         if letters is not None:
-            self._resend_end, self._resend_check_s = letters.end, -math.inf
+            self._resend_end = letters.end
+            self._resend_check_s = -math.inf
             for batch, batch_error in letters.batches:
                 self._schedule.add(batch, batch_error)
             if not letters.batches:
@@ -608,7 +619,8 @@ class StageWorker:
         return self._committed[partition]
 
     def _next_progress(self, partition: int, error: str) -> StageProgress:
-        (_, old), counts = self._committed_progress(partition), self._counts.get(partition, _Counts())
+        _, old = self._committed_progress(partition)
+        counts = self._counts.get(partition, _Counts())
         resend_position = self._resend_position() if partition == 0 else None
         return StageProgress(
             target=self._spec.target,
@@ -641,7 +653,9 @@ class StageWorker:
             self._run_transaction(offsets)
             self._committed.update(commits)
             self._rewinds = 0
-        self._output, self._counts, self._commit_at_s = PendingOutput(), {}, math.inf
+        self._output = PendingOutput()
+        self._counts = {}
+        self._commit_at_s = math.inf
         if self._resend_end is not None and 0 in commits:
             self._store_resend_position()
         if RESENT_LANE not in self._schedule.positions():
@@ -671,8 +685,12 @@ class StageWorker:
         self._consumer.seek_to_committed()
         for lane in self._schedule.positions():
             self._schedule.drop(lane)
-        self._output, self._counts, self._commit_at_s, self._committed = PendingOutput(), {}, math.inf, {}
-        self._resend_end, self._needs_rewind = None, False
+        self._output = PendingOutput()
+        self._counts = {}
+        self._commit_at_s = math.inf
+        self._committed = {}
+        self._resend_end = None
+        self._needs_rewind = False
         self._problem = self._environment_problem = ""
 
     def _on_revoke(self, _: Consumer, partitions: list[TopicPartition]) -> None:
@@ -716,7 +734,8 @@ class StageWorker:
             failures += 1
 
     def _report_problem(self, problem: str, error: BaseException) -> None:
-        self._problem, self._error = problem, with_traceback(error)
+        self._error = with_traceback(error)
+        self._problem = problem
         log.warning("The stage %r tries again. %s", self._spec.label, problem)
 
     def _pause(self, seconds: float) -> None:

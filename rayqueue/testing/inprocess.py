@@ -581,7 +581,8 @@ def _flushed_end(flushed: dict[str, int], log: Log) -> int:
 def _lose_log_ends(replica: PartitionReplica, partitions: list[Partition], new_end: Callable[[Log], int]) -> None:
     """Shortens the logs of a stopped replica actor, and makes its next start an unclean one."""
     for partition in partitions:
-        directory, schemas = partition.directory, partition.topic.schemas
+        directory = partition.directory
+        schemas = partition.topic.schemas
         log = Log.open(OsFiles(), directory, schemas, partition.config, marker_path(directory), unclean=True)
         log.truncate(max(log.start_offset, new_end(log)))
         log.close()

@@ -32,7 +32,8 @@ def wait_until(condition: Callable[[], T], timeout: Duration = 30.0, description
     Raises:
         AssertionError: The condition was still false after the timeout.
     """
-    seconds, started = to_seconds(timeout, "timeout"), time.monotonic()
+    seconds = to_seconds(timeout, "timeout")
+    started = time.monotonic()
     while not (result := condition()):
         waited = time.monotonic() - started
         if waited >= seconds:

@@ -42,7 +42,8 @@ class LivePipeline:
 
     def run(self) -> None:
         """Runs until it is interrupted. Raises the exception of any service that fails."""
-        console, url = self._console, self._cluster.console_url
+        console = self._console
+        url = self._cluster.console_url
         self._services.start("source", send_forever)
         for name in MEMBERS:
             self._services.start(name, services.process_flights, name)
@@ -76,7 +77,8 @@ class LivePipeline:
 
 def send_forever(client: Settings, stop: threading.Event) -> None:
     """Sends the flights in a loop, at a rate that rises and falls, and puts tasks into the queue."""
-    flights, queue = data.read_flights(), services.open_queue(client)
+    flights = data.read_flights()
+    queue = services.open_queue(client)
     position = batches = 0
     with rayqueue.Producer(**client) as producer:
         while not stop.wait(SEND_INTERVAL_S):

@@ -30,8 +30,10 @@ KILL_STAGE_WORKER_WEEK = 12
 KILL_MEMBER_WEEK = 18
 KILL_REPORTER_WEEK = 24
 
-MEMBER, KILLED_MEMBER = "worker-1", "worker-2"
-KILLED_REPORTER, NEXT_REPORTER = "reporter-1", "reporter-2"
+MEMBER = "worker-1"
+KILLED_MEMBER = "worker-2"
+KILLED_REPORTER = "reporter-1"
+NEXT_REPORTER = "reporter-2"
 
 SECONDS_PER_WEEK = 0.15  # The producer is paced so that the failures happen under a steady load.
 
@@ -57,7 +59,8 @@ def run(console: Console, data_dir: Path | None = None) -> bool:
     Returns:
         Whether all checks passed.
     """
-    flights, weather = data.read_flights(), data.read_weather()
+    flights = data.read_flights()
+    weather = data.read_weather()
     with _private_cluster(console, data_dir, FEW_PROCESSES) as (cluster, client, admin):
         observed = Pipeline(cluster, client, admin, console).run(flights)
         outcome = report.check(client, admin, flights, weather, observed)

@@ -73,7 +73,8 @@ def check(
     client: Settings, admin: rayqueue.AdminClient, flights: pa.Table, weather: pa.Table, observed: Observations
 ) -> Outcome:
     """Reads all topics, and runs all checks."""
-    log, enriched = _read_topic(client, "flights"), _read_topic(client, "enriched")
+    log = _read_topic(client, "flights")
+    enriched = _read_topic(client, "enriched")
     reports = [json.loads(value) for value in _read_topic(client, "reports")["value"].to_pylist()]
     total, *flight_checks = check_flights(flights, observed.flights_acknowledged, log)
     checks = {

@@ -81,7 +81,8 @@ class RayqueueWriter:
         self._track(self._producer.produce(self._topic, value, key), started_ns)
 
     def send_values(self, values: Sequence[bytes]) -> None:
-        produce, topic = self._producer.produce, self._topic
+        produce = self._producer.produce
+        topic = self._topic
         for value in values[:-1]:
             produce(topic, value)
         self.send(values[-1])

@@ -300,7 +300,8 @@ def _offset_range(admin: AdminClient, topic: str) -> range:
 
 def _progress(verb: str, total: int) -> Callable[[int], None]:
     """Returns a callback that prints the progress and the current rate at most once per second."""
-    last_time, last_count = time.monotonic(), 0
+    last_time = time.monotonic()
+    last_count = 0
 
     def report(count: int) -> None:
         nonlocal last_time, last_count
@@ -308,7 +309,8 @@ def _progress(verb: str, total: int) -> Callable[[int], None]:
         if now - last_time >= 1:
             rate = (count - last_count) / (now - last_time)
             output.info(f"{verb} {count:,} of {total:,} records ({rate:,.0f} records/s)")
-            last_time, last_count = now, count
+            last_time = now
+            last_count = count
 
     return report
 

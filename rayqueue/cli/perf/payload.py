@@ -43,7 +43,8 @@ def _value_buffers(column: pa.ChunkedArray) -> Iterator[pa.Buffer]:
         _, offset_buffer, data = chunk.buffers()
         if data is not None and len(chunk):
             offsets = np.frombuffer(offset_buffer, dtype=np.int32)
-            start, end = int(offsets[chunk.offset]), int(offsets[chunk.offset + len(chunk)])
+            start = int(offsets[chunk.offset])
+            end = int(offsets[chunk.offset + len(chunk)])
             yield data.slice(start, end - start)
 
 

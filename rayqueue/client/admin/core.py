@@ -350,13 +350,15 @@ class AdminCore:
             raise ConfigError(f"Topic {name!r} has no manifests, because it is not tiered.")
         if topic.is_read_only:
             raise read_only_error(name, "rebuild the manifests of")
-        unchecked, rebuilt = set(range(len(topic.partitions))), set[int]()
+        unchecked = set(range(len(topic.partitions)))
+        rebuilt = set[int]()
         deadline_s = self._scheduler.now() + LEADER_WAIT_S
         while True:
             leaders = {topic.partitions[number].leader for number in unchecked}
             for broker in (await self._refresh([])).brokers:
                 if broker.alive and broker.broker_id in leaders:
-                    endpoint, request = Endpoint(-1, broker.host, broker.port, ""), RebuildManifestsRequest(name)
+                    endpoint = Endpoint(-1, broker.host, broker.port, "")
+                    request = RebuildManifestsRequest(name)
                     response = await self._network.call(endpoint, REBUILD_MANIFESTS, request, RESTORE_TIMEOUT_S)
                     unchecked -= response.partitions.keys()
                     rebuilt.update(number for number, was_lost in response.partitions.items() if was_lost)
@@ -422,7 +424,8 @@ class AdminCore:
         attempts = 0
         while True:
             topic = await self._topic(name)
-            definition, changes = topic.schema, plan_changes(topic, edit)
+            definition = topic.schema
+            changes = plan_changes(topic, edit)
             if not changes:
                 return dataclasses.replace(describe_versions(definition)[-1], changes=[])
             request = AlterSchemaRequest(
@@ -469,7 +472,8 @@ class AdminCore:
 
     async def preview_config_change(self, config: Mapping[str, Any], topic: str | None) -> list[AffectedTopic]:
         if topic is None:
-            stored, changes = (await self._stored_settings()).values, _cluster_changes(config)
+            stored = (await self._stored_settings()).values
+            changes = _cluster_changes(config)
             await self._ask_coordinator(ALTER_CLUSTER_CONFIG, AlterClusterConfigRequest(changes, validate_only=True))
             candidates = [RetentionChange.of_cluster(one, changes, stored) for one in (await self._refresh()).topics]
         else:
@@ -735,7 +739,8 @@ class AdminCore:
         self, group: str, topics: Mapping[str, TopicInfo], must_exist: bool
     ) -> DescribeGroupResponse | None:
         """Returns a group whose offsets can be reset, or None if it does not exist."""
-        response, names_queue = None, group in topics and queues.is_queue(topics[group])
+        response = None
+        names_queue = group in topics and queues.is_queue(topics[group])
         try:
             response, _ = await self._group_state(group)
         except GroupNotFound:
@@ -798,7 +803,8 @@ class AdminCore:
             if (stage := find_stage(await self.list_stages(), group)) is None:
                 raise
             return await self._locate_stage_letters(stage)
-        topic, source = await self._topic(name), (await self._all_topics()).get(group)
+        topic = await self._topic(name)
+        source = (await self._all_topics()).get(group)
         reader_group = name if queues.is_queue(topic) else queues.resend_group_name(group)
         shares = await self._share_progress(reader_group)
         logs = await self._describe_logs([topic])
@@ -827,7 +833,8 @@ class AdminCore:
 
     async def dead_letter_sources(self, backlog: DeadLetterBacklog) -> queues.DeadLetterSources:
         """Returns the topics from which a group's dead letters can have come, according to the cluster's state."""
-        metadata, group = await self._refresh(), backlog.group
+        metadata = await self._refresh()
+        group = backlog.group
         topics = {topic.name: topic for topic in metadata.topics}
         if backlog.queue is not None:
             return queues.DeadLetterSources({group}, set(), set(topics))
@@ -913,11 +920,13 @@ class AdminCore:
             await self._abort_by_id(transactional_id)
             return
         if group is not None:
-            request, blocked = transaction_rpc.AbortHangingRequest(group_id=group), f"group {group!r}"
+            request = transaction_rpc.AbortHangingRequest(group_id=group)
+            blocked = f"group {group!r}"
             aborted = await self._call_group(group, transaction_rpc.ABORT_HANGING, request)
         else:
             name, number = partition_key(partition)
-            aborted, blocked = await self._abort_in_partition(name, number), f"partition {name}-{number}"
+            aborted = await self._abort_in_partition(name, number)
+            blocked = f"partition {name}-{number}"
         if not aborted.transactions:
             raise InvalidTransactionState(
                 f"No hanging transaction blocks {blocked}. Run `rayqueue transaction list`. If a coordinator knows "
@@ -1190,7 +1199,8 @@ class AdminCore:
 
     async def _count_skipped(self, ranges: set[descriptions.RangeKey], topics: list[TopicInfo]) -> descriptions.Skipped:
         """Returns the number of skipped offsets in each range, unless its leader is unavailable."""
-        names, keys = {topic.topic_id: topic.name for topic in topics}, list(ranges)
+        names = {topic.topic_id: topic.name for topic in topics}
+        keys = list(ranges)
         read_committed = True  # Every lag and size is that of a reader with the default isolation level.
         queries = [
             PartitionQuery(names[topic_id], number, (start, end, read_committed), topic_id)

@@ -815,12 +815,15 @@ def describe_offsets(
 ) -> list[GroupOffset]:
     """Describes a group's position in all partitions of `topics`. `owners` has the member id of each partition."""
     committed = {(c.topic_id, c.partition): c for c in commits if c.offset >= 0}
-    unconsumed, positions = first_unconsumed(commits, topics, logs), _positions(commits, shares)
+    unconsumed = first_unconsumed(commits, topics, logs)
+    positions = _positions(commits, shares)
     offsets = []
     for topic in topics:
         for info in topic.partitions:
             key = topic.name, info.partition
-            commit, log, owner = committed.get((topic.topic_id, info.partition)), logs[key], owners.get(key, "")
+            commit = committed.get((topic.topic_id, info.partition))
+            log = logs[key]
+            owner = owners.get(key, "")
             offset, metadata, at_ms = (commit.offset, commit.metadata, commit.commit_ms) if commit else (None, "", 0)
             if isinstance(log, str):
                 offsets.append(GroupOffset(*key, offset, None, None, owner, metadata, at_ms, log, skipped_offsets=None))
@@ -865,7 +868,9 @@ def describe_share_offsets(
         if (summary := stored.get((offset.topic, offset.partition))) is None:
             result.append(replace(offset, waiting=offset.lag, in_flight=0, dead=0, delayed=0))
             continue
-        start, end, ahead = offset.start, offset.last_stable_offset, offset.skipped_offsets
+        start = offset.start
+        end = offset.last_stable_offset
+        ahead = offset.skipped_offsets
         waiting = None if start is None or end is None or ahead is None else summary.waiting(start, end) - ahead
         result.append(
             replace(

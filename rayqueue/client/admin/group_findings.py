@@ -46,7 +46,8 @@ def affects_status(group: DescribeGroupResponse) -> bool:
 def add_groups(status: ClusterStatus, groups: Sequence[GroupDescription]) -> ClusterStatus:
     """Adds the stages to a status, and the findings about stages, stuck members and stopped streams."""
     stages = {group.group: stage for group in groups if (stage := describe_stage(group))}
-    listed, findings = list(stages.values()), list(status.findings)
+    listed = list(stages.values())
+    findings = list(status.findings)
     for group in groups:
         stage = stages.get(group.group)
         if stage is not None and (problem := stage_problem(stage, group)):

@@ -246,7 +246,8 @@ def describe_queue(
         return describe_share_offsets(list(map(_without_delayed, shares)), [topic], logs, timestamps, {}, now_ms)[0]
 
     max_size = int(queue.configs["queue.max.size"])
-    own, letters = describe(queue), describe(dead_letter_queue(queue, topics))
+    own = describe(queue)
+    letters = describe(dead_letter_queue(queue, topics))
     letter_count = None if letters is None else letters.lag
     format_name = queue.queue_format or DEFAULT_ITEM_FORMAT
     if own is None:

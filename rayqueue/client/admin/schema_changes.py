@@ -131,7 +131,8 @@ def key_columns_of_matching_versions(definition: SchemaDefinition, columns: pa.S
     """Returns the name of the key column in each version of a schema that has exactly the given opaque columns."""
     if not definition.typed:
         return []
-    tree, key_columns = field_tree(definition.at_version(1)), []
+    tree = field_tree(definition.at_version(1))
+    key_columns = []
     for update in (SchemaUpdate((), definition.first_key_column, 0), *definition.updates):
         tree.apply(update.changes, is_complete=False)
         if [column.name for column in tree.root.children] == columns.names:
@@ -268,7 +269,8 @@ class _Planner:
                 child = child.children[-1]
             if not child.is_struct:
                 raise incompatible(child.path, f"it has the type {ColumnType(child.to_field())}, which is not a struct")
-            parent, names = child, names[1:]
+            parent = child
+            names = names[1:]
         return parent, ".".join(names)
 
     # Comparing types

@@ -84,11 +84,14 @@ def describe_group_config(overrides: Mapping[str, str], defaults: Mapping[str, s
     entries = {}
     for name, declared in sorted(GroupConfig.settings().items()):
         if name in overrides:
-            value, source = overrides[name], "group"
+            value = overrides[name]
+            source = "group"
         elif name in defaults:
-            value, source = defaults[name], "cluster"
+            value = defaults[name]
+            source = "cluster"
         else:
-            value, source = to_text(declared.default), "default"
+            value = to_text(declared.default)
+            source = "default"
         entries[name] = ConfigEntry(name, value, source == "default", source, declared.doc)
     return entries
 
@@ -156,7 +159,8 @@ class RetentionChange:
         change = cls.of(topic, {name: value for name, value in changes.items() if name in inherited}, {})
         if topic.name == GROUPS_TOPIC and _OFFSETS_RETENTION in changes:
             default = to_text(BrokerConfig.lookup(_OFFSETS_RETENTION).default)
-            before, after = stored.get(_OFFSETS_RETENTION, default), changes[_OFFSETS_RETENTION] or default
+            before = stored.get(_OFFSETS_RETENTION, default)
+            after = changes[_OFFSETS_RETENTION] or default
             if int(after) < int(before):
                 change.changes[_OFFSETS_RETENTION] = before, after
         return change
@@ -181,7 +185,9 @@ class RetentionChange:
         return AffectedTopic(topic.name, self.changes, topic.records, expired)
 
     def _expired(self, partition: PartitionDescription, first_recent: int | None) -> int:
-        config, records, size = self.config, partition.records or 0, partition.size or 0
+        config = self.config
+        records = partition.records or 0
+        size = partition.size or 0
         expired = [0]
         if first_recent is not None:
             expired.append(records if first_recent < 0 else first_recent - (partition.start_offset or 0))

@@ -93,7 +93,8 @@ def _from_offsets(group: GroupDescription, name: str, source: str, target: str) 
     errors = list(dict.fromkeys(progress.error for progress in commits if progress.error))
     state: StageState
     if group.members:
-        state, errors = "running", []
+        state = "running"
+        errors = []
     else:
         state = "failed" if errors else "stopped"
     return StageDescription(
@@ -115,7 +116,9 @@ def _from_offsets(group: GroupDescription, name: str, source: str, target: str) 
 
 
 def _from_entry(group: GroupDescription, stage: DescribedStage) -> StageDescription:
-    entry, deployment, report = stage.entry, stage.entry.deployment, stage.entry.report
+    entry = stage.entry
+    deployment = stage.entry.deployment
+    report = stage.entry.report
     state, reason = _judge_state(group, stage)
     is_active = state not in INACTIVE_STATES
     return replace(

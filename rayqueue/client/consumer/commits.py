@@ -136,7 +136,8 @@ class CommitManager:
             return {}
         while (response := await membership.coordinator.call(OFFSET_FETCH, request)).unstable_partitions and stable:
             await self._scheduler.sleep(UNSTABLE_RETRY_S)
-        new, fetched = set(response.new_partitions), {}
+        new = set(response.new_partitions)
+        fetched = {}
         for found in response.offsets:
             partition = GroupPartition(found.topic_id, found.partition)
             offset = None if found.offset < 0 else found.offset
@@ -154,7 +155,8 @@ class CommitManager:
 
     async def _send(self, batch: list[_PendingCommit]) -> None:
         """Commits the last offset of each partition in the batch, and completes the futures."""
-        membership, epoch = self._membership, batch[0].epoch
+        membership = self._membership
+        epoch = batch[0].epoch
         offsets = {partition: offset for commit in batch for partition, offset in commit.offsets.items()}
         member_id, committer_id = ("", membership.member_id) if epoch is None else (membership.member_id, "")
         request = OffsetCommitRequest(
@@ -172,7 +174,8 @@ class CommitManager:
             assert self._sender is not None
             self._sender.last_error = None
             if not errors:
-                counters, latency_s = self.counters, self._scheduler.now() - started
+                counters = self.counters
+                latency_s = self._scheduler.now() - started
                 counters.commits += 1
                 counters.latency_sum_s += latency_s
                 counters.latency_max_s = max(counters.latency_max_s, latency_s)

@@ -179,8 +179,10 @@ class CompletedFetch:
 
         fields = self._fields
         first = 0 if offset <= self.base_offset else bisect_left(fields, offset, key=_last_offset)
-        entry, end = fields[first], first + 1
-        kind, limit = entry.attributes & _KIND_ATTRIBUTES, entry.position + max_bytes
+        entry = fields[first]
+        end = first + 1
+        kind = entry.attributes & _KIND_ATTRIBUTES
+        limit = entry.position + max_bytes
         while (
             end < len(fields)
             and fields[end].position < limit
@@ -223,10 +225,12 @@ class CompletedFetch:
         return True
 
     def _read_arrow_batches(self, decoded: DecodedBatches, first: int, end: int, sparse: bool) -> None:
-        layout, columns = decoded.layout, decoded.columns
+        layout = decoded.layout
+        columns = decoded.columns
         if columns is None:
             columns = tuple(layout.schema.stored(self._fields[first].attributes & OPTIONAL_COLUMNS).names)
-        origin, entries = self._fields[0].position, unpack_entries(self._entries)
+        origin = self._fields[0].position
+        entries = unpack_entries(self._entries)
 
         def read(start: int, stop: int) -> list[pa.RecordBatch]:
             data = pa.py_buffer(self._data)[self._fields[start].position - origin :]
@@ -320,9 +324,13 @@ class DecodedBatches:
         No column of this object may have been converted to Python values.
         """
         result = copy.copy(self)
-        result.layout, result.deserializers, result.latest_values = rows.layout, deserializers, None
-        result.offsets, result.batches = rows.offsets, rows.batches
-        result.base_offset, result.next_offset = int(rows.offsets[0]), int(rows.offsets[-1]) + 1
+        result.layout = rows.layout
+        result.deserializers = deserializers
+        result.latest_values = None
+        result.offsets = rows.offsets
+        result.batches = rows.batches
+        result.base_offset = int(rows.offsets[0])
+        result.next_offset = int(rows.offsets[-1]) + 1
         result.size = sum(batch.get_total_buffer_size() for batch in rows.batches)
         return result
 

@@ -263,7 +263,8 @@ class ConsumerCore:
 
     async def subscribe(self, subscription: Subscription) -> None:
         """Starts a subscription after `look_up_topics`. Unless the consumer is a member, it must have no partitions."""
-        self.subscriptions.subscription, self.deferred_subscription = subscription, None
+        self.subscriptions.subscription = subscription
+        self.deferred_subscription = None
         self._start(subscription.needed_metadata())
         if self.membership is not None:
             self._update_membership(subscription)
@@ -408,7 +409,8 @@ class ConsumerCore:
 
     def _missing_partitions(self) -> dict[PartitionKey, TopicInfo]:
         """Returns the partitions that the consumer should read but has not added yet."""
-        subscription, topics = self.subscriptions.subscription, self.metadata.topics
+        subscription = self.subscriptions.subscription
+        topics = self.metadata.topics
         if subscription is None:
             return {}
         if self.membership is None:
@@ -475,7 +477,8 @@ class ConsumerCore:
 
     def _handle_deleted_topics(self) -> None:
         """Drops the deleted topics of a pattern. A topic that the user has named raises errors until it returns."""
-        subscription, lost = self.subscriptions.subscription, []
+        subscription = self.subscriptions.subscription
+        lost = []
         for state in self._outdated_states():
             topic = self.metadata.topics.get(state.topic)
             if subscription is not None and (topic is not None or state.topic not in subscription.names):
@@ -541,7 +544,8 @@ class ConsumerCore:
         self.needs_attention = False  # This comes first, because another thread may call `wakeup` now.
         error: RayQueueError | None = None
         if self._wakeup_requested:
-            self._wakeup_requested, error = False, Wakeup("Consumer.wakeup() interrupted the call.")
+            error = Wakeup("Consumer.wakeup() interrupted the call.")
+            self._wakeup_requested = False
         elif not self._has_started:
             error = RayQueueError("The consumer has no topics. Call subscribe() or assign() first.")
         elif not self.closing:
@@ -677,7 +681,9 @@ class ConsumerCore:
         """Moves all partitions back to the group's offsets, which are looked up in the background."""
         self.require_group("seek_to_committed")
         states = self.subscriptions.select(None)
-        self.undelivered, self.subscriptions.returned, self.fetcher.has_lost_results = {}, {}, False
+        self.undelivered = {}
+        self.subscriptions.returned = {}
+        self.fetcher.has_lost_results = False
         for state in states:
             self._move(state, COMMITTED)
             state.stored = None
@@ -774,7 +780,8 @@ class ConsumerCore:
             else:
                 state.leader_epoch = max(state.leader_epoch, found.leader_epoch)
                 self.fetcher.seek(state, found.offset)
-                state.committed, state.consumed_epoch = found.offset, found.leader_epoch
+                state.committed = found.offset
+                state.consumed_epoch = found.leader_epoch
         self._on_progress()
 
     async def watermarks(self, partition: TopicPartition) -> Watermarks:
@@ -805,11 +812,13 @@ class ConsumerCore:
 
     async def lag(self) -> dict[TopicPartition, int]:
         """Returns the number of records between the position and the readable end of each partition."""
-        keys, read_committed = sorted(self.subscriptions.assignment), self.config.read_committed
+        keys = sorted(self.subscriptions.assignment)
+        read_committed = self.config.read_committed
         ends = await self.metadata.list_offsets(
             [PartitionQuery(*key, LATEST_TIMESTAMP) for key in keys], read_committed
         )
-        lags, queries = {}, []
+        lags = {}
+        queries = []
         for key, end in zip(keys, ends, strict=True):
             position = await self.position(TopicPartition(*key))
             lags[TopicPartition(*key)] = max(0, end.offset - position)
@@ -901,7 +910,8 @@ class ConsumerCore:
         A member commits only its own partitions. The coordinator cannot detect that a partition has moved to another
         member and back if this consumer has not acquired it again yet.
         """
-        own, foreign = [], []
+        own = []
+        foreign = []
         for topic, offset in commit.offsets:
             if (state := self._state_of(topic, offset)) is not None:
                 self.subscriptions.record_explicit_commit(state, offset.offset, commit.result)
@@ -949,7 +959,8 @@ class ConsumerCore:
         assert self._commits is not None
         states = {state: offset for topic, offset in offsets if (state := self._state_of(topic, offset)) is not None}
         for state, offset in states.items():
-            state.committed, state.last_commit = None, offset
+            state.committed = None
+            state.last_commit = offset
 
         def on_done() -> None:
             for state, offset in states.items():
@@ -979,7 +990,9 @@ class ConsumerCore:
                     f"Cannot store an offset for {topic}-{offset.partition}, because the partition is not assigned to "
                     "this consumer or its topic was deleted."
                 )
-            state.stored, state.explicit_commit, state.committed_on_revoke = offset, None, False
+            state.stored = offset
+            state.explicit_commit = None
+            state.committed_on_revoke = False
 
     async def committed(self, partitions: list[TopicPartition] | None) -> list[TopicPartition]:
         """Returns the group's offsets for the given partitions, or for the assigned ones."""
@@ -1059,7 +1072,9 @@ class ConsumerCore:
 
     def begin_close(self) -> bool:
         """Ends all polls, and returns False if the consumer was already closing. Any thread may call it."""
-        was_closing, self.closing, self.needs_attention = self.closing, True, True
+        was_closing = self.closing
+        self.closing = True
+        self.needs_attention = True
         self._notify()
         return not was_closing
 

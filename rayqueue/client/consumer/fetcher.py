@@ -221,7 +221,9 @@ class Fetcher:
         self._discard(state)
         state.position, state.reset = (start, None) if isinstance(start, int) else (None, start)
         state.error = state.lookup = state.verified_offset = state.explicit_commit = None
-        state.verifying, state.unmappable_epoch, state.consumed_epoch = False, -1, -1
+        state.verifying = False
+        state.unmappable_epoch = -1
+        state.consumed_epoch = -1
         self._mark_changed(state)
 
     def set_paused(self, state: TopicPartitionState, paused: bool) -> None:
@@ -250,7 +252,8 @@ class Fetcher:
     def remove(self, state: TopicPartitionState) -> None:
         """Stops fetching a partition that is no longer assigned."""
         self._discard(state)
-        state.lookup, state.verifying = None, False
+        state.lookup = None
+        state.verifying = False
         self.has_lost_results |= state.has_new_results
         self._schedule_update()
 
@@ -287,9 +290,12 @@ class Fetcher:
             session.connection.close()
         self._drop_prepared()
         self.ready.clear()
-        self._update_scheduled, self._min_bytes_deadline = False, math.inf
+        self._update_scheduled = False
+        self._min_bytes_deadline = math.inf
         for state in self._subscriptions.assignment.values():
-            state.session, state.charged_bytes, state.verifying = None, 0, False
+            state.session = None
+            state.charged_bytes = 0
+            state.verifying = False
             self._discard(state)
             self._mark_changed(state)
             if state.error is not None:
@@ -313,7 +319,10 @@ class Fetcher:
         session.buffered_bytes -= state.charged_bytes
         while state.fetches and state.charged_bytes > self._config.max_partition_fetch_bytes:
             state.charged_bytes -= state.fetches.pop().size
-        state.charged_bytes, state.mapped_log, state.mapped_end, state.aborted = 0, None, -1, None
+        state.charged_bytes = 0
+        state.mapped_log = None
+        state.mapped_end = -1
+        state.aborted = None
 
     # Subscribing
 
@@ -389,7 +398,8 @@ class Fetcher:
             session.waiting.add(state)
             return
         assert state.position is not None
-        state.session, state.subscription_id = session, next(self._subscription_ids)
+        state.subscription_id = next(self._subscription_ids)
+        state.session = session
         session.subscriptions[state.subscription_id] = state
         mapped = bool(session.data_directory) and self._may_map(state)
         end = 0 if self._watermarks_only else -1 if state.end is None else state.end
@@ -416,12 +426,15 @@ class Fetcher:
         if not (credit or session.to_add or session.to_remove):
             return
         added = [partition for partition in session.to_add if partition.subscription in session.subscriptions]
-        removed, session.to_add, session.to_remove = session.to_remove, [], []
+        removed = session.to_remove
+        session.to_add = []
+        session.to_remove = []
         session.credit += credit
         send = partial(session.connection.send, FETCH, correlation_id=session.stream)
         while len(removed) > MAX_LONG_LIST or len(added) > MAX_LONG_LIST:
             send(FetchRequest(added[:MAX_LONG_LIST], removed[:MAX_LONG_LIST], 0))
-            added, removed = added[MAX_LONG_LIST:], removed[MAX_LONG_LIST:]
+            added = added[MAX_LONG_LIST:]
+            removed = removed[MAX_LONG_LIST:]
         send(FetchRequest(added, removed, credit))
 
     # Sessions
@@ -532,7 +545,8 @@ class Fetcher:
     def report_mapped_reads(self) -> None:
         """Sends the amounts that were read from mapped segments, so that the replicas' metrics include them."""
         for session in self._sessions.values():
-            reads, session.mapped_reads = list(session.mapped_reads.values()), {}
+            reads = list(session.mapped_reads.values())
+            session.mapped_reads = {}
             for start in range(0, len(reads), MAX_SHORT_LIST):
                 request = FetchRequest([], [], 0, reads[start : start + MAX_SHORT_LIST])
                 session.connection.send(FETCH, request, correlation_id=session.stream)
@@ -578,7 +592,8 @@ class Fetcher:
             if part.error or part.leader_epoch < state.leader_epoch:
                 self._on_part_error(session, state, part)
                 continue
-            state.leader_epoch, state.readable_end = part.leader_epoch, part.readable_end
+            state.leader_epoch = part.leader_epoch
+            state.readable_end = part.readable_end
             state.log_start = part.log_start
             self.ready[state] = None
             if part.aborted:
@@ -647,7 +662,8 @@ class Fetcher:
             self._leave_replica(state, session)
         else:
             if isinstance(error, OffsetOutOfRange):
-                state.log_start, state.readable_end = part.log_start, part.readable_end
+                state.log_start = part.log_start
+                state.readable_end = part.readable_end
             self._on_fetch_error(state, error)
 
     def _on_fetch_error(self, state: TopicPartitionState, error: RayQueueError) -> None:
@@ -706,10 +722,12 @@ class Fetcher:
             elif failed.error:
                 self.fail(state, from_code(failed.error, failed.message))
             elif state.reset == "none":
-                state.log_start, state.readable_end = wanted.offset, latest.offset
+                state.log_start = wanted.offset
+                state.readable_end = latest.offset
                 self.fail(state, OffsetOutOfRange(f"No start offset is set for {_range_of(state)}. {_SEEK_ADVICE}"))
             else:
-                state.position, state.reset = wanted.offset if wanted.offset >= 0 else latest.offset, None
+                state.position = wanted.offset if wanted.offset >= 0 else latest.offset
+                state.reset = None
                 self._mark_changed(state)
         self._on_change()
 
@@ -717,7 +735,8 @@ class Fetcher:
 
     def _on_corrupt_batch(self, state: TopicPartitionState, error: CorruptRecord, next_offset: int | None) -> None:
         """Reports the corrupt batch at the position to its replica, which resigns if another replica has a copy."""
-        offset, session = state.position, state.session
+        offset = state.position
+        session = state.session
         assert offset is not None
         problem = f"Cannot read {state} at offset {offset}: {error}"
         request = VerifyBatchRequest(state.topic_id, state.partition, offset)
@@ -781,7 +800,8 @@ class Fetcher:
             if found is None:
                 return None
             self._prepared_state, decoded, start, stop = found
-            self._prepared, self._prepared_offsets = decoded.messages(start, stop), decoded.offsets
+            self._prepared = decoded.messages(start, stop)
+            self._prepared_offsets = decoded.offsets
             self.prepared_count = stop - start
         message = next(self._prepared)
         self.prepared_count -= 1
@@ -808,7 +828,8 @@ class Fetcher:
         """
         self._drop_prepared()
         pieces: list[PartitionRows] = []
-        rows_left, bytes_left = max_rows or 2**63, TABLE_BYTES
+        rows_left = max_rows or 2**63
+        bytes_left = TABLE_BYTES
         share = max(DECODE_BYTES, TABLE_BYTES // max(1, len(self.ready)))
         schema_key = None
         deadline = None if self.decoders is None else self._scheduler.now() + MAX_DECODING_S
@@ -853,7 +874,10 @@ class Fetcher:
         if self.prepared_count and self._prepared_state is not None:
             self.ready[self._prepared_state] = None
         self.taken_records -= self.prepared_count
-        self.prepared_count, self._prepared, self._prepared_state, self._prepared_offsets = 0, _NO_MESSAGES, None, ()
+        self.prepared_count = 0
+        self._prepared = _NO_MESSAGES
+        self._prepared_state = None
+        self._prepared_offsets = ()
 
     def _next_rows(
         self,
@@ -875,7 +899,9 @@ class Fetcher:
                 ready.move_to_end(state)
                 skipped += 1
                 continue
-            position, end, fetch = state.position, state.end, state.current
+            position = state.position
+            end = state.end
+            fetch = state.current
             if position is None or state.paused or state.revoking:
                 del ready[state]
                 continue
@@ -913,7 +939,8 @@ class Fetcher:
                 self._on_corrupt_batch(state, error, fetch.offset_after_batch(position))
                 continue
             offsets = decoded.offsets
-            start, stop = bisect_left(offsets, position), len(offsets) if end is None else bisect_left(offsets, end)
+            start = bisect_left(offsets, position)
+            stop = len(offsets) if end is None else bisect_left(offsets, end)
             if start >= stop:  # The rest has no records, for example because of compaction.
                 state.position = decoded.next_offset if end is None else min(decoded.next_offset, end)
                 continue
@@ -922,11 +949,14 @@ class Fetcher:
                     continue
                 if schema_key not in (None, values.layout.schema_key):
                     return None  # The columns have grown, so these records start the next table.
-                decoded, offsets = values, values.offsets
-                start, stop = bisect_left(offsets, position), len(offsets) if end is None else bisect_left(offsets, end)
+                decoded = values
+                offsets = values.offsets
+                start = bisect_left(offsets, position)
+                stop = len(offsets) if end is None else bisect_left(offsets, end)
             stop = min(stop, start + max_rows)
             self.taken_records += stop - start
-            state.consumed_epoch, state.has_new_results = decoded.leader_epoch, True
+            state.consumed_epoch = decoded.leader_epoch
+            state.has_new_results = True
             if state.first_read is None:
                 state.first_read = position
             after = offsets[stop - 1] + 1
@@ -983,7 +1013,8 @@ class Fetcher:
 
     def _next_fetch(self, state: TopicPartitionState, position: int) -> CompletedFetch | None:
         """Returns the fetch that contains the position, from the buffer or from the mapped segments."""
-        fetches, session = state.fetches, state.session
+        fetches = state.fetches
+        session = state.session
         while fetches and fetches[0].base_offset <= position:
             fetch = fetches.popleft()
             if session is not None and not fetch.is_mapped:
@@ -1023,7 +1054,8 @@ class Fetcher:
 
     def _has_min_bytes(self) -> bool:
         """Returns whether `fetch.min.bytes` are available, or the oldest of them has waited `fetch.max.wait.ms`."""
-        config, now = self._config, self._scheduler.now()
+        config = self._config
+        now = self._scheduler.now()
         available = 0
         for state in list(self.ready):
             if state.position is None or state.paused or state.revoking:

@@ -268,11 +268,14 @@ class GroupMembership:
         until its session expires. If this operation is cancelled, the member continues to leave in the background.
         """
         self.subscribed = self._poll_interval_exceeded = False
-        self.topics, self._subscriptions, self._wait_reason = frozenset(), {}, ""
+        self.topics = frozenset()
+        self._subscriptions = {}
+        self._wait_reason = ""
         for monitor in self._monitors:
             monitor.cancel()
         if self.state is MemberState.FATAL:
-            self.state, self.error = MemberState.UNSUBSCRIBED, None
+            self.state = MemberState.UNSUBSCRIBED
+            self.error = None
         self._start_leaving()
         if self.state is MemberState.LEAVING:
             await self._left
@@ -351,7 +354,8 @@ class GroupMembership:
         return False
 
     async def _check_settled(self) -> None:
-        epoch, topics = self.epoch, self.topics
+        epoch = self.epoch
+        topics = self.topics
         try:
             group = await self.coordinator.call(DESCRIBE_GROUP, DescribeGroupRequest(self.group_id))
         except RayQueueError as error:  # The heartbeats receive the same error and handle it.
@@ -384,7 +388,8 @@ class GroupMembership:
         if self.state not in (MemberState.JOINING, MemberState.STABLE):
             return
         self._lose_partitions()
-        self.state, self._left = MemberState.LEAVING, Future()
+        self._left = Future()
+        self.state = MemberState.LEAVING
         if self._may_be_registered:
             self._set_timer(min(LEAVE_TIMEOUT_S, self._network.request_timeout), self._finish_leaving)
             self._heartbeat_now()
@@ -393,7 +398,8 @@ class GroupMembership:
 
     def _finish_leaving(self) -> None:
         self._disconnect()
-        self.state, self._may_be_registered = MemberState.UNSUBSCRIBED, False
+        self.state = MemberState.UNSUBSCRIBED
+        self._may_be_registered = False
         self._left.set_result(None)
         self._join_if_wanted()
 
@@ -402,12 +408,16 @@ class GroupMembership:
             self._finish_leaving()
             return
         self._disconnect()
-        self.state, self.error, self._may_be_registered = MemberState.FATAL, error, False
+        self.state = MemberState.FATAL
+        self.error = error
+        self._may_be_registered = False
         self._lose_partitions()
 
     def _lose_partitions(self) -> None:
         self.lost.update(self.owned)
-        self.owned, self._assignment, self.epoch = {}, {}, JOIN_EPOCH
+        self.owned = {}
+        self._assignment = {}
+        self.epoch = JOIN_EPOCH
         self._on_change()
 
     def _disconnect(self) -> None:
@@ -455,7 +465,9 @@ class GroupMembership:
                 raise RequestTimeout(f"The group coordinator at {connection.address} did not accept the connection.")
             stream = connection.open_stream(GROUP_HEARTBEAT, partial(self._on_response, connection))
             connection.on_close(self._heartbeat_now)
-            self._must_send_subscription, self._unanswered_since, sent_at = True, None, -math.inf
+            self._must_send_subscription = True
+            self._unanswered_since = None
+            sent_at = -math.inf
             while not connection.closed:
                 now = scheduler.now()
                 if self._may_send() and (self._heartbeat_is_urgent or now >= sent_at + self._heartbeat_interval):
@@ -532,7 +544,8 @@ class GroupMembership:
 
     def _on_success(self, response: GroupHeartbeatResponse) -> None:
         assert self._heartbeat_task is not None
-        self._heartbeat_task.last_error, self._failures = None, 0
+        self._heartbeat_task.last_error = None
+        self._failures = 0
         if self._unanswered_since is not None:
             # The session counts from the time of sending, so that it ends here before it ends on the coordinator.
             remaining = self._unanswered_since + self._session_timeout_ms / 1000 - self._scheduler.now()
@@ -542,7 +555,9 @@ class GroupMembership:
             self._unanswered_since = None
         self._heartbeat_interval = min(self._config.heartbeat_interval_ms, response.heartbeat_interval_ms) / 1000
         self._wakeup.set_result(None)
-        previous_epoch, self.epoch, self.state = self.epoch, response.member_epoch, MemberState.STABLE
+        previous_epoch = self.epoch
+        self.epoch = response.member_epoch
+        self.state = MemberState.STABLE
         if response.assignment is None:
             return
         self._fencings = 0
@@ -553,7 +568,8 @@ class GroupMembership:
         }
         if assignment != self._assignment or self.epoch != previous_epoch:
             self.rebalances += assignment != self._assignment
-            self._assignment, self._must_send_owned = assignment, True
+            self._assignment = assignment
+            self._must_send_owned = True
             if not self.to_release():  # Otherwise `release` triggers the heartbeat.
                 self._heartbeat_now()
             self._on_change()
@@ -562,7 +578,8 @@ class GroupMembership:
 
     async def _monitor(self) -> None:
         """Enforces `max.poll.interval.ms`, notices pauses of the process, and logs an unreachable coordinator."""
-        scheduler, poll_interval = self._scheduler, self._config.max_poll_interval_ms / 1000
+        scheduler = self._scheduler
+        poll_interval = self._config.max_poll_interval_ms / 1000
         polled_at = connected_at = scheduler.now()
         interval = min(MONITOR_INTERVAL_S, poll_interval / 4, self._config.session_timeout_ms / 4000)
         self.progress.is_overdue = False
@@ -577,7 +594,8 @@ class GroupMembership:
                 self._heartbeat_now()
             if self.polled or self.polling:
                 self.progress.is_overdue = False
-                self.polled, polled_at = self.polling, now  # A call that is still waiting counts in the next check too.
+                self.polled = self.polling  # A call that is still waiting counts in the next check too.
+                polled_at = now
             elif now - polled_at >= poll_interval:
                 self.progress.is_overdue = True
                 self._on_poll_interval_exceeded(now - polled_at)
@@ -591,7 +609,8 @@ class GroupMembership:
     def _on_poll_interval_exceeded(self, elapsed: float) -> None:
         if self.state not in (MemberState.JOINING, MemberState.STABLE):
             return
-        leaves, lag = self._config.max_poll_interval_action == "leave", self._describe_lag()
+        leaves = self._config.max_poll_interval_action == "leave"
+        lag = self._describe_lag()
         log.warning(
             "A member of group %r has not polled for %.0f s (max.poll.interval.ms). %s%s.",
             self.group_id,
@@ -606,7 +625,8 @@ class GroupMembership:
     async def _explain_waiting(self) -> None:
         """Logs the reason when the member owns nothing for a while, or keeps waiting for `is_settled`."""
         while True:
-            was_waiting, epoch = self._is_waiting(), self.epoch
+            was_waiting = self._is_waiting()
+            epoch = self.epoch
             await self._scheduler.sleep(EXPLANATION_INTERVAL_S if self._wait_reason else WARNING_DELAY_S / 2)
             reason = ""
             if was_waiting and self._is_waiting() and epoch == self.epoch:

@@ -36,12 +36,15 @@ class MemberProgress:
 
     def on_failure(self, failure: str, now: float) -> None:
         """Records that an attempt to process records has failed, and that the member reads them again."""
-        self._failure, self._failing_since = failure, min(self._failing_since, now)
+        self._failure = failure
+        self._failing_since = min(self._failing_since, now)
 
     def on_success(self, positions: Hashable) -> None:
         """Records that the member has committed these positions. An attempt without records does not count."""
         if positions != self._positions:
-            self._positions, self._failure, self._failing_since = positions, "", math.inf
+            self._positions = positions
+            self._failure = ""
+            self._failing_since = math.inf
 
     def on_tick(self, pause: float, now: float) -> None:
         """Adjusts the session. `pause` is the time by which the periodic check is late, because no thread could run."""
@@ -53,7 +56,8 @@ class MemberProgress:
             needed_ms = self._config.session_timeout_ms + 2 * pause_ms
             self.session_timeout_ms = min(max(self.session_timeout_ms, needed_ms), self._longest_session_ms)
         elif now - self._pause_ended_at > self._poll_interval:
-            self.session_timeout_ms, self._excessive_pauses = self._config.session_timeout_ms, 0
+            self.session_timeout_ms = self._config.session_timeout_ms
+            self._excessive_pauses = 0
 
     def problem(self, now: float) -> str:
         """Returns why the member is stuck and what the operator can do, or ""."""

@@ -37,13 +37,15 @@ class Recipient:
             if previous is not None:
                 previous.remove_done_callback(self._on_done)
             task.add_done_callback(self._on_done)
-            self._task, self._has_failed = weakref.ref(task), False
+            self._task = weakref.ref(task)
+            self._has_failed = False
         self._cancel_requests = task.cancelling()
         self.is_processing = True
 
     def begin_read(self) -> asyncio.Task[Any] | None:
         """Returns the task that asks for records. If it has received the latest ones, it has finished them."""
-        reader, self.caller = self.caller or asyncio.current_task(), None
+        reader = self.caller or asyncio.current_task()
+        self.caller = None
         if self._task is not None and reader is self._task():
             self.is_processing = False
         return reader

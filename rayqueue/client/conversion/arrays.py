@@ -34,7 +34,9 @@ def column_to_numpy(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[An
         SchemaMismatch: The column has a null that the dtype cannot represent.
         SerializationError: A Python object cannot be unpickled.
     """
-    types, storage, name = pa.types, kind.storage, kind.field.name
+    types = pa.types
+    storage = kind.storage
+    name = kind.field.name
     column = column_to_storage(column, kind)
     has_fixed_shape = types.is_fixed_size_list(storage) or (kind.tensor is not None and kind.tensor.shape is not None)
     if column.null_count and (has_fixed_shape or types.is_integer(storage) or types.is_boolean(storage)):

@@ -145,7 +145,8 @@ def _build_array(values: Sequence[Any], kind: pa.DataType) -> pa.Array:
 @lru_cache(maxsize=4096)
 def _converter(column: ColumnType) -> _Converter | None:
     """Returns a function that checks and prepares a non-null value for `_build_array`, or None if none is needed."""
-    types, kind = pa.types, column.storage
+    types = pa.types
+    kind = column.storage
     if column.tensor is not None:
         return partial(_to_tensor, column)
     if column.is_pickled:
@@ -441,7 +442,8 @@ class RowValidator:
                 f"Topic {self._topic!r} has no column {min(map(str, unknown))!r}. Its columns are "
                 f"{', '.join(self._types)}."
             )
-        copy, size = {**row}, 0
+        copy = {**row}
+        size = 0
         for name, nullable, simple_size in self._checks:
             value = copy.get(name)
             try:
@@ -504,7 +506,8 @@ def _explaining_conflicts(topic: str) -> Iterator[None]:
 
 def _simple_size(column: ColumnType) -> Callable[[Any], int | None]:
     """Returns a function that returns the size of a common, valid and immutable value, and None for any other."""
-    types, kind = pa.types, column.storage
+    types = pa.types
+    kind = column.storage
     if types.is_integer(kind):
         bits = kind.bit_width
         low, high = (-(1 << bits - 1), 1 << bits - 1) if types.is_signed_integer(kind) else (0, 1 << bits)
@@ -849,7 +852,8 @@ class TableConverter:
         is_partial = self._typed and (names.tombstone in columns or names.rescued_error in columns)
 
         def convert(name: str, may_be_null: bool) -> pa.Array:
-            column, kind = columns.get(name), self._types[name]
+            column = columns.get(name)
+            kind = self._types[name]
             if may_be_null and not kind.field.nullable:
                 kind = ColumnType(kind.field.with_nullable(True))
             if column is not None:
@@ -892,8 +896,10 @@ class TableConverter:
     def _with_system_columns(
         self, arrays: list[pa.Array], timestamps: pa.Array, system: dict[str, pa.Array]
     ) -> pa.RecordBatch:
-        schema, names = self.schema, self._metadata_columns
-        keys, tombstones = system.get(names.key), system.get(names.tombstone)
+        schema = self.schema
+        names = self._metadata_columns
+        keys = system.get(names.key)
+        tombstones = system.get(names.tombstone)
         if keys is not None and schema.key_column:  # A key that equals the key column is not stored again.
             own = key_bytes(arrays[list(schema.declared).index(schema.key_column)])
             keys = pc.if_else(pc.fill_null(pc.equal(keys, own), False), pa.scalar(None, pa.binary()), keys)
@@ -970,14 +976,17 @@ class TableConverter:
         self, columns: list[tuple[Any, Any]], convert: Callable[[Any, ColumnType | None], pa.Array]
     ) -> pa.Table:
         """Builds a table from named columns. `convert` receives each column and its type in the topic, or None."""
-        names, arrays, fields = [str(name) for name, _ in columns], [], []
+        names = [str(name) for name, _ in columns]
+        arrays = []
+        fields = []
         for name, (_, column) in zip(names, columns, strict=True):
             current = self._current_name(name)
             if current is None:  # The column only keeps the number of rows.
                 arrays.append(pa.nulls(len(column)))
                 fields.append(pa.field(name, pa.null()))
                 continue
-            kind, column = self._types.get(current), self._with_current_fields(current, column)
+            kind = self._types.get(current)
+            column = self._with_current_fields(current, column)
             try:
                 arrays.append(convert(column, None if name == self._timestamp_column else kind))
             except CONVERSION_ERRORS as error:

@@ -189,7 +189,8 @@ def to_python(stored: pa.Array, column: ColumnType) -> list[Any]:
             dict(zip(names, row, strict=True)) if ok else None for ok, row in zip(validity(stored), rows, strict=True)
         ]
     else:
-        (items,), (child,) = flatten(stored), column.children
+        (items,) = flatten(stored)
+        (child,) = column.children
         if pa.types.is_map(stored.type):
             remaining: Iterator[Any] = zip(*map(to_python, flatten(items), child.children), strict=True)
         else:
@@ -235,7 +236,8 @@ def _tensors(stored: pa.Array, tensor: Tensor) -> Iterator[npt.NDArray[Any]]:
         yield from stack_tensors(stored, tensor)
         return
     items, shapes = tensor.split(stored)
-    values, start = _item_values(items, tensor), 0
+    values = _item_values(items, tensor)
+    start = 0
     for shape, size in zip(shapes.tolist(), shapes.prod(axis=1).tolist(), strict=True):
         yield values[start : start + size].reshape(shape)
         start += size

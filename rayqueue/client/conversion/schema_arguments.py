@@ -72,7 +72,8 @@ def arrow_field(path: tuple[str, ...], kind: Any) -> pa.Field:
             return pa.field(name, parse_type(text.removesuffix(" not null")), not text.endswith(" not null"))
         except ConfigError as error:
             raise SchemaMismatch(f"Column {'.'.join(path)!r} has an invalid type. {error}") from None
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    arguments = typing.get_args(kind)
     if origin is Annotated:
         declared = [note for note in arguments[1:] if isinstance(note, pa.DataType | pa.Field)]
         return arrow_field(path, declared[0] if declared else arguments[0])
@@ -84,7 +85,8 @@ def arrow_field(path: tuple[str, ...], kind: Any) -> pa.Field:
 
 
 def _arrow_type(path: tuple[str, ...], kind: Any) -> pa.DataType:
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    origin = typing.get_origin(kind)
+    arguments = typing.get_args(kind)
     if isinstance(kind, pa.DataType):
         return kind
     if _declares_fields(kind):

@@ -225,7 +225,8 @@ class _Survey:
     def _visit(self, values: _Values, value: Any, depth: int) -> None:
         """Records one value. A column has the depth 0."""
         if values.last_sample != self._samples:
-            values.samples, values.last_sample = values.samples + 1, self._samples
+            values.samples = values.samples + 1
+            values.last_sample = self._samples
         if value is None:
             return
         kind = type(value)

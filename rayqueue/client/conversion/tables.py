@@ -163,7 +163,8 @@ class TopicLayout:
     @functools.cached_property
     def types(self) -> dict[str, ColumnType]:
         """The declared types of `value_columns`. The first access runs the deserializers of their extension types."""
-        trusted, declared = self._allow_pickle, self.schema.declared
+        trusted = self._allow_pickle
+        declared = self.schema.declared
         return {
             name: resolve(declared[name], pickled_values=trusted, pickled_metadata=trusted)
             for name in self.value_columns
@@ -285,7 +286,8 @@ class PartitionRows:
 
     def try_extend(self, other: PartitionRows) -> bool:
         """Appends rows that directly follow these, so that the computed columns are built only once."""
-        first, second = self.offsets, other.offsets
+        first = self.offsets
+        second = other.offsets
         if not (isinstance(first, range) and isinstance(second, range) and first.stop == second.start):
             return False
         if (self.layout, self.partition, self.timestamp_type) != (other.layout, other.partition, other.timestamp_type):
@@ -433,7 +435,8 @@ def to_dataframe(table: pa.Table) -> Any:
     objects = {}
     try:
         for index, field in enumerate(table.schema):
-            kind, column = ColumnType(field), table.column(index)
+            kind = ColumnType(field)
+            column = table.column(index)
             if kind.has_extension and not _has_pandas_dtype(kind):
                 objects[index] = to_objects(column, kind)
             elif pa.types.is_dictionary(field.type) and field.type.index_type != pa.int32():
@@ -469,7 +472,8 @@ def _has_pandas_dtype(kind: ColumnType) -> bool:
 
 def _is_exact_in_numpy(array: pa.Array) -> bool:
     """Returns whether an array consists of lists, at any depth, of strings or of numbers without nulls."""
-    kind, types = array.type, pa.types
+    kind = array.type
+    types = pa.types
     if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
         return _is_exact_in_numpy(array.values)
     if types.is_integer(kind) or types.is_floating(kind) or types.is_boolean(kind):

@@ -34,7 +34,8 @@ def items_from_numpy(array: npt.NDArray[Any], kind: pa.DataType) -> pa.Array | N
     Returns:
         The items, or None if the caller must convert and check them one by one.
     """
-    types, source = pa.types, array.dtype.kind
+    types = pa.types
+    source = array.dtype.kind
     if source == "b" and types.is_boolean(kind):
         return pa.Array.from_buffers(kind, array.size, [None, pa.py_buffer(np.packbits(array, bitorder="little"))])
     if source not in "iuf" or array.itemsize > 8 or not (types.is_integer(kind) or types.is_floating(kind)):
@@ -88,11 +89,13 @@ def split_lists(array: pa.Array, ndim: int, empty_shape: tuple[int, ...] | None)
     shapes = np.zeros((len(array), ndim), np.int64) + (empty_shape or 0)
     counts = np.ones(len(array), np.int64)  # The number of lists that each row has at the current level.
     for level in range(ndim):
-        lengths, has_lists = list_lengths(array), counts > 0
+        lengths = list_lengths(array)
+        has_lists = counts > 0
         shapes[has_lists, level] = lengths[(np.cumsum(counts) - counts)[has_lists]]
         if (lengths != np.repeat(shapes[:, level], counts)).any():
             raise ValueError("the nested lists of a row differ in length")
-        array, counts = array.flatten(), counts * shapes[:, level]
+        array = array.flatten()
+        counts = counts * shapes[:, level]
         if array.null_count:
             raise ValueError("a tensor cannot contain a null")
     return array, shapes
@@ -104,7 +107,8 @@ def join_tensors(items: pa.Array, shapes: Int64Array, column: ColumnType) -> pa.
     Raises:
         ValueError: A shape does not fit the type.
     """
-    tensor, storage = column.tensor, column.storage
+    tensor = column.tensor
+    storage = column.storage
     assert tensor is not None
     if shapes.shape[1] != tensor.ndim:
         raise ValueError(f"expected {tensor.ndim} dimensions, not {shapes.shape[1]}")

@@ -194,7 +194,8 @@ class _Primitive(_Type):
         return value.encode("latin-1") if self.read_type == pa.binary() else value
 
     def convert(self, array: pa.Array) -> pa.Array:
-        array, kind = array.cast(self.read_type), self.column.storage
+        array = array.cast(self.read_type)
+        kind = self.column.storage
         if pa.types.is_decimal(kind):
             array = _to_decimals(array, kind)
         elif kind != array.type:
@@ -237,7 +238,8 @@ def _to_interval(duration: bytes) -> tuple[int, int, int]:
 
 def _decimal_type(schema: dict[str, Any]) -> pa.DataType | None:
     """Returns the type of a valid decimal, or None. Avro requires readers to ignore an invalid logical type."""
-    precision, scale = schema.get("precision"), schema.get("scale", 0)
+    precision = schema.get("precision")
+    scale = schema.get("scale", 0)
     if schema.get("logicalType") == "decimal" and type(precision) is type(scale) is int and 0 <= scale <= precision:
         for create, max_digits in _MAX_DECIMAL_DIGITS.items():
             if 0 < precision <= max_digits:
@@ -305,7 +307,8 @@ class _Map(_Type):
         return {key: self._value.from_default(item) for key, item in value.items()}
 
     def convert(self, array: pa.Array) -> pa.Array:
-        (entries,), kind = children_of(array), self.column.storage
+        (entries,) = children_of(array)
+        kind = self.column.storage
         keys, values = children_of(entries)
         entries = with_children(entries, kind.field(0).type, [self._key.convert(keys), self._value.convert(values)])
         return with_children(array, kind, [entries])
@@ -361,8 +364,10 @@ class _Optional(_Type):
     """A union with one branch other than null."""
 
     def __init__(self, branches: list[_Type], value: _Type) -> None:
-        self._branches, self._value = branches, value
-        self.read_type, self.column = value.read_type, value.column
+        self._branches = branches
+        self._value = value
+        self.read_type = value.read_type
+        self.column = value.column
 
     def wire_schema(self, names: Names) -> Any:
         if len(self._branches) == 1:
@@ -409,7 +414,8 @@ class _Union(_Type):
         if pa.types.is_struct(array.type):
             pairs = zip(self._values.values(), children_of(array), strict=True)
             return with_children(array, self.column.storage, [branch.convert(child) for branch, child in pairs])
-        chosen, children = fixed_width_values(array, np.dtype(np.int8)), []
+        chosen = fixed_width_values(array, np.dtype(np.int8))
+        children = []
         is_null = np.ones(len(array), np.bool_)
         for index, (_, branch) in enumerate(self._branches):
             if not _is_null(branch):

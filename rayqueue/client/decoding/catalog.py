@@ -65,7 +65,8 @@ class SchemaCatalog:
         self._unknown = {key: unknown for key, unknown in self._unknown.items() if unknown.until > now}
         for schema_id in needed.ids[:MAX_LOOKUP_IDS]:
             await self._load(schema_id)
-        subject, found = needed.subject, self._schemas.keys() & needed.ids
+        subject = needed.subject
+        found = self._schemas.keys() & needed.ids
         if subject is not None and (subject not in self.subjects or not found <= set(self.subjects[subject])):
             ids = await self._retry(partial(self._registry.subject_ids, subject))
             for schema_id in ids:

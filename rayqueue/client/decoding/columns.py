@@ -184,7 +184,8 @@ def merge(older: Column, newer: Column) -> Column:
     if older == newer:
         return newer
     identity = {"numbers": older.numbers | newer.numbers, "aliases": older.aliases | newer.aliases}
-    first, second = _as_union(older, newer), _as_union(newer, older)
+    first = _as_union(older, newer)
+    second = _as_union(newer, older)
     if pa.types.is_null(newer.type):
         shape = older
     elif first.kind is not second.kind:
@@ -203,7 +204,8 @@ def merge(older: Column, newer: Column) -> Column:
 
 
 def _merge_fields(older: Sequence[Column], newer: Sequence[Column]) -> tuple[Column, ...]:
-    matches, fields = _match(older, newer), []
+    matches = _match(older, newer)
+    fields = []
     taken = {field.name for field in newer}
     for index, field in enumerate(older):
         if index in matches:
@@ -327,7 +329,8 @@ def conform(array: pa.Array, writer: Column, reader: Column, is_chosen: bool = F
     if array.null_count == len(array):
         return nulls(len(array), reader.storage)
     if (union := _as_union(writer, reader)) is not writer:
-        array, writer = with_children(array, union.storage, [array]), union
+        array = with_children(array, union.storage, [array])
+        writer = union
 
     if reader.has_fields and writer.has_fields:
         return _conform_fields(array, writer, reader, is_chosen)
@@ -366,7 +369,8 @@ def convert_items(
 
 def _cast(array: pa.Array, writer: Column, target: pa.DataType, is_chosen: bool) -> pa.Array:
     """Casts values, and raises an error if one changes by more than `conform` allows."""
-    source, types = array.type, pa.types
+    source = array.type
+    types = pa.types
     if source == target:
         return array
     if not is_chosen:
@@ -389,7 +393,8 @@ def _cast(array: pa.Array, writer: Column, target: pa.DataType, is_chosen: bool)
 
 def _cast_exactly(array: pa.Array, target: pa.DataType) -> pa.Array:
     """Casts values, and raises an error unless the opposite cast restores them. For example, "007" is not 7."""
-    source, result = array.type, array.cast(target)
+    source = array.type
+    result = array.cast(target)
     if pa.types.is_floating(source) and pa.types.is_floating(target) and source.bit_width < target.bit_width:
         return result  # NaN does not equal itself.
     parses_bytes = is_text_or_bytes(source) and not pa.types.is_string(source) and not is_text_or_bytes(target)
@@ -399,7 +404,8 @@ def _cast_exactly(array: pa.Array, target: pa.DataType) -> pa.Array:
 
 
 def _conform_fields(array: pa.Array, writer: Column, reader: Column, is_chosen: bool) -> pa.Array:
-    values, matches = flatten(array), _match(writer.children, reader.children, reads_newer=True)
+    values = flatten(array)
+    matches = _match(writer.children, reader.children, reads_newer=True)
     children: dict[int, pa.Array] = {}
     for index, field in enumerate(writer.children):
         if index in matches:

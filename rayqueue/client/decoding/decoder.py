@@ -146,7 +146,8 @@ class TopicDecoder:
     @property
     def layout(self) -> TopicLayout:
         """The layout of a typed topic with the current columns. It is the same object until they change."""
-        values, keys = self.row, None if self._keys is None else self._keys.row
+        values = self.row
+        keys = None if self._keys is None else self._keys.row
         shape = self._shape
         if shape is None or shape.values is not values or shape.keys is not keys:
             shape = self._shape = _Shape(values, keys, self._build_layout(values, keys))
@@ -214,9 +215,12 @@ class TopicDecoder:
     def _build_batch(
         self, layout: TopicLayout, records: pa.RecordBatch, keys: Step | None, values: Step | None
     ) -> pa.RecordBatch:
-        count, raw_keys, raw_values = records.num_rows, records.column("key"), records.column("value")
+        count = records.num_rows
+        raw_keys = records.column("key")
+        raw_values = records.column("value")
         if values is None:
-            fields, types = [raw_values], [nulls(count, pa.string()), nulls(count, pa.int64())]
+            fields = [raw_values]
+            types = [nulls(count, pa.string()), nulls(count, pa.int64())]
         else:
             fields = values.decoded(self.row).flatten() or [pa.nulls(count)]
             types = [values.type_names(), values.schema_ids()]

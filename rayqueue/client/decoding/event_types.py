@@ -98,7 +98,8 @@ class EventTypes:
         renames = _find_renames(others, subject)
         declared: dict[str, Column] = {}
         for version in (*others, *subject):
-            name, row = version.writer.name, version.writer.row
+            name = version.writer.name
+            row = version.writer.row
             if name == UNNAMED and version.schema_id not in ids:
                 name = version.anonymous_name
             name = renames.get(name, name)

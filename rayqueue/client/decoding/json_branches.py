@@ -68,7 +68,8 @@ def _references(schema: JsonSchema) -> Iterator[JsonSchema]:
 
 def _conjuncts(schema: JsonSchema) -> Iterator[JsonSchema]:
     """Yields a schema, and each schema that its `$ref` and its `allOf` add, once."""
-    seen, pending = set(), [schema]
+    seen = set()
+    pending = [schema]
     while pending:
         for part in _references(pending.pop()):
             if id(part.content) in seen:

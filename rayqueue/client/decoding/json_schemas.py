@@ -86,7 +86,8 @@ class JsonWriterSchema(WriterSchema):
             compiler = _Compiler()
             columns = [compiler.column(branch, (id(root.content),), -1) for branch in branches.values()]
             if not all(branch.kind is Kind.STRUCT for branch in columns):
-                branches, columns = {}, []
+                branches = {}
+                columns = []
             self._selector = BranchSelector(list(branches.values()))
         except (AttributeError, TypeError) as error:  # A `$ref` can point to a part that no meta-schema has checked.
             raise InvalidSchema(f"A keyword has a value of the wrong type: {error}") from error

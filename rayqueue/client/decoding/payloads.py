@@ -99,7 +99,8 @@ class Step:
             return self.parts[0][1]
         if not self.parts:
             return nulls(self.count, row.storage)
-        sources, start = [], 0
+        sources = []
+        start = 0
         for rows, _ in self.parts:
             sources.append((rows, np.arange(start, start + len(rows))))
             start += len(rows)
@@ -256,7 +257,9 @@ class PayloadDecoder:
         for row, value in enumerate(values):
             if value is not None:
                 frames.setdefault(value[:frame_bytes], []).append(row)
-        groups, missing, fields_left = [], [], MAX_STEP_FIELDS
+        groups = []
+        missing = []
+        fields_left = MAX_STEP_FIELDS
         for frame, rows in frames.items():
             payloads = [values[row][frame_bytes:] for row in rows]  # type: ignore[index]
             if not self._is_framed:
@@ -299,7 +302,8 @@ class PayloadDecoder:
         step.count = min(step.count, max(1, int(np.searchsorted(sizes.cumsum(), MAX_DECODED_BYTES))))
 
     def _read_binary(self, group: _Group, step: Step) -> None:
-        writer, own = group.version.writer, self._own_columns(group.version)
+        writer = group.version.writer
+        own = self._own_columns(group.version)
         assert isinstance(writer, BinaryWriter)
         if writer.row.width > MAX_DECODED_BYTES:
             raise ValueError("A record of the value's schema takes too much memory")
@@ -352,7 +356,8 @@ class PayloadDecoder:
         return name if name in self.event_types.columns or not self._is_framed else version
 
     def _json_reader(self, version: Version) -> JsonReader:
-        key, own = self._json_key(version), self._own_columns(version)
+        key = self._json_key(version)
+        own = self._own_columns(version)
         if key not in self._json_readers or self._json_readers[key].row is not own:
             self._json_readers[key] = JsonReader(own, is_chosen=self.chosen_row is not None)
         return self._json_readers[key]

@@ -43,7 +43,8 @@ _SCALAR_TYPES = {
 }
 _TIME_TYPES = {"google.protobuf.Timestamp": pa.timestamp("us", "UTC"), "google.protobuf.Duration": pa.duration("us")}
 _TIME_FILES = ("google/protobuf/timestamp.proto", "google/protobuf/duration.proto")
-_WRAPPERS_FILE, _JSON_FILE = "google/protobuf/wrappers.proto", "google/protobuf/struct.proto"
+_WRAPPERS_FILE = "google/protobuf/wrappers.proto"
+_JSON_FILE = "google/protobuf/struct.proto"
 _LENGTH_DELIMITED = 2
 # The limit for the number of nested messages that a frame can name.
 _MAX_INDEXES = 32
@@ -81,7 +82,8 @@ class _Compiler:
         fields = [self._field(field, (*parents, descriptor), depth + 1) for field in descriptor.fields]
         for field, kind in zip(descriptor.fields, fields, strict=True):
             label: Any = FieldDescriptor.LABEL_REPEATED if field.is_repeated else FieldDescriptor.LABEL_OPTIONAL
-            name, number = f"f{field.number}", field.number
+            name = f"f{field.number}"
+            number = field.number
             wire.field.add(name=name, number=number, label=label, type=kind.wire_type, type_name=kind.wire_message)
         column = Column(Kind.STRUCT, children=tuple(kind.column for kind in fields), type_name=descriptor.full_name)
         names = [field.name for field in wire.field]
@@ -98,7 +100,8 @@ class _Compiler:
         is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
         is_list = field.is_repeated and not is_map  # The message of a map's entries already counts as a level.
         kind = self._value(field, parents, depth + 1 if is_list else depth)
-        column, convert = kind.column, kind.convert
+        column = kind.column
+        convert = kind.convert
         if field.is_repeated:
             column = Column(Kind.MAP, children=column.children) if is_map else Column(Kind.LIST, children=(column,))
             convert = partial(_convert_items, column, kind.convert)
@@ -193,7 +196,8 @@ class ProtobufWriter(BinaryWriter):
         return ptars.HandlerPool([message.file]).get_for_message(message)
 
     def read(self, payloads: list[bytes], max_items: int) -> pa.Array:
-        parse, normalized = message_factory.GetMessageClass(self._descriptor).FromString, []
+        parse = message_factory.GetMessageClass(self._descriptor).FromString
+        normalized = []
         try:
             for payload in payloads:
                 if len(payload) > max_items and _count_items(self._descriptor, payload) > max_items:
@@ -254,7 +258,8 @@ class ProtobufSchema(WriterSchema):
         return [writer for writer in found if isinstance(writer, Writer)]
 
     def _writer_at(self, indexes: list[int]) -> Writer | str:
-        names, messages = [self._definition.package], self._definition.message_type
+        names = [self._definition.package]
+        messages = self._definition.message_type
         for index in indexes or [-1]:  # An empty list is invalid.
             if not 0 <= index < len(messages):
                 return "The value does not name a message of its schema"
@@ -283,9 +288,12 @@ def _read_indexes(payload: bytes) -> tuple[list[int], int]:
 
     They are zigzag varints, preceded by their count. The count 0 stands for the first message of the file.
     """
-    numbers, number, shift = [], 0, 0
+    numbers = []
+    number = 0
+    shift = 0
     for size, byte in enumerate(payload[: 2 * _MAX_INDEXES], 1):
-        number, shift = number | (byte & 0x7F) << shift, shift + 7
+        number = number | (byte & 0x7F) << shift
+        shift = shift + 7
         if byte < 0x80:
             numbers.append(number >> 1 ^ -(number & 1))
             number = shift = 0

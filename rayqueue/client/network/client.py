@@ -289,7 +289,8 @@ class NodeConnection:
         if isinstance(response, RayQueueError):
             self.close(response)
             return
-        self.handshake, self.ready = response, True
+        self.handshake = response
+        self.ready = True
         self._network.reachability.reached(self.endpoint)
         self._max_frame_bytes = framing.MAX_FRAME_BYTES
         queued, self._queued = self._queued, []
@@ -346,10 +347,14 @@ class NodeConnection:
         if self._large_frame is not None:
             self.receive_buffer = self.receive_buffer[count:]
             if not self.receive_buffer:
-                frame, self._large_frame, self.receive_buffer = self._large_frame, None, self._buffer
+                frame = self._large_frame
+                self._large_frame = None
+                self.receive_buffer = self._buffer
                 self._handle_frame(frame, False)
             return
-        buffer, start, end = self._buffer, 0, self._filled + count
+        buffer = self._buffer
+        start = 0
+        end = self._filled + count
         while end - start >= SIZE.size and not self.closed:
             (size,) = SIZE.unpack_from(buffer, start)
             if not RESPONSE_HEADER.size <= size <= self._max_frame_bytes:
@@ -361,7 +366,8 @@ class NodeConnection:
             if size > len(buffer):
                 self._large_frame = memoryview(pa.allocate_buffer(size)).cast("B")
                 self._large_frame[: end - start] = buffer[start:end]
-                self._filled, self.receive_buffer = 0, self._large_frame[end - start :]
+                self._filled = 0
+                self.receive_buffer = self._large_frame[end - start :]
                 return
             if start + size > end:
                 break
@@ -405,7 +411,8 @@ class NodeConnection:
         """Closes the connection and fails its pending requests in order. Call it only on the scheduler."""
         if self.closed:
             return
-        self.closed, self.ready = True, False
+        self.closed = True
+        self.ready = False
         self.error = error or self.error
         self.transport.close()
         self._network.connections.pop((self.endpoint, self.channel), None)
@@ -413,7 +420,8 @@ class NodeConnection:
             self._timer.cancel()
         self._streams.clear()
         self._queued.clear()
-        self._large_frame, self.receive_buffer = None, self._buffer
+        self._large_frame = None
+        self.receive_buffer = self._buffer
         self.opened.set_exception(self.error)
         pending, self.pending = self.pending, {}
         for _, on_response, _ in pending.values():
@@ -503,7 +511,8 @@ class NetworkClient:
     async def retry(self, attempt: Callable[[], Operation[T]]) -> T:
         """Repeats an operation with backoff until it succeeds, fails with a permanent error, or is cancelled."""
         scheduler = self.scheduler
-        started, failures = scheduler.now(), 0
+        started = scheduler.now()
+        failures = 0
         while True:
             try:
                 result = await attempt()

@@ -57,13 +57,15 @@ class CoordinatorConnection:
             address = await self._metadata.call_broker(FIND_GROUP_COORDINATOR, request)
             if address.leader_epoch < self.epoch:
                 raise GroupCoordinatorNotAvailable(f"The new coordinator of {self._key!r} is not known yet.")
-            self._address, self._failed_epoch = address, -1
+            self._address = address
+            self._failed_epoch = -1
         return self._address
 
     def mark_failed(self, address: GroupCoordinatorAddress) -> None:
         """Makes the next `find` ask a broker, which then waits briefly for a successor of this coordinator."""
         if self._address == address:
-            self._address, self._failed_epoch = None, address.leader_epoch
+            self._address = None
+            self._failed_epoch = address.leader_epoch
 
     async def call(self, api: Api[Any, T], request: Any, on_retry: Callable[[RayQueueError], None] | None = None) -> T:
         """Sends a request, and repeats it across failovers until it has a permanent outcome or is cancelled.

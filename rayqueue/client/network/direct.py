@@ -43,7 +43,9 @@ class DirectCalls:
             prepare: Returns the call, or None if the client's state does not allow one. It runs under the lock, and
                 must change no state that an interrupt could leave inconsistent.
         """
-        driver, scheduler, call = self._driver, self._scheduler, None
+        driver = self._driver
+        scheduler = self._scheduler
+        call = None
         if driver.forked or not driver.can_wait:
             return False
         try:
@@ -56,7 +58,8 @@ class DirectCalls:
                 if (call := prepare()) is None:
                     return False
                 scheduler.busy = self._is_transferring = True
-                self._call, self._deadline = call, scheduler.now() + WAIT_SLICE_S
+                self._deadline = scheduler.now() + WAIT_SLICE_S
+                self._call = call
                 call.begin()
                 call.connection.send(
                     call.api, call.request, partial(self._on_response, call), call.timeout, call.buffers
@@ -77,7 +80,8 @@ class DirectCalls:
 
     def _finish(self, call: DirectCall) -> bool:
         """Waits for the response, and returns whether it has finished the call."""
-        driver, scheduler = self._driver, self._scheduler
+        driver = self._driver
+        scheduler = self._scheduler
         while (remaining := self._deadline - scheduler.now()) > 0:
             events = driver.wait_foreground(remaining)
             with driver.lock:
@@ -121,7 +125,9 @@ class DirectCalls:
             call.hand_over(call)
 
     def _recover(self) -> None:
-        call, was_transferring, self._is_transferring = self._call, self._is_transferring, False
+        call = self._call
+        was_transferring = self._is_transferring
+        self._is_transferring = False
         if call is None:
             return
         if was_transferring:

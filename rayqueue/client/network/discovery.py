@@ -42,7 +42,8 @@ _lookup_lock = threading.Lock()
 
 def configured_security(config: CommonConfig) -> Security:
     """Returns the credentials from a client's settings and from `RAYQUEUE_TOKEN`. A user never sends a token."""
-    token, sasl = config.token or None, None
+    token = config.token or None
+    sasl = None
     if config.sasl_username is not None and config.sasl_password is not None:
         sasl = SaslCredentials(
             config.sasl_mechanism or ScramMechanism.SHA_256, config.sasl_username, config.sasl_password

@@ -173,7 +173,9 @@ class SocketTransport:
             self.read()
 
     def read(self) -> None:
-        connection, sock, reads = self._connection, self.sock, 0
+        connection = self._connection
+        sock = self.sock
+        reads = 0
         try:
             while self._open:
                 buffer = connection.receive_buffer
@@ -208,7 +210,8 @@ class SocketTransport:
                 self._driver.scheduler.call_soon(self._flush)
 
     def _send(self) -> None:
-        sock, unsent = self.sock, self._unsent
+        sock = self.sock
+        unsent = self._unsent
         assert sock is not None
         try:
             while unsent:
@@ -393,7 +396,8 @@ class Driver(ABC):
             return None
         versions = file_versions([security.ca_location, security.certificate_location, security.key_location])
         if self._tls_context is None or versions != self._tls_versions:
-            self._tls_context, self._tls_versions = self.run_blocking(partial(load_tls_context, security)), versions
+            self._tls_context = self.run_blocking(partial(load_tls_context, security))
+            self._tls_versions = versions
         try:
             self._valid_tls_context = await self._tls_context
         except ConfigError as error:
@@ -909,7 +913,9 @@ class AsyncioDriver(Driver):
         if loop is not self.loop:
             if self.loop is not None and not self.loop.is_closed():
                 raise RayQueueError("This client belongs to another event loop. Create one client for each loop.")
-            self.loop, self._scheduled, self._timer_deadline = loop, False, math.inf
+            self.loop = loop
+            self._scheduled = False
+            self._timer_deadline = math.inf
             watched, self._watched = self._watched, {}
             for transport, events in watched.items():
                 self.watch(transport, events)
@@ -971,7 +977,8 @@ class AsyncioDriver(Driver):
             resolve(self._waiter)
 
     def _step(self, *events: tuple[SocketTransport, int]) -> None:
-        scheduler, loop = self.scheduler, self.loop
+        scheduler = self.scheduler
+        loop = self.loop
         assert loop is not None
         if self.forked:
             return
@@ -1012,7 +1019,8 @@ class AsyncioDriver(Driver):
         self.loop.run_in_executor(None, work)
 
     def watch(self, transport: SocketTransport, events: int) -> None:
-        loop, current = self.loop, self._watched.pop(transport, 0)
+        loop = self.loop
+        current = self._watched.pop(transport, 0)
         if transport.sock is None or loop is None:
             return
         if events:

@@ -167,7 +167,8 @@ class ClusterMetadata:
 
     async def _refresh_in_background(self) -> None:
         scheduler = self.scheduler
-        last_refresh, repeats = -math.inf, 0
+        last_refresh = -math.inf
+        repeats = 0
         while True:
             await scheduler.wait(self._update_requested, self._max_age)
             elapsed = scheduler.now() - last_refresh
@@ -221,7 +222,9 @@ class ClusterMetadata:
         return response
 
     def _update(self, response: MetadataResponse, requested: list[str] | None) -> None:
-        self.cluster_id, self.index, self.brokers = response.cluster_id, response.index, response.brokers
+        self.cluster_id = response.cluster_id
+        self.index = response.index
+        self.brokers = response.brokers
         if not response.forbidden:
             self.error = None
         found = {topic.name: topic for topic in response.topics}

@@ -51,7 +51,9 @@ class Future(Generic[T]):
 
     def _finish(self, result: T | None, error: BaseException | None) -> None:
         if not self.done:
-            self._result, self.error, self.done = result, error, True
+            self._result = result
+            self.error = error
+            self.done = True
             callbacks, self._callbacks = self._callbacks, []
             for callback in callbacks:
                 callback()
@@ -271,7 +273,8 @@ class TaskScheduler:
         """Stores the error that a timeout of the current operation will raise."""
         task = self.current_task
         while task is not None:
-            task.last_error, task = error, task.parent
+            task.last_error = error
+            task = task.parent
 
     def stop(self) -> None:
         """Ends the client. The driver fails all remaining operations with `ClientClosed` and disconnects."""
@@ -287,7 +290,8 @@ class TaskScheduler:
 
     def run_due(self) -> None:
         """Runs the expired timers and the ready callbacks."""
-        timers, ready = self.timers, self.ready
+        timers = self.timers
+        ready = self.ready
         now = self.now()
         while timers and (timers[0][0] <= now or timers[0][2].callback is None):
             callback = heapq.heappop(timers)[2].callback

@@ -71,7 +71,8 @@ MAX_TOPIC_BATCH_BYTES = 4 << 20
 # An open batch reserves memory in steps of at least this size, so that most records need no accounting under the lock.
 MIN_RESERVATION_BYTES = 16 * 1024
 
-_validator_of, _is_tombstone = attrgetter("validator"), attrgetter("is_tombstone")
+_validator_of = attrgetter("validator")
+_is_tombstone = attrgetter("is_tombstone")
 
 
 class CallbackExecutor(Protocol):
@@ -137,7 +138,8 @@ class ProducerTopic:
         self.update(info)
 
     def _adopt_schema(self) -> None:
-        schema, config = self.schemas.current, self.config
+        schema = self.schemas.current
+        config = self.config
         self.row_validator = RowValidator(schema, self.name)
         self._converter = TableConverter(
             schema,
@@ -153,7 +155,8 @@ class ProducerTopic:
 
     def update(self, info: TopicInfo) -> None:
         """Applies new metadata of the topic. Records that were already accepted keep their schema version."""
-        config, settings = self.config, info.configs
+        config = self.config
+        settings = info.configs
         self.schemas.update(info.schema)
         if self.schema.version != self.schemas.latest:
             self._adopt_schema()
@@ -349,8 +352,11 @@ class TopicBatch:
             UnknownTopicOrPartition: The topic was created again, and lacks a partition that the caller chose.
             SchemaMismatch: The keys have a type that cannot be hashed.
         """
-        topic, source, config = self.topic, self.source, self.topic.config
-        topic_id, partition_count = topic.info.topic_id, topic.partition_count
+        topic = self.topic
+        source = self.source
+        config = self.topic.config
+        topic_id = topic.info.topic_id
+        partition_count = topic.partition_count
         batch_size = min(config.batch_size, config.max_request_size)  # A request has at least one whole batch.
         # The codec encodes a few records of the default schema much faster than Arrow does.
         small_size = min(batch_size, SMALL_BATCH_BYTES) if not topic.typed and topic.codec == "none" else 0
@@ -365,10 +371,12 @@ class TopicBatch:
         for piece in slices:
             if piece.partition >= partition_count:
                 raise topic.unknown_partition(piece.partition)
-        self.slices, self.topic_id = slices, topic_id
+        self.slices = slices
+        self.topic_id = topic_id
 
     def _slice_records(self, max_joined_size: int) -> list[BatchSlice]:
-        records, slices = self.source, []
+        records = self.source
+        slices = []
         chosen = records.partitions() or [None] * self.count
         record_size, remainder = divmod(self.size, self.count)
         for partition, rows in self.topic.partitioner.assign_few(records.keys(), chosen):
@@ -380,13 +388,15 @@ class TopicBatch:
 
     def _records_to_table(self) -> tuple[pa.RecordBatch, Int64Array | None]:
         """Returns the records as a table, and the partitions that the caller chose."""
-        table, chosen = self.topic.build_table(self.source), self.source.partitions()
+        table = self.topic.build_table(self.source)
+        chosen = self.source.partitions()
         if chosen is None:
             return table, None
         return table, np.array([UNASSIGNED if number is None else number for number in chosen], np.int64)
 
     def _slice_table(self, table: pa.RecordBatch, destination: int | Int64Array | None, limit: int) -> list[BatchSlice]:
-        topic, count = self.topic, self.count
+        topic = self.topic
+        count = self.count
         assigned: list[tuple[int, Rows]]
         if isinstance(destination, int):
             assigned = [(destination % topic.partition_count if self.any_partition else destination, range(count))]
@@ -396,7 +406,8 @@ class TopicBatch:
             assigned = topic.partitioner.assign(count, topic.keys_of(table), destination)
         # Compressing takes too long to do it under the lock, so a large slice is encoded here and is not joined.
         max_joined_size = limit if topic.codec == "none" else min(limit, topic.config.batch_size)
-        slices, layout = [], topic.layout_of(table)
+        slices = []
+        layout = topic.layout_of(table)
         rows_done = size_done = 0
         for partition, rows in assigned:
             start = 0
@@ -423,10 +434,12 @@ class TopicBatch:
         if len(slices) == 1:
             return slices[0], row
         if self._locations is None:
-            numbers, positions = np.empty(self.count, np.int64), np.empty(self.count, np.int64)
+            numbers = np.empty(self.count, np.int64)
+            positions = np.empty(self.count, np.int64)
             for number, piece in enumerate(slices):
                 rows = _as_array(piece.rows)
-                numbers[rows], positions[rows] = number, np.arange(len(rows))
+                numbers[rows] = number
+                positions[rows] = np.arange(len(rows))
             self._locations = numbers, positions
         piece = slices[self._locations[0][row]]
         return (piece, int(self._locations[1][row])) if piece.batch is None else None
@@ -482,7 +495,8 @@ def _encode_table(
     column = table.column(timestamp_position(table.num_columns, layout.attributes))
     times = np.frombuffer(column.buffers()[1], np.int64, table.num_rows, column.offset * 8)
     batch = ProducerBatch(slices, table.num_rows, message, crc, int(times.min()), int(times.max()))
-    batch.attributes, batch.schema_version = CODEC_ATTRIBUTES[codec] | layout.attributes, layout.schema_version
+    batch.attributes = CODEC_ATTRIBUTES[codec] | layout.attributes
+    batch.schema_version = layout.schema_version
     if codec != "none":
         batch.decompressed_size = declared_decompressed_size(message)
     return batch
@@ -520,7 +534,8 @@ class PartitionQueue:
         if not queue:
             return None
         first = queue[0]
-        data, kind = first.data, type(first.data)
+        data = first.data
+        kind = type(first.data)
         slices: list[BatchSlice] = []
         size = count = record_count = 0
         for piece in queue:
@@ -580,7 +595,8 @@ class RecordAccumulator:
 
     def append(self, batch: TopicBatch, now: float) -> None:
         """Adds a batch after all other records of its topic. The caller has checked that it fits into the memory."""
-        topic, records = batch.topic, batch.records
+        topic = batch.topic
+        records = batch.records
         open_batch = batch if records is not None and batch.size < topic.max_batch_size else None
         reservation = min(MIN_RESERVATION_BYTES, topic.max_batch_size, self.available_memory)
         room = 0 if open_batch is None else max(0, reservation - batch.size)
@@ -612,8 +628,10 @@ class RecordAccumulator:
             batch.topic.open_batch = None
         records.seal()
         batch.timestamps, batch.callbacks = records.times(), records.callbacks()
-        count, unused = records.count, records.room
-        batch.count, batch.records = count, None
+        count = records.count
+        unused = records.room
+        batch.count = count
+        batch.records = None
         batch.size -= unused
         self.available_memory += unused
 
@@ -651,9 +669,12 @@ class RecordAccumulator:
     ) -> None:
         """Gives consecutive slices their outcome, frees their memory and notifies their waiters."""
         for piece in slices:
-            batch, count = piece.batch, len(piece.rows)
+            batch = piece.batch
+            count = len(piece.rows)
             if batch is not None:
-                piece.base_offset, piece.append_time, piece.error = base_offset, append_time, error
+                piece.base_offset = base_offset
+                piece.append_time = append_time
+                piece.error = error
                 piece.batch = piece.data = batch.source = None
                 batch.completed += count
                 self.available_memory += piece.size

@@ -179,7 +179,8 @@ class ProducerCore:
         Raises:
             WouldBlock: The value does not match the schema, which may be outdated.
         """
-        given, validator = value, topic.row_validator
+        given = value
+        validator = topic.row_validator
         try:
             size = RECORD_OVERHEAD
             if topic.typed:
@@ -259,7 +260,9 @@ class ProducerCore:
             WouldBlock: The buffer is full.
             RayQueueError: The producer is closed or has no open transaction, or the topic was deleted.
         """
-        sender, accumulator, topic = self.sender, self.accumulator, batch.topic
+        sender = self.sender
+        accumulator = self.accumulator
+        topic = batch.topic
         try:
             with self._lock:
                 error = sender.error or sender.pause_error or topic.error
@@ -366,7 +369,8 @@ class ProducerCore:
         size = table.nbytes + RECORD_OVERHEAD
         if size <= memory:
             return [TopicBatch(topic, table, size, self.context, destination)] if table.num_rows else []
-        batches, start = [], 0
+        batches = []
+        start = 0
         for piece in split_by_size(table, memory // 4):
             end = start + piece.num_rows
             partitions = destination[start:end] if isinstance(destination, np.ndarray) else destination
@@ -524,7 +528,8 @@ class ProducerCore:
 
 def _can_be_read_again(data: Any) -> bool:
     """Returns whether a second conversion finds the same data. The first one may have consumed a stream."""
-    remaining, seen = [data], set()
+    remaining = [data]
+    seen = set()
     while remaining:
         value = remaining.pop()
         if isinstance(value, (Mapping, list, tuple)):

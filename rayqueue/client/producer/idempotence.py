@@ -118,7 +118,9 @@ class SequenceState:
 
     def set_producer_id(self, producer_id: int, epoch: int, next_sequence: int = 0) -> None:
         """Starts numbering under a producer id. No batch may have a sequence number."""
-        self.producer_id, self.epoch, self._next_sequence = producer_id, epoch, next_sequence
+        self.producer_id = producer_id
+        self.epoch = epoch
+        self._next_sequence = next_sequence
 
     def next_batch(self, build: Callable[[], ProducerBatch | None]) -> ProducerBatch | None:
         """Returns the numbered batch to send next, or None if the partition must wait or has no records.

@@ -53,7 +53,8 @@ class Partitioner:
 
     def configure(self, strategy: str, partition_count: int, with_leader: Sequence[int] = ()) -> None:
         """Applies the topic's metadata. If no partition has a leader, round robin uses all of them."""
-        self.strategy, self.partition_count = strategy, partition_count
+        self.strategy = strategy
+        self.partition_count = partition_count
         self.available = with_leader or range(partition_count)
 
     @property
@@ -116,7 +117,8 @@ class Partitioner:
             return []
         if self.strategy in ("hash", "sticky"):
             return [(self.next_partition(), range(count))]
-        available, start = self.available, self._position
+        available = self.available
+        start = self._position
         self._position += count
         size = len(available)
         return [(available[(start + row) % size], range(row, count, size)) for row in range(min(count, size))]
@@ -146,7 +148,8 @@ def _key_buffers(keys: pa.Array) -> tuple[npt.NDArray[np.uint8], Int64Array]:
 
     This function reads the buffers directly, because Arrow's `to_numpy` imports pandas, which takes half a second.
     """
-    types, count = pa.types, len(keys)
+    types = pa.types
+    count = len(keys)
     if types.is_decimal(keys.type):
         keys = keys.cast(pa.string())
     kind = keys.type

@@ -197,8 +197,10 @@ class Sender:
         for queue, partition in zip(topic.queues, info.partitions, strict=False):
             queue.leader_epoch = partition.leader_epoch
             if partition.leader_endpoint != queue.leader:
-                queue.leader, queue.connection = partition.leader_endpoint, None
-                queue.retry_at, queue.failures = 0.0, 0
+                queue.leader = partition.leader_endpoint
+                queue.connection = None
+                queue.retry_at = 0.0
+                queue.failures = 0
                 if queue.sequence.idempotent and queue.sequence.batches:
                     # The new leader recognizes duplicates, so there is no need to wait for the old one to respond.
                     for batch in queue.sequence.batches:
@@ -221,7 +223,8 @@ class Sender:
             and (topic.partition_function is None or len(info.partitions) == len(old.partitions))
         )
         if not compatible:
-            topic.error, topic.open_batch = error, None
+            topic.error = error
+            topic.open_batch = None
             del self.topics[topic.name]
             self._metadata.track(self.topics)
         for queue in topic.queues:
@@ -241,7 +244,8 @@ class Sender:
 
     def on_append(self, batch: TopicBatch) -> None:
         """Arranges for a new topic batch to be sent. This method runs on the caller's thread, under the lock."""
-        scheduler, topic = self._scheduler, batch.topic
+        scheduler = self._scheduler
+        topic = batch.topic
         if scheduler.busy:
             self.request_run()
             return
@@ -291,7 +295,8 @@ class Sender:
         self._run_requested = False
         if self._scheduler.stopped:
             return
-        accumulator, now = self._accumulator, self._scheduler.now()
+        accumulator = self._accumulator
+        now = self._scheduler.now()
         if self._timer is not None and self._timer.deadline <= now:
             self._timer = None
         self._expire(now)
@@ -418,7 +423,8 @@ class Sender:
         On the caller's thread, any exception may come from a signal handler. It is passed on, and only the scheduler
         fails records because of an exception.
         """
-        accumulator, windows = self._accumulator, self._windows
+        accumulator = self._accumulator
+        windows = self._windows
         ready = accumulator.ready
         for topic in list(accumulator.active_topics):
             pending = topic.pending
@@ -445,7 +451,8 @@ class Sender:
         while ready:
             requests: dict[NodeConnection, InFlightRequest] = {}
             for queue in list(ready):
-                connection, state = queue.connection, queue.sequence
+                connection = queue.connection
+                state = queue.sequence
                 if not queue.slices and not state.batches:
                     ready.pop(queue, None)
                     continue
@@ -493,9 +500,12 @@ class Sender:
                 self._send(request)
 
     def _send(self, request: InFlightRequest) -> None:
-        config, connection, counters = self._config, request.connection, self._counters
+        config = self._config
+        connection = request.connection
+        counters = self._counters
         memory = self._shared_memory.get(connection)
-        headers, messages = [], []
+        headers = []
+        messages = []
         transactional_id = "" if self._identity is None else self._identity.transactional_id
         for queue, batch in request.batches:
             header = ProduceBatch(
@@ -513,7 +523,8 @@ class Sender:
                 batch.schema_version,
             )
             if transactional_id:
-                header.transactional_id, header.adds_partition = transactional_id, True
+                header.transactional_id = transactional_id
+                header.adds_partition = True
             headers.append(header)
             topic = queue.topic
             self._expiry_warnings.check(topic.name, topic.age_limit_ms, batch.min_timestamp, batch.max_timestamp)
@@ -555,11 +566,13 @@ class Sender:
         if request not in self._in_flight:
             return
         del self._in_flight[request]
-        accumulator, connection = self._accumulator, request.connection
+        accumulator = self._accumulator
+        connection = request.connection
         if not connection.closed:
             self._windows[connection] += 1
         if type(response) is ProduceResponse:
-            counters, latency_s = self._counters, self._scheduler.now() - request.sent_at
+            counters = self._counters
+            latency_s = self._scheduler.now() - request.sent_at
             counters.responses += 1
             counters.latency_sum_s += latency_s
             if latency_s > counters.latency_max_s:
@@ -581,7 +594,8 @@ class Sender:
             else:
                 accumulator.complete(batch.slices, result.base_offset, result.timestamp, None)
                 queue.sequence.acknowledge(batch)
-                queue.failures, queue.last_error = 0, None
+                queue.failures = 0
+                queue.last_error = None
                 if result.schema_version > queue.topic.schemas.latest:
                     self._metadata.request_update()  # The leader converts each batch until the producer has caught up.
                 if request.sent_at > queue.topic.last_seen:
@@ -628,7 +642,8 @@ class Sender:
 
     def metrics(self) -> Metrics:
         """Returns the result of `Producer.metrics`. This method does not need the lock."""
-        counters, accumulator = self._counters, self._accumulator
+        counters = self._counters
+        accumulator = self._accumulator
         return {
             "record-send-total": counters.records,
             "record-retry-total": counters.retried_records,

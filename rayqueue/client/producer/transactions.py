@@ -124,7 +124,8 @@ class TransactionManager:
     # States
 
     def _enter(self, state: State, error: RayQueueError | None = None) -> None:
-        self.state, self._error = state, error
+        self.state = state
+        self._error = error
         self._sender.pause(None if state is State.OPEN else self._state_error())
         if self._renewals is not None and state not in (State.OPEN, State.FLUSHING):
             self._renewals.cancel()
@@ -177,7 +178,10 @@ class TransactionManager:
         if self.state is State.ABORTING:
             await self.abort(None)
         self._require(State.READY)
-        self._pending, self._offsets, self._has_writers, self._block_rewinds = None, None, False, False
+        self._pending = None
+        self._offsets = None
+        self._has_writers = False
+        self._block_rewinds = False
         self._batches_before = self._sender.sent_batches
         self._enter(State.OPEN)
 
@@ -196,7 +200,8 @@ class TransactionManager:
             except TransactionAbortable:
                 await self.abort(None)
         await self.begin()
-        self._block, self._block_rewinds = block, rewinds
+        self._block = block
+        self._block_rewinds = rewinds
 
     def is_open_outside(self, block: object) -> bool:
         """Returns whether a transaction is open that `block` has not begun."""
@@ -246,7 +251,8 @@ class TransactionManager:
             )
         if not offsets:
             return
-        producer, self._offsets = self._producer, (group.group_id, offsets)
+        producer = self._producer
+        self._offsets = (group.group_id, offsets)
         request = TransactionalCommitRequest(
             self.transactional_id,
             producer,

@@ -206,7 +206,8 @@ class QueueCore:
             return await self._bounded(self._network.retry(attempt) if request is None else attempt(), timeout or None)
 
     async def _open(self, request: OpenQueueRequest | None) -> TopicInfo:
-        metadata, index = self._metadata, -1
+        metadata = self._metadata
+        index = -1
         await metadata.with_default_timeout(metadata.refresh([]))
         if request is not None:
             timeout = request.timeout_ms / 1000 + self._network.request_timeout
@@ -221,7 +222,8 @@ class QueueCore:
         if topic is None or self.topic_id not in (b"", topic.topic_id):
             raise self._deleted_error()
         self._leaders.track([self.name])
-        self.topic_id, self._layout = topic.topic_id, TopicLayout(topic)
+        self._layout = TopicLayout(topic)
+        self.topic_id = topic.topic_id
         return topic
 
     async def _refresh(self, index: int) -> None:
@@ -240,7 +242,8 @@ class QueueCore:
 
     async def delete(self) -> None:
         """Deletes the queue and its dead letters. A queue that no longer exists is not an error."""
-        metadata, names = self._metadata, [self.name, dead_letter_queue_name(self.name)]
+        metadata = self._metadata
+        names = [self.name, dead_letter_queue_name(self.name)]
         await metadata.with_default_timeout(metadata.refresh(names))
         queue = metadata.topics.get(self.name)
         if queue is None or queue.topic_id != self.topic_id or not is_queue(queue):
@@ -352,7 +355,8 @@ class QueueCore:
         def hand_over(call: DirectCall) -> None:
             self._leaders.take_over(call, self._partition, lambda response, _: outcome.set_result(response))
 
-        request, limit = self._produce_request(put.items, put.delay_ms, producer), self._leaders.request_timeout()
+        request = self._produce_request(put.items, put.delay_ms, producer)
+        limit = self._leaders.request_timeout()
         return DirectCall(connection, PRODUCE, request, limit, [put.items.message], lambda: None, finish, hand_over)
 
     async def put(self, put: Put, block: bool, timeout: float | None) -> None:
@@ -425,7 +429,8 @@ class QueueCore:
             self._put_slots.release()
 
     def _handle_produce_response(self, put: Put, response: ProduceResponse, was_unknown: bool) -> None:
-        (result,), producer = response.results, put.producer
+        (result,) = response.results
+        producer = put.producer
         assert producer is not None
         if not result.error:
             producer.sequence = (producer.sequence + put.items.size) % SEQUENCE_MODULUS
@@ -568,7 +573,8 @@ class QueueCore:
         if wanted.restored is None and wanted.acceptance is None:
             self._fetcher.abandon(wanted)
             return
-        acceptance, values = wanted.acceptance, partial(self.values, wanted)
+        acceptance = wanted.acceptance
+        values = partial(self.values, wanted)
         restoration = self._scheduler.spawn(self._put_back(acceptance))
         self._restorations[restoration] = None
         restoration.add_done_callback(partial(self._restorations.pop, restoration))

@@ -207,7 +207,8 @@ class QueueHandle:
             topic = yield session.driver, session.core.open(request, timeout)
             if self._awaits_format:
                 self.format_name = topic.queue_format or DEFAULT_ITEM_FORMAT
-                self._format, self._awaits_format = item_format(self.format_name), False
+                self._format = item_format(self.format_name)
+                self._awaits_format = False
             self._topic_id, self.max_size, self._request = topic.topic_id, int(topic.configs["queue.max.size"]), None
             topic_id = topic.topic_id
         key = topic_id, repr(sorted(self._settings.items()))
@@ -228,7 +229,8 @@ class QueueHandle:
 
     def look_up_again(self) -> None:
         """Makes the next call use the queue that then has this name, because the present one has been deleted."""
-        self._topic_id, self._session = b"", None
+        self._topic_id = b""
+        self._session = None
 
     def delete(self) -> Steps[None]:
         session = yield from self.open()
@@ -242,7 +244,8 @@ class QueueHandle:
         return response
 
     def join(self, timeout: Duration | None) -> Steps[None]:
-        timeout, started = _checked_timeout(True, timeout), time.monotonic()
+        timeout = _checked_timeout(True, timeout)
+        started = time.monotonic()
         session = yield from self.open(timeout)
         yield session.driver, session.core.join(_remaining(timeout, started))
 
@@ -279,7 +282,8 @@ class QueueHandle:
 
     def get(self, count: int, block: bool, timeout: Duration | None) -> Steps[list[Any]]:
         """Removes exactly `count` items, or none."""
-        timeout, started = _checked_timeout(block, timeout), time.monotonic()
+        timeout = _checked_timeout(block, timeout)
+        started = time.monotonic()
         session = yield from self.open(timeout)
         if not count:
             return []
@@ -298,7 +302,8 @@ class QueueHandle:
 
     def receive(self, block: bool, timeout: Duration | None) -> Steps[Task]:
         """Locks the next item."""
-        timeout, started = _checked_timeout(block, timeout), time.monotonic()
+        timeout = _checked_timeout(block, timeout)
+        started = time.monotonic()
         session = yield from self.open(timeout)
         wanted = ItemRequest(1, needs_response=timeout == 0)
         try:
@@ -489,7 +494,8 @@ class Task:
     def _finish(
         self, kind: AcknowledgeType, error: str | BaseException | None = None, delay_ms: int = RETRY_DELAY
     ) -> Steps[None]:
-        session, completion = self._session, Completion(self._acknowledgement(kind, error, delay_ms))
+        session = self._session
+        completion = Completion(self._acknowledgement(kind, error, delay_ms))
         if self._finalizer.detach() is None:  # A second outcome could end the lock of a later delivery.
             raise InvalidRecordState(f"{self!r} already has an outcome.")
         try:

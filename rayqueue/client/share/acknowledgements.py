@@ -133,7 +133,8 @@ class AcknowledgementSender:
         An interrupt can close the connection, so the member must hold no other lock. `on_queued` receives what `send`
         would return, possibly twice.
         """
-        locks, connection = self._locks_of(partition), self._leaders.idle_connection(partition)
+        locks = self._locks_of(partition)
+        connection = self._leaders.idle_connection(partition)
         count = sum(part.end_offset - part.first_offset for part in call)
         if connection is None or locks.sender is not None or len(locks.leases) > count:
             return None
@@ -164,9 +165,11 @@ class AcknowledgementSender:
         return DirectCall(connection, SHARE_ACKNOWLEDGE, request, timeout, (), begin, finish, hand_over)
 
     def _update_leases(self, locks: _PartitionLocks, call: list[Acknowledgement]) -> None:
-        leases, now = locks.leases, self._scheduler.now()
+        leases = locks.leases
+        now = self._scheduler.now()
         for part in call:
-            is_renewal, delivery_count = part.type is AcknowledgeType.RENEW, part.delivery_count
+            is_renewal = part.type is AcknowledgeType.RENEW
+            delivery_count = part.delivery_count
             for offset in range(part.first_offset, part.end_offset):
                 lease = leases.get(offset)
                 if lease is not None and lease.delivery_count == delivery_count:
@@ -222,7 +225,8 @@ class AcknowledgementSender:
         return ShareAcknowledgeRequest(self._group_id, self._member_id, partition, self._sequence, calls)
 
     def _note_response(self, response: ShareAcknowledgeResponse) -> None:
-        self._lock_duration, self._confirmed_at = response.lock_duration_ms / 1000, self._scheduler.now()
+        self._confirmed_at = self._scheduler.now()
+        self._lock_duration = response.lock_duration_ms / 1000
 
     async def _attempt(self, request: ShareAcknowledgeRequest) -> ShareAcknowledgeResponse:
         connection = await self._leaders.connect(request.partition)
@@ -238,7 +242,8 @@ class AcknowledgementSender:
 
     def _renew_or_forget(self) -> None:
         """Renews the locks that are due. Without automatic renewal, it forgets the locks that expired long ago."""
-        now, self._timer = self._scheduler.now(), None
+        now = self._scheduler.now()
+        self._timer = None
         due_age = self._lock_duration * RENEWAL_FRACTION if self._auto_renew else self._lock_duration + EXPIRED_LEASE_S
         for partition, locks in self._partitions.items():
             due = [item for item in locks.leases.items() if now - item[1].renewed_at >= due_age]

@@ -160,8 +160,10 @@ class ShareConsumerCore:
         """Sends a heartbeat, rejoins if the member was removed, and returns the seconds until the next one."""
         request = ShareHeartbeatRequest(self.config.group_id, self._fetcher.member_id, self._member_epoch, topics)
         if self._member_epoch == JOIN_EPOCH:
-            request.topics, request.ray_process = self.topics, self._ray_process
-            request.host, request.client_id = socket.gethostname(), self.config.client_id[:MAX_NAME_CHARACTERS]
+            request.topics = self.topics
+            request.ray_process = self._ray_process
+            request.host = socket.gethostname()
+            request.client_id = self.config.client_id[:MAX_NAME_CHARACTERS]
         try:
             response = await self._coordinator.call(SHARE_HEARTBEAT, request)
         except (UnknownMember, StaleMemberEpoch):
@@ -246,7 +248,9 @@ class ShareConsumerCore:
                 lookup.result()
             return False
         except UndecodableValue as error:
-            acquired, demand.acquired, demand.values = demand.acquired, [], None
+            acquired = demand.acquired
+            demand.acquired = []
+            demand.values = None
             self._fetcher.give_back(acquired, (error.partition, error.offset), error_text(error))
             raise
         return True
@@ -276,7 +280,9 @@ class ShareConsumerCore:
 
     async def give_back(self, demand: Demand) -> None:
         """Returns the records of a call that has failed."""
-        acquired, demand.acquired, demand.values = demand.acquired, [], None
+        acquired = demand.acquired
+        demand.acquired = []
+        demand.values = None
         self._fetcher.give_back(acquired)
 
     async def wakeup(self) -> None:
@@ -297,7 +303,8 @@ class ShareConsumerCore:
 
     def table(self, selected: tuple[str, ...] | None, demand: Demand) -> pa.Table:
         """Decodes the acquired records as one table, which has no rows if there are none."""
-        pieces, counts = [], []
+        pieces = []
+        counts = []
         for decoded in self._decode(demand, None, selected):
             pieces.append(decoded.rows(0, len(decoded.offsets)))
             counts += [decoded.delivery_count] * len(decoded.offsets)
@@ -415,7 +422,8 @@ def decode_acquired(
     selected: tuple[str, ...] | None = None,
 ) -> Iterator[DecodedBatches]:
     """Decodes all acquired records, for messages if there are deserializers, and otherwise for a table."""
-    batches, offset = acquired.batches, acquired.offsets.start
+    batches = acquired.batches
+    offset = acquired.offsets.start
     columns = None
     if deserializers is None:
         columns = layout.project(_with_positions(layout.metadata_columns, selected)).stored
@@ -423,7 +431,8 @@ def decode_acquired(
         decoded = batches.decode(
             offset, layout, acquired.partition.partition, batches.stored_size, columns, deserializers
         )
-        decoded.delivery_count, offset = acquired.delivery_count, decoded.next_offset
+        decoded.delivery_count = acquired.delivery_count
+        offset = decoded.next_offset
         yield decoded
 
 

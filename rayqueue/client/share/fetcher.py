@@ -168,7 +168,8 @@ class ShareFetcher:
 
         An interrupt can close the connection, so the member must hold no lock.
         """
-        connection, locks = self._leaders.idle_connection(partition), self.acknowledgements
+        connection = self._leaders.idle_connection(partition)
+        locks = self.acknowledgements
         if connection is None or connection not in self._connections or self._failures or self._returns:
             return None
         if locks.holds_locks(partition) or locks.has_missed_renewals:
@@ -240,7 +241,9 @@ class ShareFetcher:
             error: The reason for that.
         """
         for one in acquired:
-            (partition, offset), start, stop = failed, one.offsets.start, one.offsets.stop
+            partition, offset = failed
+            start = one.offsets.start
+            stop = one.offsets.stop
             parts = [(start, stop, AcknowledgeType.RETURN, "")]
             if partition == one.partition.partition and offset in one.offsets:
                 parts = [
@@ -280,12 +283,15 @@ class ShareFetcher:
         if not self._leaders.topics:
             self._metadata.request_update()
             raise deleted_error()
-        now, partitions, retry_at = self._scheduler.now(), Partitions(), math.inf
+        now = self._scheduler.now()
+        partitions = Partitions()
+        retry_at = math.inf
         for key in [key for key in self._failures if key.topic_id not in self._leaders.topics]:
             del self._failures[key]
         for topic_id, topic in self._leaders.topics.items():
             for info in topic.partitions:
-                key, leader = GroupPartition(topic_id, info.partition), info.leader_endpoint
+                key = GroupPartition(topic_id, info.partition)
+                leader = info.leader_endpoint
                 if leader is None and self._failures.get(key, (0, now))[1] <= now:
                     self._failed(key, self._leaders.as_retriable(no_leader_error()))
                 if key in self._failures and self._failures[key][1] > now:
@@ -362,9 +368,11 @@ class ShareFetcher:
     def _message(self, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> ShareFetchRequest:
         self._request_number += 1
         message = ShareFetchRequest(self._group_id, self.member_id, self._request_number, partitions, 0)
-        message.max_bytes, message.max_wait_ms = self._max_bytes, math.ceil(wait * 1000)
+        message.max_bytes = self._max_bytes
+        message.max_wait_ms = math.ceil(wait * 1000)
         if demand is not None:
-            message.max_records, message.min_records = demand.max_records, demand.min_records
+            message.max_records = demand.max_records
+            message.min_records = demand.min_records
             message.provisional = demand.provisional
         return message
 
@@ -390,7 +398,8 @@ class ShareFetcher:
     def _on_response(
         self, request: _Request, response: ShareFetchResponse | RayQueueError, buffers: Sequence[Buffer]
     ) -> None:
-        partitions, acquired = request.message.partitions, []
+        partitions = request.message.partitions
+        acquired = []
         if isinstance(response, ShareFetchResponse) and response.throttle_ms:
             # The member asks again before a long wait has ended, because the quota may have been raised.
             retry_at = self._scheduler.now() + min(response.throttle_ms / 1000, MAX_WAIT_S)

@@ -99,7 +99,8 @@ cdef class FieldTable:
         if self.fields == NULL or self.names == NULL:
             raise MemoryError
         self.field_count = len(fields)
-        self.node_count, self.buffer_count = layout.node_count, layout.buffer_count
+        self.node_count = layout.node_count
+        self.buffer_count = layout.buffer_count
         self.max_value_bytes = layout.max_value_bytes
         self.texts = []
         for index, field in enumerate(fields):
@@ -118,13 +119,20 @@ cdef class FieldTable:
         return Span(<const uint8_t*>PyBytes_AS_STRING(text), len(text))
 
     cdef int _copy_field(self, Field* target, field) except -1:
-        target.kind, target.nullable = field.kind, field.nullable
-        target.node, target.buffer = field.node, field.buffer
-        target.value_width, target.offset_width = field.value_width, field.offset_width
-        target.is_signed, target.is_widened, target.has_zone = field.is_signed, field.is_widened, field.has_zone
-        target.scale, target.precision = field.scale, field.precision
+        target.kind = field.kind
+        target.nullable = field.nullable
+        target.node = field.node
+        target.buffer = field.buffer
+        target.value_width = field.value_width
+        target.offset_width = field.offset_width
+        target.is_signed = field.is_signed
+        target.is_widened = field.is_widened
+        target.has_zone = field.has_zone
+        target.scale = field.scale
+        target.precision = field.precision
         target.per_second = 10 ** min(field.scale, 9)
-        target.list_size, target.null_size = field.list_size, min(field.null_size, 2**62)
+        target.list_size = field.list_size
+        target.null_size = min(field.null_size, 2**62)
         target.name = self._keep(field.name.encode())
         target.label = self._keep(json_label(target.name))
         target.child_count = len(field.children)
@@ -132,7 +140,8 @@ cdef class FieldTable:
         positions = {child.name: position for position, child in enumerate(field.children)}
         positions |= {former: positions.get(current, -1) for former, current in field.former_names.items()}
         encoded = [(name.encode(), position) for name, position in positions.items()]
-        target.names, target.name_count = &self.names[self.name_count], len(encoded)
+        target.names = &self.names[self.name_count]
+        target.name_count = len(encoded)
         for _, text, position in sorted([(len(text), text, position) for text, position in encoded]):
             self.names[self.name_count] = Name(self._keep(text), position, self.name_count)
             self.name_count += 1

@@ -214,7 +214,9 @@ cdef class JsonParser:
     def __cinit__(self, FieldTable table, MessageBuilder builder, int64_t max_null_bytes):
         cdef const Field* field
         cdef int index
-        self.table, self.columns, self.copier = table, builder.columns, JsonCopier()
+        self.table = table
+        self.columns = builder.columns
+        self.copier = JsonCopier()
         self.null_budget = max_null_bytes
         self.last_use = <int64_t*>calloc(table.name_count + 1, sizeof(int64_t))
         if self.last_use == NULL:

@@ -193,7 +193,8 @@ cdef class JsonWriter:
     cdef uint8_t[8] key
 
     def __cinit__(self, FieldTable table):
-        self.table, self.copier = table, JsonCopier()
+        self.table = table
+        self.copier = JsonCopier()
         self.columns = <Column*>calloc(table.field_count, sizeof(Column))
         if self.columns == NULL:
             raise MemoryError

@@ -82,7 +82,8 @@ cdef class CompiledProduceRequest:
         cdef Input data = Input(frame)
         cdef Cursor source = cursor_of(data.span)
         cdef Span name, batch
-        self.batches, self.topics = [], []
+        self.batches = []
+        self.topics = []
         self._read_header(&source)
         if self._read_length(&source, 2) >= 0:  # The request has a transactional id.
             decline()

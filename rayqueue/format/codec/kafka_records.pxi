@@ -68,7 +68,9 @@ cdef class KafkaBatchReader:
 
     def __cinit__(self, int64_t count, int64_t base_timestamp, int64_t now_ms, bint uses_append_time):
         self.count = self.item_count = count
-        self.base_timestamp, self.now_ms, self.uses_append_time = base_timestamp, now_ms, uses_append_time
+        self.base_timestamp = base_timestamp
+        self.now_ms = now_ms
+        self.uses_append_time = uses_append_time
         self.min_timestamp, self.max_timestamp = INT64_MAX, -INT64_MAX - 1
 
     cdef object read_untyped(self, data):
@@ -312,20 +314,26 @@ cdef class KafkaBatchWriter:
             fail_corrupt("The metadata does not describe an uncompressed batch of this size.")
         self.json.open(message)
         open_column(&self.records.timestamps, message, node, buffer, message.rows, 0, 64)
-        node, buffer = node + 1, buffer + 2
-        self.has_keys, self.has_headers = attributes & HAS_KEYS, attributes & HAS_HEADERS
+        node = node + 1
+        buffer = buffer + 2
+        self.has_keys = attributes & HAS_KEYS
+        self.has_headers = attributes & HAS_HEADERS
         if self.has_keys:
             open_column(&self.records.keys, message, node, buffer, message.rows, 4, VARIABLE_SIZE)
-            node, buffer = node + 1, buffer + 3
+            node = node + 1
+            buffer = buffer + 3
         if self.has_headers:
             open_headers(&self.records.headers, message, node, buffer)
-            node, buffer = node + HEADER_NODES, buffer + HEADER_BUFFERS
+            node = node + HEADER_NODES
+            buffer = buffer + HEADER_BUFFERS
         if attributes & HAS_TOMBSTONES:
             open_column(&self.tombstones, message, node, buffer, message.rows, 0, 1)
-            node, buffer = node + 1, buffer + 2
+            node = node + 1
+            buffer = buffer + 2
         if attributes & HAS_RESCUED:
             open_column(&self.rescued_values, message, node, buffer, message.rows, 4, VARIABLE_SIZE)
-            node, buffer = node + 2, buffer + 6
+            node = node + 2
+            buffer = buffer + 6
         if message.node_count != node + is_sparse or message.buffer_count != buffer + 2 * is_sparse:
             fail_corrupt("The batch does not have the columns of its topic.")
         return 0

@@ -73,7 +73,8 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 # For a batch with up to this many records, `write_message` and `read_message` are faster than pyarrow.
 SMALL_BATCH_RECORDS = 8
 
-_RECORD_NODES, _RECORD_BUFFERS = 7, 17
+_RECORD_NODES = 7
+_RECORD_BUFFERS = 17
 _MAX_INT32 = 2**31 - 1
 _PAIR = struct.Struct("<qq")
 _BOUNDS = struct.Struct("<ii")
@@ -101,7 +102,8 @@ def write_message(
     Raises:
         RecordTooLarge: A column has 2 GiB or more.
     """
-    count, writer = len(values), _MessageWriter()
+    count = len(values)
+    writer = _MessageWriter()
     writer.add_binary([None] * count if keys is None else keys)
     writer.add_binary(values)
     lists = [None] * count if headers is None else [pairs or None for pairs in headers]
@@ -258,7 +260,8 @@ class RecordBuffer:
         if partition is None and headers is None and on_delivery is None:
             options = None
         elif on_delivery is None or callable(on_delivery):
-            options, self._has_options = _RecordOptions(partition, headers, on_delivery), True
+            options = _RecordOptions(partition, headers, on_delivery)
+            self._has_options = True
         else:
             return -1
         # This object identifies the record. The added microsecond avoids Python's shared objects for small integers.
@@ -318,7 +321,8 @@ class RecordBuffer:
 
     def select(self, rows: Iterable[int]) -> RecordBuffer:
         """Returns the records with the given ascending row numbers, as a new buffer for `write_buffers`."""
-        fields, selected = self._fields, RecordBuffer(0, self._stores_rows)
+        fields = self._fields
+        selected = RecordBuffer(0, self._stores_rows)
         for row in rows:
             selected._fields += fields[row * _FIELD_COUNT : (row + 1) * _FIELD_COUNT]
         selected.seal()
@@ -326,7 +330,9 @@ class RecordBuffer:
 
     def to_table(self) -> pa.RecordBatch:
         """Returns the records with the default schema. If the buffer stores rows, the values are null."""
-        count, keys, headers = self.count, self.keys(), self._option("headers")
+        count = self.count
+        keys = self.keys()
+        headers = self._option("headers")
         columns = [
             nulls(count, pa.binary()) if keys[0] is None and keys.count(None) == count else binary_array(keys),
             nulls(count, pa.binary()) if self._stores_rows else binary_array(self._column(_VALUE)),
@@ -353,11 +359,13 @@ def _copy_headers(headers: Any) -> tuple[HeaderPairs, int]:
         headers = headers.copy().items()
     elif type(headers) is not list and type(headers) is not tuple:
         raise ValueError("The headers must be converted.")
-    pairs, size = [], 0
+    pairs = []
+    size = 0
     for pair in headers:
         if type(pair) is not tuple or len(pair) != 2 or type(pair[0]) is not str:
             raise ValueError("The header must be converted.")
-        name, content = pair[0], _field_bytes(pair[1])
+        name = pair[0]
+        content = _field_bytes(pair[1])
         pairs.append((name, content))
         size += len(name.encode()) + len(content or b"")
     return pairs, size
@@ -394,7 +402,8 @@ def read_message(message: Bytes) -> Records:
         headers = [[(name.decode(), value) for name, value in columns.headers(row)] for row in rows]
     except UnicodeDecodeError:
         raise CorruptRecord("A header name is not valid UTF-8.") from None
-    keys, values = list(map(columns.keys.value, rows)), list(map(columns.values.value, rows))
+    keys = list(map(columns.keys.value, rows))
+    values = list(map(columns.values.value, rows))
     return Records(keys, values, headers if any(headers) else None, list(map(columns.timestamps.integer, rows)))
 
 
@@ -421,7 +430,8 @@ def count_intact_batches(data: Bytes, entries: bytes) -> int:
         data: Consecutive stored messages.
         entries: Their index entries.
     """
-    view, parsed = _view(data), parse_entries(entries)[: count_valid_entries(entries)]
+    view = _view(data)
+    parsed = parse_entries(entries)[: count_valid_entries(entries)]
     for number, entry in enumerate(parsed):
         try:
             message = _message_of(view, entry, parsed[0])
@@ -457,7 +467,8 @@ class _Message:
             raise CorruptRecord("The metadata is incomplete.") from None
         if body_at > len(data):
             raise CorruptRecord("The metadata is incomplete.")
-        nodes, buffers = bytes(data[ipc.NODES_AT : nodes_end]), bytes(data[nodes_end + 8 : body_at])
+        nodes = bytes(data[ipc.NODES_AT : nodes_end])
+        buffers = bytes(data[nodes_end + 8 : body_at])
         self.body = data[body_at:]
         expected = ipc.metadata_template(
             ipc.IpcMessage(self.rows, nodes, buffers, "none", b"", pa.py_buffer(self.body))
@@ -559,8 +570,12 @@ def from_kafka(data: Bytes, count: int, base_timestamp: int, now_ms: int, uses_a
         InvalidRecord: The lengths are inconsistent, or the key of a header is null or not UTF-8.
         RecordTooLarge: The batch has more than `MAX_ITEMS_PER_BATCH` records and headers.
     """
-    batch, items = _KafkaReader(bytes(data)), count
-    keys, values, headers, times = [], [], [], []
+    batch = _KafkaReader(bytes(data))
+    items = count
+    keys = []
+    values = []
+    headers = []
+    times = []
     for _ in range(count):
         record = _KafkaReader(batch.take(batch.varint()))
         record.take(1)  # The attributes are unused.
@@ -588,7 +603,9 @@ def find_invalid_header_keys(data: Bytes, count: int) -> list[int]:
     Raises:
         InvalidRecord: The lengths are inconsistent.
     """
-    batch, found, items = _KafkaReader(bytes(data)), [], 0
+    batch = _KafkaReader(bytes(data))
+    found = []
+    items = 0
     for position in range(count):
         record = _KafkaReader(batch.take(batch.varint()))
         record.take(1)  # The attributes, the two deltas, the key and the value are skipped.
@@ -663,10 +680,13 @@ def to_kafka(data: Bytes, entries: bytes, offset: int, max_bytes: int) -> KafkaR
     Raises:
         CorruptRecord: A message is inconsistent.
     """
-    start, count = find_entry(entries, offset), len(entries) // ENTRY_SIZE
+    start = find_entry(entries, offset)
+    count = len(entries) // ENTRY_SIZE
     if start == count:
         raise CorruptRecord("No batch contains the offset.")
-    origin, first, payload = entry_at(entries, 0), entry_at(entries, start), bytearray()
+    origin = entry_at(entries, 0)
+    first = entry_at(entries, start)
+    payload = bytearray()
     has_append_time = bool(first.attributes & LOG_APPEND_TIME)
     run = KafkaRun(b"", 0, -1, offset, NO_TIMESTAMP, NO_TIMESTAMP, first.leader_epoch, has_append_time)
     for entry in (entry_at(entries, number) for number in range(start, count)):
@@ -676,14 +696,18 @@ def to_kafka(data: Bytes, entries: bytes, offset: int, max_bytes: int) -> KafkaR
         for row, row_offset in _rows_from(columns, entry, offset):
             timestamp = entry.max_timestamp if has_append_time else columns.timestamps.integer(row)
             if not run.count:
-                run.base_offset, run.base_timestamp, run.max_timestamp = row_offset, timestamp, timestamp
+                run.base_offset = row_offset
+                run.base_timestamp = timestamp
+                run.max_timestamp = timestamp
             offset_delta = _wrap(row_offset - run.base_offset)
             record = _kafka_record(columns, row, _wrap(timestamp - run.base_timestamp), offset_delta)
             if run.count and (len(payload) + len(record) > max_bytes or offset_delta > MAX_OFFSET_DELTA):
-                run.payload, run.next_offset = bytes(payload), row_offset
+                run.payload = bytes(payload)
+                run.next_offset = row_offset
                 return run
             payload += record
-            run.count, run.max_timestamp = run.count + 1, max(run.max_timestamp, timestamp)
+            run.count = run.count + 1
+            run.max_timestamp = max(run.max_timestamp, timestamp)
         run.next_offset = _wrap(entry.last_offset + 1)
     run.payload = bytes(payload)
     return run
@@ -717,7 +741,8 @@ def _nullable_bytes(value: bytes | None) -> bytes:
 
 
 def _varint(number: int) -> bytes:
-    zigzag, encoded = (number << 1) ^ (number >> 63), bytearray()
+    zigzag = (number << 1) ^ (number >> 63)
+    encoded = bytearray()
     while zigzag >= 0x80:
         encoded.append(zigzag & 0x7F | 0x80)
         zigzag >>= 7
@@ -780,7 +805,8 @@ def murmur2_column(data: Any, offsets: Any) -> bytes:
     Raises:
         ValueError: The offsets are out of order or outside the data.
     """
-    keys, hashes = _view(data), []
+    keys = _view(data)
+    hashes = []
     positions = [position for (position,) in _INT64.iter_unpack(_view(offsets))]
     for start, end in zip(positions, positions[1:], strict=False):
         if not 0 <= start <= end <= len(keys):

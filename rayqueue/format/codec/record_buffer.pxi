@@ -144,8 +144,10 @@ cdef class RecordBuffer:
     cdef list row_objects, callback_objects
 
     def __cinit__(self, int64_t room, bint stores_rows=False):
-        self.room, self.stores_rows = room, stores_rows
-        self.row_objects, self.callback_objects = [], []
+        self.room = room
+        self.stores_rows = stores_rows
+        self.row_objects = []
+        self.callback_objects = []
 
     def __dealloc__(self):
         release_large(&self.records)
@@ -178,7 +180,8 @@ cdef class RecordBuffer:
         prefix.size = sizeof(RecordPrefix) + 4 * writer.field_count + writer.data_size
         if prefix.size > INT32_MAX:
             fail_too_large("The record has 2 GiB or more. Send smaller records.")
-        prefix.partition, prefix.header_count = <int32_t>chosen, <int32_t>(writer.field_count // 2 - 1)
+        prefix.partition = <int32_t>chosen
+        prefix.header_count = <int32_t>(writer.field_count // 2 - 1)
 
         cdef object row = self.count
         if self.records.capacity - self.records.size <= prefix.size:

@@ -195,7 +195,9 @@ class JsonRows:
         Raises:
             RecordTooLarge: The nulls exceed `max_null_bytes`.
         """
-        chunks, budget, rescue = [], _NullBudget(max_null_bytes), _Rescue(max_null_bytes)
+        chunks = []
+        budget = _NullBudget(max_null_bytes)
+        rescue = _Rescue(max_null_bytes)
         for rows in _chunks(texts):
             objects = rescue.parse(texts[rows.start : rows.stop], rows)
             for row, parsed in zip(rows, objects, strict=True) if hook is not None else ():
@@ -252,7 +254,8 @@ class JsonRows:
                     convert(first_half, _parse_with_decimals)
                     rows = rows[len(first_half) :]
                 except InvalidJson as error:
-                    rows, failure = first_half, error
+                    rows = first_half
+                    failure = error
             assert failure is not None
             failure.index = rows.start
             raise failure
@@ -440,7 +443,8 @@ class _Form(ABC):
             path: The names of the fields that contain the values.
             rescue: Receives the reasons.
         """
-        misfits, present = set(), []
+        misfits = set()
+        present = []
         for position, value in enumerate(values):
             if value is not None:
                 present.append(position)
@@ -489,7 +493,8 @@ class _Form(ABC):
         self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue, unpack: Callable[[Any], Any]
     ) -> tuple[dict[int, Any], set[int]]:
         """Returns the result of `unpack` by position, and the positions for which it raises `ValueError`."""
-        unpacked, misfits = {}, set()
+        unpacked = {}
+        misfits = set()
         for position, value in enumerate(values):
             try:
                 unpacked[position] = unpack(value)
@@ -514,7 +519,8 @@ class _Form(ABC):
         """Returns the result of `describe` for a kind, or None if one of the children has no description."""
         if None in children:
             return None
-        field, known = self.column.field, tuple(child for child in children if child is not None)
+        field = self.column.field
+        known = tuple(child for child in children if child is not None)
         return JsonField(
             kind=kind, name=field.name, nullable=field.nullable, null_size=self.null_size, children=known, **details
         )
@@ -556,7 +562,8 @@ def _bitmap(flags: npt.NDArray[np.bool_]) -> pa.Buffer:
 
 
 def _form(column: ColumnType, parses_text: bool = True) -> _Form:
-    types, kind = pa.types, column.storage
+    types = pa.types
+    kind = column.storage
     if column.extension == UUID:
         return _Uuid(column)
     if column.is_json:
@@ -717,7 +724,9 @@ def _to_float(value: Any) -> float:
 class _Decimal(_Form):
     def __init__(self, column: ColumnType) -> None:
         super().__init__(column)
-        self._precision, self._scale, self._width = self.type.precision, self.type.scale, self.type.byte_width
+        self._precision = self.type.precision
+        self._scale = self.type.scale
+        self._width = self.type.byte_width
         self.null_size = max(8, self._width)
 
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
@@ -1057,7 +1066,8 @@ class _Struct(_Form):
             for name in sorted(fields.keys() - known):
                 rescue.note(row, [*path, name], _UNKNOWN_FIELD)
                 del fields[name]
-        misfits, used = set(), set().union(*objects)
+        misfits = set()
+        used = set().union(*objects)
         for name, form in zip(self.names, self._forms, strict=True):
             if name in used or not form.column.field.nullable:
                 found = form.rescue(list(map(dict.get, objects, repeat(name))), rows, (*path, name), rescue)
@@ -1159,7 +1169,8 @@ class _FixedTensor(_List):
         tensor = column.tensor
         assert tensor is not None and tensor.shape is not None and tensor.value_shape is not None
         self._count = math.prod(tensor.shape)
-        self._stored_shape, self._shape = tensor.shape, tensor.value_shape
+        self._stored_shape = tensor.shape
+        self._shape = tensor.value_shape
         self._axes = (0, *(axis + 1 for axis in tensor.axes))
 
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
@@ -1197,7 +1208,8 @@ class _Map(_Form):
     def __init__(self, column: ColumnType, parses_text: bool) -> None:
         super().__init__(column)
         key, item = column.children[0].children
-        self._key, self._item = _form(key), _form(item, parses_text)
+        self._key = _form(key)
+        self._item = _form(item, parses_text)
 
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
         pairs = list(chain.from_iterable(self.each(_map_entries, values)))

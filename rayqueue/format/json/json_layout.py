@@ -46,10 +46,12 @@ class _Positions:
 
     def assign(self, field: JsonField) -> JsonField:
         """Returns the next field with its positions and those of its children."""
-        node, buffer = self.node_count, self.buffer_count
+        node = self.node_count
+        buffer = self.buffer_count
         self.node_count += 1
         if field.kind != JsonKind.NULL:
-            has_offsets, has_values = field.offset_width > 0, field.kind not in _NESTED_KINDS
+            has_offsets = field.offset_width > 0
+            has_values = field.kind not in _NESTED_KINDS
             self.buffer_count += 1 + has_offsets + has_values  # The first buffer is the validity bitmap.
         return replace(field, node=node, buffer=buffer, children=tuple(map(self.assign, field.children)))
 

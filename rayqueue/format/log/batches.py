@@ -104,7 +104,9 @@ def check_crc(data: pa.Buffer, start: int, entry: IndexEntry) -> None:
 
 
 def _message(data: pa.Buffer, start: int, entry: IndexEntry, check: bool) -> pa.Buffer:
-    length, header_length, crc = entry.length, entry.header_length, entry.crc
+    length = entry.length
+    header_length = entry.header_length
+    crc = entry.crc
     if start < 0 or start + length > data.size or header_length > length:
         raise _corrupt(entry, "is incomplete")
     message = data.slice(start, length)
@@ -121,7 +123,9 @@ def _corrupt(entry: IndexEntry, problem: str) -> CorruptRecord:
 
 def message_size(data: ipc.Bytes, start: int, entry: IndexEntry) -> int:
     """Returns the decompressed size of one message. The arguments are the same as for `check_crc`."""
-    length, header_length, attributes = entry.length, entry.header_length, entry.attributes
+    length = entry.length
+    header_length = entry.header_length
+    attributes = entry.attributes
     if not attributes & COMPRESSION_MASK:
         return length
     message = memoryview(data)[start : start + length]
@@ -143,7 +147,10 @@ def read_records(data: ipc.Bytes, start: int, entry: IndexEntry, check_crc: bool
     Raises:
         CorruptRecord: The message is corrupt.
     """
-    length, header_length, count, attributes = entry.length, entry.header_length, entry.record_count, entry.attributes
+    length = entry.length
+    header_length = entry.header_length
+    count = entry.record_count
+    attributes = entry.attributes
     if attributes & (COMPRESSION_MASK | CONTROL_BATCH | SPARSE_BATCH) or entry.format_version != FORMAT_VERSION:
         return None
     if count > codec.SMALL_BATCH_RECORDS or length > codec.SMALL_BATCH_BYTES:
@@ -199,7 +206,8 @@ def decode(
     indices = None if columns is None else _column_indices(schema, columns)
     batches = []
     for entry in fields:
-        count, attributes = entry.record_count, entry.attributes
+        count = entry.record_count
+        attributes = entry.attributes
         if entry.format_version != FORMAT_VERSION:
             raise UnsupportedVersion(
                 f"The batch at offset {entry.base_offset} has format version {entry.format_version}, but this release "

@@ -103,7 +103,8 @@ def write_checkpoint(files: FileSystem, directory: str, checkpoint: Checkpoint) 
     Raises:
         OSError: With an error in `RESOURCE_ERRORS`, the old checkpoint is unchanged. Otherwise either may be on disk.
     """
-    path, data = os.path.join(directory, CHECKPOINT_FILE), encode_checkpoint(checkpoint)
+    path = os.path.join(directory, CHECKPOINT_FILE)
+    data = encode_checkpoint(checkpoint)
     try:
         replace_file(files, path, data)
     except OSError as error:

@@ -35,7 +35,8 @@ class _Mapping:
     __slots__ = ("_address", "_length", "_munmap")
 
     def __init__(self, address: int, length: int) -> None:
-        self._address, self._length = address, length
+        self._address = address
+        self._length = length
         self._munmap = _libc.munmap  # The module's globals may be cleared before this object at exit.
 
     def __del__(self) -> None:
@@ -136,4 +137,5 @@ class MappedLog:
 
         Slices that were returned remain valid.
         """
-        self._segment, self._data = None, pa.py_buffer(b"")
+        self._data = pa.py_buffer(b"")
+        self._segment = None

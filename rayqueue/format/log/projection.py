@@ -50,7 +50,8 @@ class Projection:
     def __init__(
         self, source: LogSchema, attributes: int, target: LogSchema, columns: Sequence[str], record_keys: bool = True
     ) -> None:
-        stored, every_column = source.stored(attributes), target.stored(OPTIONAL_COLUMNS)
+        stored = source.stored(attributes)
+        every_column = target.stored(OPTIONAL_COLUMNS)
         fields = [every_column.field(name) for name in columns]
         self._source = source
         self._key = target.names.key if record_keys and target.key_column else None

@@ -288,7 +288,8 @@ class Segment:
             CorruptIndex: The index has no valid entry for the offset.
         """
         # Every batch covers at least one offset, so the distance from the base offset bounds the row.
-        low, high = 0, min(self.batch_count, offset - self.base_offset + 1)
+        low = 0
+        high = min(self.batch_count, offset - self.base_offset + 1)
         # The first probe is near the upper bound. That finds recent batches and single-record batches immediately.
         middle = high - _SEARCH_BLOCK_ENTRIES
         while high - low > _SEARCH_BLOCK_ENTRIES:
@@ -347,7 +348,11 @@ class Segment:
         Returns:
             Their index entries, their stored size, the union of their attributes, and the offset after them.
         """
-        entries, count, size, all_attributes, block_entries = b"", 0, 0, 0, 16
+        entries = b""
+        count = 0
+        size = 0
+        all_attributes = 0
+        block_entries = 16
         while block := self._read_index(row + count, min(block_entries, limit - offset)):
             entries += block
             valid = block[: count_valid_entries(block) * ENTRY_SIZE]
@@ -356,7 +361,9 @@ class Segment:
                     break
                 if last_offset >= limit or (count and size + length > max_bytes):
                     return entries[: count * ENTRY_SIZE], size, all_attributes, offset
-                count, size, offset = count + 1, size + length, last_offset + 1
+                count = count + 1
+                size = size + length
+                offset = last_offset + 1
                 all_attributes |= attributes
             if offset >= limit or count * ENTRY_SIZE < len(entries):
                 break
@@ -388,14 +395,19 @@ class Segment:
 
 def _fitting_batches(entries: bytes, data: ipc.Bytes, max_bytes: int) -> LogSlice | None:
     """Returns the leading batches that are complete in `data` and fit the limit when decompressed, or the first one."""
-    parsed, count, total, end = parse_entries(entries), 0, 0, 0
+    parsed = parse_entries(entries)
+    count = 0
+    total = 0
+    end = 0
     for entry in parsed:
         if end + entry.length > len(data):
             break
         size = message_size(data, end, entry)
         if count and total + size > max_bytes:
             break
-        count, total, end = count + 1, total + size, end + entry.length
+        count = count + 1
+        total = total + size
+        end = end + entry.length
     if not count:
         return None
     return LogSlice(
@@ -425,7 +437,8 @@ class SegmentWriter:
 
     def add(self, batch: LogBatch) -> None:
         """Appends the next batch."""
-        segment, length = self.segment, len(batch.metadata) + len(batch.body)
+        segment = self.segment
+        length = len(batch.metadata) + len(batch.body)
         self._entries.append(pack_entry(batch.header, segment.size, length, len(batch.metadata)))
         self._pieces += (batch.metadata, batch.body)
         segment.size += length
@@ -434,12 +447,14 @@ class SegmentWriter:
             self._write()
 
     def _write(self) -> None:
-        entries, segment = b"".join(self._entries), self.segment
+        entries = b"".join(self._entries)
+        segment = self.segment
         self._files.append(self._data_file, self._pieces, sum(map(len, self._pieces)))
         self._files.append(self._index_file, [entries], len(entries))
         segment.index = (segment.index[0] + len(self._entries), b"")
         segment.synced_size = segment.size  # This becomes true in `finish`.
-        self._pieces, self._entries = [], []
+        self._pieces = []
+        self._entries = []
 
     def finish(self) -> None:
         """Ends the stream and makes both files durable under their temporary names."""
@@ -500,7 +515,8 @@ class SegmentScanner:
     def __init__(self, read: Callable[[int, int], bytes], size: int) -> None:
         self.size = size
         self._read_file = read
-        self._buffer, self._buffer_at = b"", 0
+        self._buffer = b""
+        self._buffer_at = 0
         self._read_ahead = 4096
 
     def read(self, position: int, length: int) -> bytes:
@@ -508,7 +524,8 @@ class SegmentScanner:
         start = position - self._buffer_at
         if start < 0 or start + length > len(self._buffer):
             self._buffer = self._read_file(position, max(0, min(max(length, self._read_ahead), self.size - position)))
-            self._buffer_at, start = position, 0
+            self._buffer_at = position
+            start = 0
             self._read_ahead = min(4 * self._read_ahead, _IO_BYTES)
         return self._buffer[start : start + length]
 
@@ -589,4 +606,5 @@ class SegmentScanner:
             if header.base_offset != offset or header.last_offset < offset:
                 raise InvalidMessage(f"the batch starts at offset {header.base_offset}")
             yield scanned
-            position, offset = scanned.end, header.last_offset + 1
+            position = scanned.end
+            offset = header.last_offset + 1

@@ -83,7 +83,8 @@ class AbortedTransactions:
         aborted = np.zeros(len(entries), np.bool_)
         if len(entries) and self.reaches(int(entries["base_offset"][0])):
             rows = np.flatnonzero(entries["attributes"] & (TRANSACTIONAL | CONTROL_BATCH) == TRANSACTIONAL)
-            producer_ids, offsets = entries["producer_id"][rows].tolist(), entries["last_offset"][rows].tolist()
+            producer_ids = entries["producer_id"][rows].tolist()
+            offsets = entries["last_offset"][rows].tolist()
             aborted[rows] = list(map(self.contains, producer_ids, offsets))
         return aborted
 
@@ -98,20 +99,25 @@ class AbortedTransactions:
         aborted = list(map(self.is_aborted, entries))
         if not any(aborted):
             return batches
-        data, origin = memoryview(batches.data), entries[0].position
+        data = memoryview(batches.data)
+        origin = entries[0].position
         pieces: list[Bytes] = []
         new_entries: list[bytes] = []
         position = decompressed_size = 0
         for entry, is_aborted in zip(entries, aborted, strict=True):
-            header, start = entry.header(), entry.position - origin
+            header = entry.header()
+            start = entry.position - origin
             if is_aborted:
-                header.record_count, header.attributes = 0, CONTROL_BATCH | entry.attributes & LAYOUT_ATTRIBUTES
+                header.record_count = 0
+                header.attributes = CONTROL_BATCH | entry.attributes & LAYOUT_ATTRIBUTES
                 empty = to_log_batch(empty_message(schemas.stored(entry.layout)), header)
                 pieces += empty.metadata, empty.body
-                length, header_length = len(empty.metadata) + len(empty.body), len(empty.metadata)
+                length = len(empty.metadata) + len(empty.body)
+                header_length = len(empty.metadata)
                 decompressed_size += length
             else:
-                length, header_length = entry.length, entry.header_length
+                length = entry.length
+                header_length = entry.header_length
                 pieces.append(data[start : start + length])
                 decompressed_size += message_size(data, start, entry)
             new_entries.append(pack_entry(header, position, length, header_length))

@@ -93,7 +93,8 @@ class Tensor:
         """
         count = len(array) - array.null_count
         if self.shape is not None:
-            data, shapes = array, np.broadcast_to(np.array(self.shape, np.int64), (count, self.ndim))
+            data = array
+            shapes = np.broadcast_to(np.array(self.shape, np.int64), (count, self.ndim))
         else:
             data, dimensions = array.flatten()
             sizes = dimensions.flatten()
@@ -143,21 +144,25 @@ class ColumnType:
         if depth > MAX_DEPTH:
             raise SchemaMismatch(f"The type is nested more than {MAX_DEPTH} levels deep. Flatten it.")
         self.field = field
-        self.base, keys = field.type, field.metadata or {}
+        self.base = field.type
+        keys = field.metadata or {}
         self._categories = keys.get(CATEGORIES_KEY, b"") if pa.types.is_dictionary(self.base) else b""
         self.is_opaque = _OPAQUE_PREFIX + b"name" in keys
         prefix = _OPAQUE_PREFIX if self.is_opaque else _ARROW_PREFIX
         if isinstance(self.base, pa.BaseExtensionType):
             # Serializing is the only way to get the metadata of a type that is implemented in C++.
             keys = read_opaque_schema(pa.schema([("", self.base)]).serialize().to_pybytes()).field(0).metadata
-            self.base, self.is_opaque, prefix = self.base.storage_type, False, _OPAQUE_PREFIX
+            self.base = self.base.storage_type
+            self.is_opaque = False
+            prefix = _OPAQUE_PREFIX
         self.extension: str = keys.get(prefix + b"name", b"").decode(errors="replace")
         self.metadata: bytes = keys.get(prefix + b"metadata", b"") if self.extension else b""
         for text in (field.name.encode(), self.extension.encode(), self.metadata, self._categories):
             if _ARROW_PREFIX in text or _OPAQUE_PREFIX in text:
                 raise SchemaMismatch(f"Field {field.name!r} contains the name of a reserved metadata key. Rename it.")
 
-        kind, types = self.base, pa.types
+        kind = self.base
+        types = pa.types
         self.children: list[ColumnType] = []
         if is_list(kind) or types.is_struct(kind) or types.is_map(kind):
             depth += not types.is_map(kind)  # The entries of a map are not a level of their own.
@@ -283,7 +288,9 @@ def _leaf_storage(kind: pa.DataType) -> pa.DataType:
 
 
 def _check_dictionary(column: ColumnType, is_nested: bool) -> None:
-    types, kind, storage = pa.types, column.base, column.storage
+    types = pa.types
+    kind = column.base
+    storage = column.storage
     advice = f"Declare the column as {storage} instead."
     is_number = types.is_integer(storage) or storage in (pa.float32(), pa.float64(), pa.bool_())
     is_time = types.is_temporal(storage) and not types.is_interval(storage)
@@ -312,7 +319,8 @@ def category_class(kind: pa.DataType) -> type | None:
 
 def _parse_tensor(column: ColumnType) -> Tensor | None:
     """Returns the layout of a tensor type. The metadata must be JSON, although Ray can also write it as a pickle."""
-    name, storage = column.extension, column.storage
+    name = column.extension
+    storage = column.storage
     if name not in (_ARROW_TENSOR, _ARROW_RAGGED_TENSOR, _RAY_RAGGED_TENSOR, *_RAY_TENSORS):
         return None
     parameters = json.loads(column.metadata.decode() or "{}", object_pairs_hook=_without_duplicates)
@@ -322,11 +330,13 @@ def _parse_tensor(column: ColumnType) -> Tensor | None:
     if not all(child.is_plain for child in column.children):
         raise ValueError("the items have an extension, dictionary or view type")
 
-    shape, data = None, storage
+    shape = None
+    data = storage
     if name in (_ARROW_RAGGED_TENSOR, _RAY_RAGGED_TENSOR):
         if not pa.types.is_struct(storage) or [field.name for field in storage] != ["data", "shape"]:
             raise ValueError("the storage is not a struct of data and shape")
-        data, dimensions = storage.field(0).type, storage.field(1).type
+        data = storage.field(0).type
+        dimensions = storage.field(1).type
         ndim = parameters if is_ray else getattr(dimensions, "list_size", None)
         if not is_list(dimensions) or dimensions.value_type not in (pa.int32(), pa.int64()):
             raise ValueError("the shapes are not lists of integers")

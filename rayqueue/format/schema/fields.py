@@ -85,7 +85,8 @@ class SchemaField:
         return ".".join(name[:_MAX_DESCRIBED_LENGTH] for name in self._names())
 
     def _names(self) -> Iterable[str]:
-        names, field = [], self
+        names = []
+        field = self
         while field.parent is not None:
             if field.parent.is_struct:
                 names.append(field.name)
@@ -161,7 +162,8 @@ class FieldTree:
         """Applies a change that has been accepted before, and returns a sentence that describes it."""
         if isinstance(change, (RenameField, WidenField)):
             old = self.fields[change.field_id]
-            old_path, old_type = old.short_path, old.type
+            old_path = old.short_path
+            old_type = old.type
         field = self._apply(change)
         path = field.short_path
         match change:
@@ -194,7 +196,8 @@ class FieldTree:
                 for nested in field.walk():
                     nested.dropped = True
             case WidenField():
-                field, new = self._changeable(change.field_id), parse_field(change.field)
+                field = self._changeable(change.field_id)
+                new = parse_field(change.field)
                 check_widening(field, new)
                 field.type = new.type
             case MakeOptional():

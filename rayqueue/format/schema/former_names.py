@@ -112,7 +112,8 @@ class FormerNames:
                 new_fields.append(renamed)
                 new_columns.append(column)
             elif new_columns[position].null_count == len(column):
-                new_fields[position], new_columns[position] = renamed, column
+                new_fields[position] = renamed
+                new_columns[position] = column
             elif column.null_count < len(column):
                 new_columns[position] = _merge(new_columns[position], column)
                 if new_columns[position] is None:

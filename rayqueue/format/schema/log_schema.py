@@ -151,7 +151,8 @@ class LogSchema:
 
     def conversion(self, create: Callable[..., T], *arguments: Hashable) -> T:
         """Returns `create(self, *arguments)`, and caches it. A global cache would keep evicted versions alive."""
-        key, cache = (create, arguments), self._conversions
+        key = (create, arguments)
+        cache = self._conversions
         try:
             conversion: T = cache[key]
         except KeyError:
@@ -200,7 +201,9 @@ class LogSchema:
         The numbers are fixed, because a log schema has no dictionaries and no view types.
         """
         if attributes not in self._counts:
-            nodes, buffers, remaining = 0, 0, list(self.stored(attributes).types)
+            nodes = 0
+            buffers = 0
+            remaining = list(self.stored(attributes).types)
             while remaining:
                 kind = remaining.pop()
                 nodes += 1
@@ -236,7 +239,8 @@ class LogSchema:
             tombstones: The `tombstone` column, which must not have nulls.
             rescued: The columns `rescued_value` and `rescued_error`.
         """
-        arrays, attributes = [*columns, timestamps], 0
+        arrays = [*columns, timestamps]
+        attributes = 0
         if keys is not None and _has_values(keys):
             arrays.append(keys)
             attributes |= HAS_KEYS
@@ -306,7 +310,8 @@ class LogSchema:
         for name in (self.names.timestamp, self.names.tombstone):
             if (column := _column(batch, name)) is not None and column.null_count:
                 raise _null_error(name)
-        is_tombstone, is_rescued = self.tombstones(batch), _present(batch, self.names.rescued_error)
+        is_tombstone = self.tombstones(batch)
+        is_rescued = _present(batch, self.names.rescued_error)
         for name in self._required:
             column = batch.column(name)
             if column.null_count and not (validity(column) | is_tombstone | is_rescued).all():

@@ -42,7 +42,8 @@ def row_sizes(columns: Sequence[pa.Array], value_size: ValueSize = stored_size, 
         byte_size: The size of each byte of a string or a binary value.
     """
     rows = np.arange(len(columns[0]) + 1, dtype=np.int64)
-    fixed_size, ends = 0.0, np.zeros(len(rows))
+    fixed_size = 0.0
+    ends = np.zeros(len(rows))
 
     def add(array: pa.Array, bounds: npt.NDArray[np.int64]) -> None:
         """Adds the values from `bounds[row]` up to `bounds[row + 1]` to each row."""

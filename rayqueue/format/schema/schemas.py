@@ -178,12 +178,14 @@ def binary_array(values: Sequence[bytes | None]) -> pa.Array:
         RecordTooLarge: The values have 2 GiB or more in total.
     """
     count = len(values)
-    bitmap, null_count = None, 0
+    bitmap = None
+    null_count = 0
     try:
         lengths = np.fromiter(map(len, values), np.int64, count)  # type: ignore[arg-type]
     except TypeError:
         valid = np.fromiter((value is not None for value in values), np.bool_, count)
-        bitmap, null_count = pa.py_buffer(np.packbits(valid, bitorder="little")), count - int(np.count_nonzero(valid))
+        bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
+        null_count = count - int(np.count_nonzero(valid))
         values = [value or b"" for value in values]
         lengths = np.fromiter(map(len, values), np.int64, count)  # type: ignore[arg-type]
     size = int(lengths.sum())
@@ -193,7 +195,8 @@ def binary_array(values: Sequence[bytes | None]) -> pa.Array:
     np.cumsum(lengths, out=offsets[1:])
     # One large `join` would get new pages from the kernel for each call, while Arrow's allocator reuses its memory.
     data = pa.allocate_buffer(size)
-    view, position = memoryview(data).cast("B") if size else memoryview(bytearray()), 0
+    view = memoryview(data).cast("B") if size else memoryview(bytearray())
+    position = 0
     for start in range(0, count, _JOINED_VALUES):
         joined = b"".join(values[start : start + _JOINED_VALUES])  # type: ignore[arg-type]
         view[position : position + len(joined)] = joined
@@ -209,6 +212,7 @@ def nulls(rows: int, kind: pa.DataType) -> pa.Array:
     """
     if not pa.types.is_map(kind):
         return pa.nulls(rows, kind)
-    bitmap, offsets = pa.py_buffer(bytes(-(-rows // 8))), pa.py_buffer(bytes(4 * (rows + 1)))
+    bitmap = pa.py_buffer(bytes(-(-rows // 8)))
+    offsets = pa.py_buffer(bytes(4 * (rows + 1)))
     entries = pa.nulls(0, pa.struct([kind.key_field, kind.item_field]))
     return pa.Array.from_buffers(kind, rows, [bitmap, offsets], rows, children=[entries])

@@ -69,7 +69,8 @@ def parse_type(text: str) -> pa.DataType:
     """
     text = text.strip()
     if match := re.fullmatch(r"(list|large_list|map|struct)<(.*)>", text, re.DOTALL):
-        container, parts = match[1], _split(match[2])
+        container = match[1]
+        parts = _split(match[2])
         if container in ("list", "large_list") and len(parts) == 1:
             element = parse_type(re.sub(r"^\s*(item|element)\s*:", "", parts[0]))  # pyarrow prints list<item: int64>.
             return pa.list_(element) if container == "list" else pa.large_list(element)
@@ -112,7 +113,9 @@ def _time_zone(name: str) -> str:
 
 def _split(text: str) -> list[str]:
     """Splits at the commas that are outside brackets."""
-    parts, depth, start = [], 0, 0
+    parts = []
+    depth = 0
+    start = 0
     for index, character in enumerate(text):
         depth += (character in "<([") - (character in ">)]")
         if depth > 2 * MAX_DEPTH:

@@ -439,7 +439,8 @@ class RemoteTopic:
         Returns:
             Whether there are files for a later manifest. They become garbage when that number has been committed.
         """
-        directory, has_later_files = f"{self._directory}/data/{partition}", False
+        directory = f"{self._directory}/data/{partition}"
+        has_later_files = False
         listed = {file.name for file in committed.files} | {file.name for file in committed.retired}
         for name, sequence in own_objects(self.store, directory, _DATA_NAME):
             if sequence > committed.sequence:

@@ -79,7 +79,8 @@ class FileLayout:
         self.names = SystemColumns(
             *(metadata_column(f"__{name}", log_schema.declared) for name in SystemColumns._fields)
         )
-        names, stored_names = self.names, log_schema.names
+        names = self.names
+        stored_names = log_schema.names
         self.file_names = {name: name for name in log_schema.declared} | {stored_names.timestamp: names.timestamp}
         fields = [
             _user_field(field.name, log_schema.declared[field.name].storage, field)
@@ -126,7 +127,9 @@ class FileLayout:
         Raises:
             pa.ArrowInvalid: A time does not fit, so the caller needs the layout with raw times.
         """
-        names, counts, rows = self.names, entries["record_count"].astype(np.int64), batch.num_rows
+        names = self.names
+        counts = entries["record_count"].astype(np.int64)
+        rows = batch.num_rows
         is_append_time = entries["attributes"] & LOG_APPEND_TIME != 0
         numbers = {
             names.partition: np.full(rows, partition, np.int32),
@@ -276,7 +279,8 @@ def convert(array: pa.Array, kind: pa.DataType, rounds_times: bool = False) -> p
     Raises:
         pa.ArrowInvalid: A value does not fit. With `rounds_times`, such a time becomes the nearest one that fits.
     """
-    source, types = array.type, pa.types
+    source = array.type
+    types = pa.types
     if types.is_struct(source) != types.is_struct(kind):  # An empty struct is a boolean that is true or null.
         present = _bitmap(validity(array))
         return pa.Array.from_buffers(kind, len(array), [present] if types.is_struct(kind) else [present, present])
@@ -303,11 +307,13 @@ def _convert_lists(array: pa.Array, kind: pa.DataType, rounds_times: bool) -> pa
     (items,) = children_of(array)
     if not array.null_count:
         return with_children(array, kind, [convert(items, kind.field(0).type, rounds_times)])
-    is_valid, lengths = validity(array), np.diff(value_offsets(array))
+    is_valid = validity(array)
+    lengths = np.diff(value_offsets(array))
     if lengths[~is_valid].any():
         is_kept = _bitmap(np.repeat(is_valid, lengths))
         items = items.filter(pa.Array.from_buffers(pa.bool_(), len(items), [None, is_kept]))
-    items, buffers = convert(items, kind.field(0).type, rounds_times), [_bitmap(is_valid)]
+    items = convert(items, kind.field(0).type, rounds_times)
+    buffers = [_bitmap(is_valid)]
     if pa.types.is_fixed_size_list(kind):
         has_item = np.repeat(is_valid, kind.list_size)
         positions = pa.py_buffer(np.maximum(np.cumsum(has_item, dtype=np.int64) - 1, 0))

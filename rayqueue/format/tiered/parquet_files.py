@@ -136,14 +136,16 @@ class FileWriter:
             SchemaMismatch: Parquet cannot store a value.
         """
         ends = np.cumsum(row_sizes(rows.columns)) if rows.num_rows else np.zeros(0)
-        first, counted = 0, 0
+        first = 0
+        counted = 0
         while first < rows.num_rows:
             stop = min(rows.num_rows, 1 + int(np.searchsorted(ends, counted + ROW_GROUP_BYTES - self._buffered_bytes)))
             size = int(ends[stop - 1]) - counted
             self._buffered.append(rows.slice(first, stop - first))
             self._buffered_bytes += size
             self.arrow_bytes += size
-            first, counted = stop, counted + size
+            first = stop
+            counted = counted + size
             if self._buffered_bytes >= ROW_GROUP_BYTES:
                 self._write_row_group()
         self.end_offset = end_offset
@@ -158,7 +160,8 @@ class FileWriter:
         end = int(int64_values(self._buffered[-1].column(self.layout.names.offset))[-1]) + 1
         self._index.append(RowGroup(start, end, len(times), self._buffered_bytes, int(times.max())))
         self._min_timestamps.append(int(times.min()))
-        self._buffered, self._buffered_bytes = [], 0
+        self._buffered = []
+        self._buffered_bytes = 0
 
     def _count_nans(self, fields: Iterable[pa.Field], columns: Sequence[pa.Array]) -> None:
         import pyarrow.compute as pc
@@ -216,9 +219,11 @@ class FileFooter:
 
         if file is None:
             content = store.read(key)
-            self.file_size, footer = len(content), bytes(content[-_footer_size(content) :])
+            self.file_size = len(content)
+            footer = bytes(content[-_footer_size(content) :])
         else:
-            self.file_size, footer = file.size, bytes(store.read(key, file.size - file.footer_size, file.size))
+            self.file_size = file.size
+            footer = bytes(store.read(key, file.size - file.footer_size, file.size))
         with _corruption(store, key):
             if file is not None and google_crc32c.value(footer) != file.footer_crc:
                 raise ValueError("its footer does not match its CRC32C")
@@ -252,7 +257,8 @@ class FileReader:
         self._key = key
         self._size = file.size
         footer = FileFooter(store, key, file)
-        self._metadata, self.row_groups = footer.metadata, footer.row_groups
+        self._metadata = footer.metadata
+        self.row_groups = footer.row_groups
         self._leaves = _leaves(self.layout)
 
     def producer_id_ranges(self) -> list[tuple[int, int]]:
@@ -310,7 +316,8 @@ def describe_file(store: ObjectStore, key: str, schemas: SchemaHistory, created_
     """
     import pyarrow.parquet as pq
 
-    data, name = store.read(key), key.rpartition("/")[2]
+    data = store.read(key)
+    name = key.rpartition("/")[2]
     with _corruption(store, key):
         parquet = pq.ParquetFile(pa.BufferReader(pa.py_buffer(data)), page_checksum_verification=True)
         layout = _find_layout(parquet.schema, schemas)
@@ -345,7 +352,8 @@ def _read_checked_row_group(
 
 def _leaves(layout: FileLayout) -> dict[str, range]:
     """Returns the positions of each field's columns in Parquet, which has one for each leaf of a nested type."""
-    leaves, position = {}, 0
+    leaves = {}
+    position = 0
     for field in layout.schema:
         leaves[field.name] = range(position, position + _count_leaves(field.type))
         position = leaves[field.name].stop

@@ -116,7 +116,8 @@ class RemoteBatches:
                 break
             pieces += batch.metadata, batch.body
             entries.append(pack_entry(batch.header, size, length, len(batch.metadata)))
-            offset, size = batch.header.last_offset + 1, size + length
+            offset = batch.header.last_offset + 1
+            size = size + length
             if size >= max_bytes * 3 // 4:  # Another batch would have only a few rows.
                 break
         return LogSlice(b"".join(entries), b"".join(pieces), first, offset, size) if entries else None
@@ -131,7 +132,8 @@ class RemoteBatches:
         run_end = int(self._run_ends[np.searchsorted(self._run_ends, row, side="right")])
         fitting = int(np.searchsorted(self._byte_ends, (self._byte_ends[row - 1] if row else 0) + max_bytes * 7 // 8))
         count = max(1, min(run_end - row, fitting - row, end - offset))
-        times, attributes = self._timestamps[row : row + count], LOG_APPEND_TIME if self._is_append_time[row] else 0
+        times = self._timestamps[row : row + count]
+        attributes = LOG_APPEND_TIME if self._is_append_time[row] else 0
         header = self._header(offset, offset + count - 1, count, int(times.min()), int(times.max()), attributes)
         return ipc.to_log_batch(encode_batch(self._records.slice(row, count)), header)
 
@@ -268,7 +270,8 @@ class RemoteLogReader:
     def find_gaps(self, start: int, end: int) -> Iterator[tuple[list[Interval], int]]:
         """Finds the offsets without a record."""
         for reader, number, group in self._row_groups(start, end, _has_gaps):
-            first, stop = max(start, group.start_offset), min(end, group.end_offset)
+            first = max(start, group.start_offset)
+            stop = min(end, group.end_offset)
             bounds = np.concatenate([[first - 1], _read_offsets(reader, number, start, end), [stop]])
             rows = np.flatnonzero(np.diff(bounds) > 1)
             yield list(zip((bounds[rows] + 1).tolist(), bounds[rows + 1].tolist(), strict=True)), stop

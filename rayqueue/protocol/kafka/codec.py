@@ -165,7 +165,8 @@ def read_acks(reader: Reader, version: int) -> int | None:
         reader: The position after the client id in the request's header.
         version: The version of the request. From version 3 on, only the transactional id precedes `acks`.
     """
-    data, at = reader.data, reader.position
+    data = reader.data
+    at = reader.position
     try:
         if version >= _FIRST_FLEXIBLE_PRODUCE:
             size_plus_one, at = _read_varint(data, _read_tagged_fields(reader, at, {}, {}))
@@ -461,7 +462,9 @@ class _NullableStruct(NamedTuple):
 
 @cache
 def _struct(entity: Any) -> _Struct:
-    flexible, fields, tagged = entity.__flexible__, [], {}
+    flexible = entity.__flexible__
+    fields = []
+    tagged = {}
     for field in dataclasses.fields(entity):
         kind = _field_type(field, flexible)
         if "tag" in field.metadata:
@@ -491,7 +494,8 @@ def _field_type(field: dataclasses.Field[Any], flexible: bool) -> _Type:
 
 def _default(field: dataclasses.Field[Any]) -> Any:
     annotation, nullable = _without_none(field.type)
-    name, default = field.metadata.get("kafka_type"), field.default
+    name = field.metadata.get("kafka_type")
+    default = field.default
     if isinstance(default, datetime.timedelta):
         return default // datetime.timedelta(milliseconds=1)
     if isinstance(default, int | float | str):

@@ -170,7 +170,8 @@ def _codec_for(batch: KafkaBatch, size: int, config: TopicConfig) -> str:
 def _parse_json(untyped: ArrowBatch, schema: LogSchema, config: TopicConfig) -> ArrowBatch:
     """Converts the values of a record message with `JsonCodec`."""
     rows = schema.conversion(JsonCodec).to_batch(pa.ipc.read_record_batch(untyped.message, DEFAULT_SCHEMA), config)
-    message, columns = rows.serialize(), schema.attributes_of(rows)
+    message = rows.serialize()
+    columns = schema.attributes_of(rows)
     rescued_count = rows.num_rows - rows.column(schema.names.rescued_error).null_count if columns & HAS_RESCUED else 0
     return msgspec.structs.replace(
         untyped, message=message, crc=ipc.wire_crc_of(message), optional_columns=columns, rescued_count=rescued_count
@@ -185,9 +186,11 @@ def to_kafka_inline(slices: list[LogSlice], current: LogSchema, max_bytes: int) 
 
     It returns None unless the batches are intact and uncompressed, and have one layout of the current schema version.
     """
-    data, entries = b"".join([one.data for one in slices]), b"".join([one.entries for one in slices])
+    data = b"".join([one.data for one in slices])
+    entries = b"".join([one.entries for one in slices])
     parsed = parse_entries(entries)
-    first, mask = parsed[0], LAYOUT_ATTRIBUTES | COMPRESSION_MASK
+    first = parsed[0]
+    mask = LAYOUT_ATTRIBUTES | COMPRESSION_MASK
     required = current.version, first.attributes & LAYOUT_ATTRIBUTES  # No compression bit is set.
     if {(entry.schema_version, entry.attributes & mask) for entry in parsed} != {required}:
         return None
@@ -227,7 +230,8 @@ class StoredRecords:
 
     def __init__(self, found: LogSlice, schemas: SchemaHistory) -> None:
         self._schemas = schemas
-        self._data, self._entries = found.data, found.entries
+        self._data = found.data
+        self._entries = found.entries
         first = self._entry(0)
         self._schema = schemas.version(first.schema_version)
         count = codec.count_intact_batches(found.data, found.entries)
@@ -290,28 +294,33 @@ class StoredRecords:
         stop = skipped + records.num_rows
         if stop < len(offsets):
             header.last_offset = int(offsets[stop]) - 1
-        header.attributes, header.schema_version = header.attributes & LOG_APPEND_TIME | SPARSE_BATCH, 0
+        header.attributes = header.attributes & LOG_APPEND_TIME | SPARSE_BATCH
+        header.schema_version = 0
         message, entry = _stored_form(with_offsets(encode_batch(records), offsets[skipped:stop]), header, 0)
         return codec.to_kafka(message, entry, offset, max_bytes)
 
     def _decompress(self) -> None:
         """Replaces the batches with one uncompressed batch for each run."""
-        offset, end = self._entry(0).base_offset, self._entry(len(self._entries) // ENTRY_SIZE - 1).last_offset + 1
-        data, new_entries = bytearray(), bytearray()
+        offset = self._entry(0).base_offset
+        end = self._entry(len(self._entries) // ENTRY_SIZE - 1).last_offset + 1
+        data = bytearray()
+        new_entries = bytearray()
         while offset < end and len(new_entries) < MAX_DECOMPRESSED_RUNS * ENTRY_SIZE:
             rows, header = self._join_run(offset)
             message, entry = _stored_form(encode_batch(rows), header, len(data))
             data += message
             new_entries += entry
             offset = header.last_offset + 1
-        self._data, self._entries = memoryview(data), bytes(new_entries)
+        self._data = memoryview(data)
+        self._entries = bytes(new_entries)
 
     def _join_run(self, offset: int) -> tuple[pa.RecordBatch, BatchHeader]:
         """Joins the batches from `offset` on that can share a Kafka batch. Returns their rows and a header for them.
 
         Batches without rows are joined only with each other, because the offsets of rows follow from their positions.
         """
-        start, count = find_entry(self._entries, offset), len(self._entries) // ENTRY_SIZE
+        start = find_entry(self._entries, offset)
+        count = len(self._entries) // ENTRY_SIZE
         key = _join_key(self._entry(start))
         stop = next((row for row in range(start + 1, count) if _join_key(self._entry(row)) != key), count)
         batches = self._decode(start, stop, check_crc=False)

@@ -89,7 +89,8 @@ class JsonCodec:
             InvalidJsonRecord: A record lacks its key, or does not match the schema of a strict topic.
             RecordTooLarge: A value exceeds `MAX_VALUE_BYTES`, or the null and missing fields exceed `MAX_NULL_BYTES`.
         """
-        schema, (raw_keys, raw_values, headers, timestamps) = self._schema, records.columns
+        schema = self._schema
+        raw_keys, raw_values, headers, timestamps = records.columns
         keys, values = raw_keys.to_pylist(), raw_values.to_pylist()
         if (longest := max(map(len, filter(None, values)), default=0)) > MAX_VALUE_BYTES:
             raise RecordTooLarge(
@@ -145,7 +146,8 @@ class JsonCodec:
 
     def _read_strictly(self, keys: list[bytes | None], values: list[bytes | None], find_first: bool) -> list[pa.Array]:
         has_tombstones = None in values
-        rows, hook = self._partial_rows if has_tombstones else self._rows, self._row_hook(keys, values, has_tombstones)
+        rows = self._partial_rows if has_tombstones else self._rows
+        hook = self._row_hook(keys, values, has_tombstones)
         try:
             columns = rows.read(_texts(values), hook, MAX_NULL_BYTES, find_first)
         except InvalidJson as error:
@@ -232,7 +234,8 @@ class JsonCodec:
             return pa.RecordBatch.from_arrays(
                 [pa.nulls(0, kind) for kind in DEFAULT_SCHEMA.types], schema=DEFAULT_SCHEMA
             )
-        schema, names = self._schema, self._schema.names
+        schema = self._schema
+        names = self._schema.names
         selected = projection(version, version.attributes_of(stored), schema, self._all_columns)
         size = _VALUE_EXPANSION * stored.nbytes + selected.added_bytes(stored)
         stored = stored.slice(0, max(1, stored.num_rows * max_bytes // max(1, size)))

@@ -87,10 +87,13 @@ def read_batch(data: memoryview) -> KafkaBatch:
     if count > MAX_ITEMS_PER_BATCH:
         raise RecordTooLarge(f"A batch may have at most {MAX_ITEMS_PER_BATCH} records and headers. Lower batch.size.")
     if producer_id < 0:
-        producer_id, epoch, sequence = NO_PRODUCER, -1, -1
+        producer_id = NO_PRODUCER
+        epoch = -1
+        sequence = -1
     elif epoch < 0 or sequence < 0:
         raise InvalidRecord("An idempotent batch must have a producer epoch and a sequence number.")
-    codec, is_transactional = KAFKA_CODECS[attributes & COMPRESSION_MASK], bool(attributes & TRANSACTIONAL)
+    codec = KAFKA_CODECS[attributes & COMPRESSION_MASK]
+    is_transactional = bool(attributes & TRANSACTIONAL)
     return KafkaBatch(codec, base_timestamp, producer_id, epoch, sequence, count, is_transactional, data[HEADER_SIZE:])
 
 
@@ -126,7 +129,9 @@ def _decompress_stream(batch: KafkaBatch, limit: int) -> bytes | None:
 def _decompress_snappy(payload: memoryview, limit: int) -> bytes | None:
     """Decompresses one raw block, or the blocks in the xerial framing that Java writes."""
     is_framed = payload[: len(_XERIAL_MAGIC)] == _XERIAL_MAGIC
-    codec, output, position = pa.Codec("snappy"), bytearray(), len(_XERIAL_HEADER) if is_framed else 0
+    codec = pa.Codec("snappy")
+    output = bytearray()
+    position = len(_XERIAL_HEADER) if is_framed else 0
     while position < len(payload):
         length = len(payload)
         if is_framed:
@@ -170,9 +175,11 @@ def write_batch(run: KafkaRun, codec: str = "none", ends_with_gap: bool = False)
     last_offset = run.next_offset - 1
     if not run.count:
         return _write_control_batch(last_offset, run.leader_epoch)
-    payload, attributes = run.payload, LOG_APPEND_TIME if run.log_append_time else 0
+    payload = run.payload
+    attributes = LOG_APPEND_TIME if run.log_append_time else 0
     if codec != "none" and len(compressed := _compress(run.payload, codec)) < len(payload):
-        payload, attributes = compressed, attributes | KAFKA_CODECS.index(codec)
+        payload = compressed
+        attributes = attributes | KAFKA_CODECS.index(codec)
     last_offset_delta = min(last_offset - ends_with_gap - run.base_offset, MAX_OFFSET_DELTA)
     checked = _CHECKED_HEADER.pack(
         attributes, last_offset_delta, run.base_timestamp, run.max_timestamp, NO_PRODUCER, -1, -1, run.count
@@ -196,7 +203,8 @@ def _compress(payload: bytes, codec: str) -> bytes:
     """Compresses records at the fastest level, in a framing that every Kafka client reads."""
     if codec in ("gzip", "zstd"):
         return pa.Codec(codec, 1).compress(payload, asbytes=True)
-    view, block_codec = memoryview(payload), pa.Codec("snappy" if codec == "snappy" else "lz4_raw")
+    view = memoryview(payload)
+    block_codec = pa.Codec("snappy" if codec == "snappy" else "lz4_raw")
     pieces = [_XERIAL_HEADER if codec == "snappy" else _LZ4_HEADER]
     for start in range(0, len(payload), _BLOCK_SIZE):
         block = view[start : start + _BLOCK_SIZE]

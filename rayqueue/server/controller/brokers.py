@@ -274,7 +274,8 @@ def register_broker(image: MetadataImage, request: RegisterBroker) -> Controller
         ClusterMismatch: The broker id belongs to another data directory.
         ConfigError: The broker id or the pool size is out of range.
     """
-    state, broker_id = image.state, request.broker_id
+    state = image.state
+    broker_id = request.broker_id
     _check_process(image, (broker_id, BROKER), request.incarnation, request.release)
     if broker_id < 0 or not 1 <= request.pool_size <= ALLOWED_POOL_SIZE_MAX:
         raise ConfigError(
@@ -336,7 +337,8 @@ def register_replica_actor(image: MetadataImage, request: RegisterReplicaActor) 
         BrokerNotAvailable: The broker has not registered with this pool size yet.
         ClusterMismatch: The slot does not exist.
     """
-    state, key = image.state, (request.broker_id, request.slot)
+    state = image.state
+    key = (request.broker_id, request.slot)
     _check_process(image, key, request.incarnation, request.release)
     broker = state.brokers.get(request.broker_id)
     # The pool size determines which partitions the actor hosts, so the actor and the metadata must agree on it.

@@ -377,7 +377,8 @@ class Controller:
             result = ControllerResult([], error)
         had_flushed_topics = self.state.has_flushed_topics
         self._append(result.records, effects)
-        response, index = result.response, self.end
+        response = result.response
+        index = self.end
         if isinstance(response, MetadataRequest):
             index = max(response.min_index, index)
         elif isinstance(response, ChangeResponse):
@@ -448,8 +449,10 @@ class Controller:
         # A `min_index` that the log never reaches is from another cluster. The client then gets the current state.
         if isinstance(request, MetadataRequest) and (self.end >= deferred.index or now_ms >= deferred.deadline_ms):
             deferred.response = describe_cluster(self.state, request, self.end, self.address, self.epoch)
-            deferred.index, deferred.deadline_ms = self.end, now_ms + METADATA_WAIT_MS
-        is_read, expired = not deferred.result.records, now_ms >= deferred.deadline_ms
+            deferred.index = self.end
+            deferred.deadline_ms = now_ms + METADATA_WAIT_MS
+        is_read = not deferred.result.records
+        expired = now_ms >= deferred.deadline_ms
         if self.committed < deferred.index:
             if not expired:
                 return None
@@ -471,7 +474,8 @@ class Controller:
 
     def _missing_actors(self, deferred: _DeferredReply) -> frozenset[ActorKey]:
         """Returns the awaited replica actors that have not applied the records yet."""
-        result, incarnation_of = deferred.result, self.state.incarnation_of
+        result = deferred.result
+        incarnation_of = self.state.incarnation_of
         awaited = {
             key for key in result.awaited_actors() if result.await_disconnected or self.has_session(incarnation_of(key))
         }
@@ -537,7 +541,8 @@ class BackgroundTasks:
                 yield restored
             unfinished = [drain for drain in state.drains.values() if state.replica_counts[drain.broker_id]]
             if unfinished != self._drains:
-                self._drains, self._drain_ms = unfinished, now_ms
+                self._drains = unfinished
+                self._drain_ms = now_ms
             # A forgotten throttle would slow down the moves that follow the loss of a node.
             is_removing = any(drain.reason is messages.DrainReason.REMOVAL for drain in unfinished)
             if state.reassignment_throttle and not state.reassigning and not is_removing:
@@ -562,13 +567,15 @@ class BackgroundTasks:
             yield [ControlledShutdownRecord(broker[0], "")]
         if self._rebalance_ms is not None and now_ms >= self._rebalance_ms:
             elections = self._rebalance_leaders()
-            self._rebalanced_ms, self._is_rebalancing = now_ms, len(elections) == REBALANCE_STEP_LEADERS
+            self._rebalanced_ms = now_ms
+            self._is_rebalancing = len(elections) == REBALANCE_STEP_LEADERS
             if elections:
                 yield elections
 
     def _unclean_candidates(self) -> list[tuple[bytes, int]]:
         """Returns the partitions that have no online leader and allow automatic unclean elections."""
-        state, setting = self._state, "unclean.leader.election.enable"
+        state = self._state
+        setting = "unclean.leader.election.enable"
         if not state.fenced_actors and not state.leaderless:
             return []
         default = state.topic_defaults.get(setting, "false")

@@ -68,7 +68,8 @@ class RemoveBroker:
 
 def drain_broker(state: ClusterState, request: DrainBroker) -> ControllerResult:
     """Drains a broker, unless the request is outdated or the broker is being removed."""
-    drain, broker_id = request.drain, request.drain.broker_id
+    drain = request.drain
+    broker_id = request.drain.broker_id
     is_outdated = state.brokers[broker_id].node_id != request.node_id or (
         drain.reason is DrainReason.NODE_LOSS and broker_id not in state.fenced_brokers
     )
@@ -84,7 +85,8 @@ def remove_broker(state: ClusterState, request: RemoveBroker) -> ControllerResul
         InvalidReplicationFactor: Too few other brokers are online.
         NotEnoughReplicas: One of the broker's partitions is offline, so it cannot be copied.
     """
-    broker_id, in_service = request.broker_id, state.brokers_in_service()
+    broker_id = request.broker_id
+    in_service = state.brokers_in_service()
     if broker_id not in state.brokers:
         known = ", ".join(str(broker.broker_id) for broker in state.brokers_in_use())
         raise ConfigError(f"Broker {broker_id} does not exist. The brokers are {known}.")

@@ -146,7 +146,9 @@ class CoordinatorNode:
 
     def step(self, event: Event, now_ms: int, wall_ms: int) -> list[Effect]:
         """Handles one event and returns the effects, which the caller must perform in order."""
-        self._now_ms, self._wall_ms, self._effects = now_ms, wall_ms, []
+        self._now_ms = now_ms
+        self._wall_ms = wall_ms
+        self._effects = []
         match event:
             case Call():
                 self._on_call(event)
@@ -204,7 +206,8 @@ class CoordinatorNode:
         The controller replays records before Raft sees them, and cannot undo that. Requests may use half of Raft's
         limits. The other half is for the last accepted request, for fencing and for background tasks.
         """
-        leader, config = self.raft.role, self.raft.config
+        leader = self.raft.role
+        config = self.raft.config
         assert isinstance(leader, LeaderRole)
         return (
             leader.uncommitted_entries >= config.uncommitted_entries_max // 2
@@ -387,7 +390,8 @@ def next_membership_change(
         coordinators: All registered coordinators.
         voters_max: The maximum number of voters.
     """
-    voters, learners = status.membership.voters, status.membership.learners
+    voters = status.membership.voters
+    learners = status.membership.learners
     registered = {candidate.voter: candidate for candidate in coordinators}
     retiring = [voter for voter in voters if voter in registered and registered[voter].retiring]
     obsolete = [member for member in (*learners, *voters) if member not in registered]

@@ -588,7 +588,8 @@ def reassign(state: ClusterState, partition: PartitionRecord, target: list[int] 
     Raises:
         RayQueueError: The target is invalid, or the partition is in a state that does not allow the change.
     """
-    name, original = partition_name(state, partition), partition.original_replicas
+    name = partition_name(state, partition)
+    original = partition.original_replicas
     if target is None:
         if not partition.target:
             raise NoReassignmentInProgress(f"Partition {name} has no reassignment to cancel.")
@@ -655,12 +656,14 @@ def complete_reassignment(state: ClusterState, partition: PartitionRecord) -> li
     The topic keeps its old replication factor until this point, so that a derived `min.insync.replicas` does not rise
     while the new replicas are still copying.
     """
-    topic, target = state.topics_by_id[partition.topic_id], partition.target
+    topic = state.topics_by_id[partition.topic_id]
+    target = partition.target
     if partition.leader == NO_LEADER or _endangers_last_copy(partition, target, target):
         return []
     factors = {factor for factor, count in topic.factors.items() if count > 1 or factor != partition.replication_factor}
     configs_after = effective_configs(topic.overrides, state.topic_defaults, min({*factors, len(target)}))
-    old_minimum, new_minimum = state.min_insync_replicas(topic.topic_id), int(configs_after[MIN_INSYNC_REPLICAS])
+    old_minimum = state.min_insync_replicas(topic.topic_id)
+    new_minimum = int(configs_after[MIN_INSYNC_REPLICAS])
     online = [replica for replica in partition.isr if replica in target and state.is_online(partition, replica)]
     if not set(partition.adding) <= set(partition.isr) or len(online) < min(max(old_minimum, new_minimum), len(target)):
         return []

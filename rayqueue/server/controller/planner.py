@@ -158,7 +158,8 @@ def coordinator_nodes(
 
 def least_loaded(choices: Iterable[AnyNode], loaded: Collection[RayNode] = ()) -> AnyNode:
     """Returns the best node for another process. `loaded` has the node of each existing process of that type."""
-    per_node, per_zone = Counter(node.node_id for node in loaded), Counter(node.zone for node in loaded)
+    per_node = Counter(node.node_id for node in loaded)
+    per_zone = Counter(node.zone for node in loaded)
     return min(choices, key=lambda n: (per_node[n.node_id], n.kind, per_zone[n.zone], not n.is_head, n.node_id))
 
 
@@ -288,7 +289,9 @@ class Planner:
 
     def update(self, view: ClusterView, nodes: Iterable[RayNode], now_ms: int) -> None:
         """Takes in the current state, and finds the node of each existing broker."""
-        self._view, self._nodes, self._now_ms = view, {node.node_id: node for node in nodes}, now_ms
+        self._view = view
+        self._nodes = {node.node_id: node for node in nodes}
+        self._now_ms = now_ms
         self._offline_since_ms = {number: self._offline_since_ms.get(number, now_ms) for number in view.offline}
         self._added_ms = {number: at_ms for number, at_ms in self._added_ms.items() if number not in view.serving}
         node_ids = {number: node.node_id for number, node in self.brokers.items()}
@@ -366,7 +369,8 @@ class Planner:
         on_disk = {number for node in self._nodes.values() for number in node.brokers}
         number = _lowest_unused({*self._view.brokers, *self.brokers, *on_disk})
         staying = [node for other, node in self.brokers.items() if other not in self._view.drains]
-        self.brokers[number], self._added_ms[number] = least_loaded(choices, staying), self._now_ms
+        self.brokers[number] = least_loaded(choices, staying)
+        self._added_ms[number] = self._now_ms
         return number
 
     def _eligible(self) -> list[RayNode]:
@@ -376,7 +380,8 @@ class Planner:
 
     def plan(self, only_drains: bool = False) -> Plan:
         """Returns the next actions. Pass `only_drains` until the directories on all nodes are known."""
-        view, plan = self._view, Plan()
+        view = self._view
+        plan = Plan()
         reasons = {number: reason for number in view.brokers if (reason := self._drain_reason(number))}
         if not only_drains:
             self._plan_new_brokers(plan, reasons.keys())
@@ -442,7 +447,8 @@ class Planner:
 
     def _plan_coordinators(self, plan: Plan, in_service: set[int], starting: set[int]) -> set[str]:
         """Fills in the actions for coordinators, and returns the ids of the nodes that a vote has yet to leave."""
-        view, membership = self._view, self._view.quorum.membership
+        view = self._view
+        membership = self._view.quorum.membership
         located = self._locate_coordinators()
         staying = view.coordinators.keys() - view.retiring
         broker_nodes = [node for number, node in self.brokers.items() if number in in_service or number in starting]
@@ -497,7 +503,8 @@ class Planner:
 
     def _resize_quorum(self, size: int, hosts: list[RayNode], absent: set[int]) -> None:
         """Changes `coordinators` and `absent` to `size` members that are spread over `hosts`."""
-        view, coordinators = self._view, self.coordinators
+        view = self._view
+        coordinators = self.coordinators
         usable = [node for node in hosts if node.is_usable]
 
         def load(node: RayNode) -> int:

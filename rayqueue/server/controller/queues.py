@@ -108,7 +108,8 @@ def open_queue(state: ClusterState, request: OpenQueueRequest, context: Controll
 
     The response waits until the leaders serve the queues with these settings.
     """
-    name, dead_letter_name = request.name, dead_letter_queue_name(request.name)
+    name = request.name
+    dead_letter_name = dead_letter_queue_name(request.name)
     check_topic_name(name)
     for existing in filter(None, map(state.topics.get, (name, dead_letter_name))):
         if existing.name in INTERNAL_TOPICS or not state.topic_config(existing).queue_enable:
@@ -117,7 +118,8 @@ def open_queue(state: ClusterState, request: OpenQueueRequest, context: Controll
                 "or read the topic with a ShareConsumer."
             )
 
-    creator, records = TopicCreator(state, context), list[Record]()
+    creator = TopicCreator(state, context)
+    records = list[Record]()
     group_settings: dict[str, str | None] = dict(request.group_configs)
     if name in state.topics:
         records += _altered_topic(state, name, request.topic_configs, context)

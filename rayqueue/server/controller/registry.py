@@ -55,7 +55,9 @@ def register_schema(state: ClusterState, request: rpc.RegisterSchemaRequest) -> 
     Raises:
         SubjectChanged: The broker must check the schema again.
     """
-    registry, subject, schema = state.registry, request.subject, request.schema
+    registry = state.registry
+    subject = request.subject
+    schema = request.schema
     existing = registry.find_version(subject, schema.fingerprint)
     if existing and request.schema_id in (None, existing.schema_id) and request.version in (None, existing.version):
         return _await_brokers(state, [], rpc.RegisterSchemaResponse(-1, existing))
@@ -125,7 +127,8 @@ def records_for(state: ClusterState, extract: RegistryExtract) -> list[Record]:
 
 
 def _check_limits(state: ClusterState, versions: list[SubjectVersion], schema_bytes: int) -> None:
-    registry, max_bytes = state.registry, state.config.schema_registry_max_bytes
+    registry = state.registry
+    max_bytes = state.config.schema_registry_max_bytes
     if schema_bytes and registry.size.schema_bytes + schema_bytes > max_bytes:
         raise SchemaOperationNotPermitted(
             f"The schemas would exceed schema.registry.max.bytes ({max_bytes}). {_FREE_SPACE}, or raise that setting."
@@ -145,7 +148,9 @@ def delete_versions(state: ClusterState, request: rpc.DeleteVersionsRequest) -> 
     Raises:
         SchemaInUse: A schema that would outlast one of the versions refers to it.
     """
-    registry, subject, numbers = state.registry, request.subject, set(request.versions)
+    registry = state.registry
+    subject = request.subject
+    numbers = set(request.versions)
     if registry.mode(subject) is Mode.READONLY:
         raise SchemaOperationNotPermitted(f"Subject {subject!r} is read-only. Change that with PUT /mode/{subject}.")
     versions = registry.versions(subject, deleted=True)
@@ -171,7 +176,8 @@ def delete_versions(state: ClusterState, request: rpc.DeleteVersionsRequest) -> 
 
 def set_compatibility(state: ClusterState, request: rpc.SetCompatibilityRequest) -> ControllerResult:
     """Sets or removes a level and a policy of compatibility. They apply to later versions."""
-    registry, subject = state.registry, request.subject
+    registry = state.registry
+    subject = request.subject
     records: list[Record] = []
     if request.sets_level:
         settings = replace(registry.own_settings(subject), compatibility=request.compatibility)
@@ -183,7 +189,8 @@ def set_compatibility(state: ClusterState, request: rpc.SetCompatibilityRequest)
 
 def set_mode(state: ClusterState, request: rpc.SetModeRequest) -> ControllerResult:
     """Sets or removes a mode."""
-    registry, subject = state.registry, request.subject
+    registry = state.registry
+    subject = request.subject
     if request.mode is Mode.IMPORT and registry.mode(subject) is not Mode.IMPORT and not request.force:
         subjects = registry.subjects if subject == ALL_SUBJECTS else [subject]
         if any(map(registry.versions, subjects)):

@@ -37,7 +37,8 @@ MAX_QUOTAS = 10_000
 
 def alter_user(state: ClusterState, request: AlterUserRequest) -> ControllerResult:
     """Creates, changes or deletes a user. A retry of a creation succeeds, because it has the same random salts."""
-    name, existing = request.name, state.users.get(request.name)
+    name = request.name
+    existing = state.users.get(request.name)
     check_user_name(name)
     if existing is None and (request.must_exist or request.removed):
         raise _not_found(name)

@@ -86,7 +86,8 @@ def plan_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
             "The cluster requires a token that you supplied, and such a token is not stored. Pass it with "
             "config={'token': ...} or -c token=TOKEN."
         )
-    changed, token = _change_by_start(state, request), TokenSource.SUPPLIED if request.has_token else stored.token
+    changed = _change_by_start(state, request)
+    token = TokenSource.SUPPLIED if request.has_token else stored.token
     config = changed.config()
     if token is TokenSource.NONE and (config.has_external_listener or not is_loopback(config, request.on_network)):
         token = TokenSource.GENERATED
@@ -119,7 +120,8 @@ def alter_cluster_config(state: ClusterState, request: AlterClusterConfigRequest
     Raises:
         ConfigError: A setting is unknown or invalid, or it contradicts another setting or an existing topic.
     """
-    changes, token = BrokerConfig.parse_changes(request.configs), state.settings.token
+    changes = BrokerConfig.parse_changes(request.configs)
+    token = state.settings.token
     if TOKEN in changes:
         if changes.pop(TOKEN) is not None:
             raise ConfigError(
@@ -174,13 +176,15 @@ def _next_version(stored: SettingsRecord, changed: SettingsRecord) -> SettingsRe
 
 
 def _change_by_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
-    stored, changed = state.settings, _change(state, request.changes)
+    stored = state.settings
+    changed = _change(state, request.changes)
     factors = {topic.smallest_factor for topic in state.topics.values() if MIN_INSYNC_REPLICAS not in topic.overrides}
     names = weakening_changes(state.config, changed.config(), factors) if stored.version else []
     if request.has_token is False and stored.token is not TokenSource.NONE:
         names.append(TOKEN)
     if names:
-        name, value = names[0], changed.values.get(names[0])
+        name = names[0]
+        value = changed.values.get(names[0])
         command = f"unset {name}" if value is None else f"set {name}={value}"
         raise ConfigError(
             f"A start cannot change {', '.join(names)} of an existing cluster in this way, because the change can "

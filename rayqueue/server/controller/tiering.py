@@ -40,10 +40,12 @@ def commit_remote_log(state: ClusterState, request: CommitRemoteLogRequest) -> C
         FencedLeaderEpoch: The partition has another leader epoch, or the topic is no longer tiered at this location.
     """
     partition = state.partition(request.topic_id, request.partition)
-    topic, remote = state.topics_by_id[request.topic_id], state.remote_logs.get(request.topic_id)
+    topic = state.topics_by_id[request.topic_id]
+    remote = state.remote_logs.get(request.topic_id)
     if partition.leader_epoch != request.leader_epoch or remote is None or remote.uri != request.uri:
         raise FencedLeaderEpoch(f"The leader or the store of partition {topic.name}-{request.partition} has changed.")
-    old, new = topic.remote_pointer(request.partition), request.pointer
+    old = topic.remote_pointer(request.partition)
+    new = request.pointer
     start = max(old.start_offset, new.start_offset)
     end = max(old.end_offset, new.end_offset, start)
     pointer = replace(new if new.sequence > old.sequence else old, start_offset=start, end_offset=end)
@@ -87,7 +89,8 @@ def attach_topic(state: ClusterState, request: AttachTopicRequest, context: Cont
         RayQueueError: The topic cannot be created.
     """
     check_attachable(state, request.name, request.uri, request.is_read_only)
-    count, topic_id = len(request.partitions), request.topic_id
+    count = len(request.partitions)
+    topic_id = request.topic_id
     spec = TopicSpec(request.name, count, request.replication_factor, request.overrides, b"", "", topic_id)
     creator = TopicCreator(state, context)
     remote = RemoteLogRecord(topic_id, request.uri, request.generation)

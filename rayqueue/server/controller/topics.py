@@ -239,7 +239,8 @@ class TopicCreator:
             raise InvalidTopic(
                 f"The id of topic {spec.name!r} must be {TOPIC_ID_BYTES} bytes that no other topic uses."
             )
-        config, schemas = self._state.config, self._context.schemas
+        config = self._state.config
+        schemas = self._context.schemas
         count, factor = topic_size(self._state, spec)
         _check_new_partitions(count, self._partition_count, config.max_partitions)
         _check_request_size(self._partition_count - self._state.partition_count + count)

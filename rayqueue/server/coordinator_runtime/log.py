@@ -162,7 +162,8 @@ class ShardLog:
 
     def _decode(self, packed_entries: bytes, data: Buffer) -> Iterator[list[EncodedRecord]]:
         """Yields the records of a part in chunks, and advances the position."""
-        entries, messages = unpack_entries(packed_entries), pa.py_buffer(data)
+        entries = unpack_entries(packed_entries)
+        messages = pa.py_buffer(data)
         for first in range(0, len(entries), BATCHES_PER_STEP):
             selected = entries[first : first + BATCHES_PER_STEP]
             start = int(selected["position"][0] - entries["position"][0])
@@ -219,7 +220,8 @@ class ShardLog:
             # A new producer id does not fence the previous one, so the highest epoch closes that id first.
             await self._produce(records, (producer_id - 1, GENERATIONS_PER_PRODUCER_ID), 0, TIMEOUT_S)
         offset = await self._produce(records, (producer_id, epoch), 0, TIMEOUT_S)
-        self._producer, self._sequence = (producer_id, epoch), len(records)
+        self._producer = (producer_id, epoch)
+        self._sequence = len(records)
         return offset + 1
 
     def append(self, number: int, records: list[EncodedRecord]) -> None:
@@ -239,7 +241,8 @@ class ShardLog:
             pass
         self._check_open()
         number, first_records, deadline_s = self._queued.popleft()
-        records, size = list(first_records), encoded_size(first_records)
+        records = list(first_records)
+        size = encoded_size(first_records)
         while self._queued and (size := size + encoded_size(self._queued[0].records)) <= self._max_batch_bytes:
             number, more_records, _ = self._queued.popleft()
             records += more_records
@@ -279,5 +282,6 @@ class ShardLog:
 
 def _encode_batch(records: Sequence[EncodedRecord], timestamp: int) -> tuple[Buffer, int]:
     """Returns the Arrow IPC message for records in the default schema, and its `ProduceBatch.crc`."""
-    keys, values = [key for key, _ in records], [value for _, value in records]
+    keys = [key for key, _ in records]
+    values = [value for _, value in records]
     return write_message(keys, values, None, [timestamp] * len(records))

@@ -240,7 +240,9 @@ class Shard(Generic[Machine]):
     def _release_waiting(self) -> None:
         if self._waiting_timer is not None:
             self._waiting_timer.cancel()
-        waiting, self._waiting, self._waiting_timer = self._waiting, [], None
+        waiting = self._waiting
+        self._waiting = []
+        self._waiting_timer = None
         for request in waiting:
             self.step(request)
 
@@ -276,7 +278,8 @@ class Shard(Generic[Machine]):
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_deadline_ms = None, deadline_ms
+        self._timer = None
+        self._timer_deadline_ms = deadline_ms
         if deadline_ms is not None:
             delay_ms = max(0, deadline_ms - self._sources.boot_ms())
             self._timer = self._host.loop.call_later(delay_ms / 1000, self._tick)
@@ -293,7 +296,8 @@ class Shard(Generic[Machine]):
             return
         if self._task is not None:
             self._task.cancel()
-        self._leader, self.problem = leader, None
+        self._leader = leader
+        self.problem = None
         self._unload(None)
         self._task = None if leader is None else self._host.spawn(self._run(leader))
         if leader is None:
@@ -306,7 +310,9 @@ class Shard(Generic[Machine]):
     async def _run(self, leader: ShardLeader) -> None:
         """Serves the shard until the task is cancelled. After any error, it loads the shard again."""
         name = f"{self._topic}-{leader.partition}"
-        failures, previous_message, retry_log = 0, "", RetryLog(log)
+        failures = 0
+        previous_message = ""
+        retry_log = RetryLog(log)
         # The leader is checked as well, because connecting can lose a cancellation before Python 3.12.
         while self._leader is leader:
             try:
@@ -344,7 +350,8 @@ class Shard(Generic[Machine]):
                 return
             shard_log = ShardLog(connection, leader, self._max_batch_bytes, self._sources.wall_ms)
             await self._load(shard_log, leader, is_retry)
-            self._log, self.problem = shard_log, None
+            self._log = shard_log
+            self.problem = None
             self.step(Loaded())
             self._release_waiting()
             while True:

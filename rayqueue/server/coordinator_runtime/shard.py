@@ -221,7 +221,9 @@ class CoordinatorShard(ABC):
             UnsupportedVersion: A replayed record has an unknown type or version. The shard must not be loaded.
             CorruptRecord: A replayed record cannot be decoded. The shard must not be loaded.
         """
-        self._now_ms, self._wall_ms, self._effects = now_ms, wall_ms, []
+        self._now_ms = now_ms
+        self._wall_ms = wall_ms
+        self._effects = []
         self._begin_step()
         match event:
             case Request():
@@ -232,7 +234,8 @@ class CoordinatorShard(ABC):
                 pass
             case Elected():
                 self._unload()
-                self.epoch, self.may_have_lost_records = event.epoch, event.may_have_lost_records
+                self.epoch = event.epoch
+                self.may_have_lost_records = event.may_have_lost_records
             case Replay():
                 self._replay_all(event.records)
             case Loaded():
@@ -325,7 +328,8 @@ class CoordinatorShard(ABC):
     # Internals
 
     def _receive(self, request: Request) -> None:
-        call, message = request.call, request.message
+        call = request.call
+        message = request.message
         rejection = self._immediate_error(request) if self.is_loaded else self._unloaded_error
         if rejection is not None:
             self._effects.append(Respond(call, self._error_response(message, rejection)))
@@ -351,7 +355,9 @@ class CoordinatorShard(ABC):
             self._records = []
 
     def _unload(self) -> None:
-        self.epoch, self.is_loaded, self.owner = NO_EPOCH, False, None
+        self.epoch = NO_EPOCH
+        self.is_loaded = False
+        self.owner = None
         self._timers = Timers()
         for aborted in self._deferred.abort():
             if isinstance(aborted, Respond):

@@ -170,7 +170,8 @@ class _UniformAssignmentBuilder:
     def assign_remaining(self, unassigned: list[_Unassigned]) -> None:
         """Gives each partition to the least loaded local subscriber, or to the least loaded one if none is local."""
         local_heaps: dict[tuple[int, Replicas], list[tuple[int, int]]] = {}
-        with_preference, without_preference = [], []
+        with_preference = []
+        without_preference = []
         for entry in unassigned:
             _, pool, replicas = entry
             subscribers = self._subscribers[pool]

@@ -262,7 +262,8 @@ class ClassicGroup:
         """Makes a JoinGroup call wait for the next generation, and starts a rebalance if there is none."""
         self._answer(self._joining, member_id, self._rebalance_error())  # The member has abandoned its earlier call.
         self._joining[member_id] = call
-        state, delay = self._metadata.state, self._timer("delay")
+        state = self._metadata.state
+        delay = self._timer("delay")
         if self._shard.initial_delay_ms and is_new and (state == EMPTY or delay in self._shard.timers.deadlines):
             self._start_timer(delay, self._shard.initial_delay_ms)
         self._rebalance()
@@ -290,7 +291,8 @@ class ClassicGroup:
 
     def _complete_join(self) -> None:
         """Starts the next generation with the current members."""
-        timers, metadata = self._shard.timers, self._metadata
+        timers = self._shard.timers
+        metadata = self._metadata
         generation = metadata.generation + 1
         timers.cancel(self._timer("delay"))
         if not self.stored.members:
@@ -310,7 +312,8 @@ class ClassicGroup:
 
     def _select_protocol(self) -> str:
         """Returns the common protocol that most members prefer. A tie keeps the current protocol."""
-        members, current = self.stored.members.values(), self._metadata.protocol
+        members = self.stored.members.values()
+        current = self._metadata.protocol
         common = _common_protocols(members)
         votes = Counter(next(p.name for p in member.protocols if p.name in common) for member in members)
         return max(votes, key=lambda name: (votes[name], name == current, name))
@@ -339,7 +342,8 @@ class ClassicGroup:
             RecordTooLarge: The assignments are too large. The group rebalances again.
         """
         self._check_generation(request.member_id, request.instance_id, request.generation)
-        member_id, metadata = request.member_id, self._metadata
+        member_id = request.member_id
+        metadata = self._metadata
         has_other_type = request.protocol_type not in (None, metadata.protocol_type)
         if has_other_type or request.protocol not in (None, metadata.protocol):
             raise InconsistentGroupProtocol(f"Group {self.group_id!r} uses the protocol {metadata.protocol!r}.")
@@ -481,7 +485,8 @@ class ClassicGroup:
 
     def extend_sessions(self, grace_ms: int) -> None:
         """Lets no session expire within `grace_ms`, or within its own timeout if that is shorter."""
-        timers, now_ms = self._shard.timers, self._shard.now_ms()
+        timers = self._shard.timers
+        now_ms = self._shard.now_ms()
         for member_id, member in self.stored.members.items():
             key = self._timer("session", member_id)
             timers.set(key, max(timers.deadlines[key], now_ms + min(member.session_timeout_ms, grace_ms)))
@@ -523,7 +528,9 @@ class ClassicGroup:
 
     def validate(self) -> None:
         """Asserts the invariants of a group that has members."""
-        stored, metadata, deadlines = self.stored, self._metadata, self._shard.timers.deadlines
+        stored = self.stored
+        metadata = self._metadata
+        deadlines = self._shard.timers.deadlines
         members = stored.members.keys()
         assert members and metadata.state != EMPTY and _common_protocols(stored.members.values())
         assert self.last_contact_ms.keys() == members >= self._joining.keys() | self._syncing.keys() | self._unsynced

@@ -422,7 +422,8 @@ class GroupCoordinatorShard(CoordinatorShard):
             self._abandon(self._unverified.popitem()[1].call)
 
     def _update_topics(self, topics: Topics) -> None:
-        previous, previous_ids = self._topics, self._topic_names.keys()
+        previous = self._topics
+        previous_ids = self._topic_names.keys()
         self._topics = topics
         self._topic_names = {topic.topic_id: name for name, topic in topics.items()}
         if not self.is_loaded:
@@ -616,8 +617,10 @@ class GroupCoordinatorShard(CoordinatorShard):
         return self.state.share_groups.get(group_id) or ShareGroup(group_id)
 
     def _share_heartbeat(self, heartbeat: ShareHeartbeat) -> ShareHeartbeatResponse:
-        request, timeout_ms = heartbeat.request, heartbeat.session_timeout_ms
-        group, member_id = self._share_group_or_empty(request.group_id), request.member_id
+        request = heartbeat.request
+        timeout_ms = heartbeat.session_timeout_ms
+        group = self._share_group_or_empty(request.group_id)
+        member_id = request.member_id
         check_id("member id", member_id)
         interval_ms = min(heartbeat.heartbeat_interval_ms, max(timeout_ms // 3, 1))
         if request.member_epoch == LEAVE_EPOCH:
@@ -662,7 +665,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         return not (group.members or is_queue or group.group_id.startswith(RESEND_GROUP_PREFIX))
 
     def _has_expired(self, group: ShareGroup) -> bool:
-        since_ms, cutoff_ms = group.idle_since_ms, self._wall_ms - self._config.offsets_retention_ms
+        since_ms = group.idle_since_ms
+        cutoff_ms = self._wall_ms - self._config.offsets_retention_ms
         return since_ms is not None and since_ms <= cutoff_ms and self._can_expire(group)
 
     def _expire_share_groups(self) -> None:
@@ -783,7 +787,8 @@ class GroupCoordinatorShard(CoordinatorShard):
             self._respond(commit.call, error)
 
     def _transactional_commit(self, request: TransactionalCommitRequest, number: int) -> OffsetCommitResponse:
-        group_id, producer_id = request.group_id, request.producer.producer_id
+        group_id = request.group_id
+        producer_id = request.producer.producer_id
         if (share_group := self.state.share_groups.get(group_id)) is not None:
             self._dispatch_to_share_group(share_group, request)  # It raises the error for this case.
         group = self.state.group_or_empty(group_id)
@@ -793,7 +798,8 @@ class GroupCoordinatorShard(CoordinatorShard):
             )
             commit, check_ownership = self._check_any_committer(group, sender, is_transactional=True)
         else:
-            commit, check_ownership = OffsetCommitRequest(group_id, "", 0, request.offsets), None
+            commit = OffsetCommitRequest(group_id, "", 0, request.offsets)
+            check_ownership = None
             if request.requires_empty_group:
                 offsets.check_committer(group, commit, self._topic_names)
         records, response = self._commit_records(group, commit, check_ownership)
@@ -833,7 +839,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         return self.state.groups[group_id]
 
     def _describe_group(self, group: ConsumerGroup) -> DescribeGroupResponse:
-        listing, classic = _listing(group), group.classic
+        listing = _listing(group)
+        classic = group.classic
         members = [self._describe_member(group, member_id) for member_id in sorted(group.members)]
         members += [self._describe_classic_member(group, member_id) for member_id in sorted(classic.members)]
         return DescribeGroupResponse(
@@ -852,7 +859,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         )
 
     def _describe_member(self, group: ConsumerGroup, member_id: str) -> MemberDescription:
-        member, current = group.members[member_id], group.current[member_id]
+        member = group.members[member_id]
+        current = group.current[member_id]
         session = self._sessions[group.group_id, member_id]
         return MemberDescription(
             member_id=member_id,
@@ -874,9 +882,11 @@ class GroupCoordinatorShard(CoordinatorShard):
 
     def _describe_classic_member(self, group: ConsumerGroup, member_id: str) -> MemberDescription:
         """Describes a classic member. Its assignment is known only while the group is stable."""
-        classic, metadata = group.classic, group.classic.metadata
+        classic = group.classic
+        metadata = group.classic.metadata
         assert metadata is not None
-        member, is_stable = classic.members[member_id], metadata.state == STABLE
+        member = classic.members[member_id]
+        is_stable = metadata.state == STABLE
         assignment = classic.assignments[member_id].data if is_stable else b""
         is_consumer = metadata.protocol_type == consumer_protocol.PROTOCOL_TYPE
         # The limit keeps a hostile assignment cheap to describe. It leaves room for topics that have been deleted.
@@ -915,7 +925,8 @@ class GroupCoordinatorShard(CoordinatorShard):
     # Heartbeats
 
     def _heartbeat(self, request: GroupHeartbeatRequest) -> GroupHeartbeatResponse:
-        group_id, member_id = request.group_id, request.member_id
+        group_id = request.group_id
+        member_id = request.member_id
         if request.member_epoch in (LEAVE_EPOCH, LEAVE_STATIC_EPOCH):
             self._leave(request)
             interval_ms = self._config.heartbeat_interval_ms
@@ -926,7 +937,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         return self._heartbeat_response(group, member_id)
 
     def _kafka_heartbeat(self, request: KafkaHeartbeatRequest) -> KafkaHeartbeatResponse:
-        config, member_id = self._config, request.member_id
+        config = self._config
+        member_id = request.member_id
         interval_ms = min(config.kafka_heartbeat_interval_ms, max(config.kafka_session_timeout_ms // 3, 1))
         if request.member_epoch in (LEAVE_EPOCH, LEAVE_STATIC_EPOCH):
             self._leave(request)
@@ -975,7 +987,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         return group
 
     def _leave(self, request: GroupHeartbeatRequest | KafkaHeartbeatRequest) -> None:
-        group, member_id = self.state.group_or_empty(request.group_id), request.member_id
+        group = self.state.group_or_empty(request.group_id)
+        member_id = request.member_id
         if member_id in group.members:
             if request.member_epoch == LEAVE_STATIC_EPOCH and group.members[member_id].instance_id:
                 self._write(group.leave_temporarily(member_id))
@@ -988,7 +1001,8 @@ class GroupCoordinatorShard(CoordinatorShard):
 
     def _heartbeat_response(self, group: ConsumerGroup, member_id: str) -> GroupHeartbeatResponse:
         """Returns the member's epoch, with its assignment unless that was already sent on the active stream."""
-        current, session = group.current[member_id], self._sessions[group.group_id, member_id]
+        current = group.current[member_id]
+        session = self._sessions[group.group_id, member_id]
         interval_ms = min(self._config.heartbeat_interval_ms, max(session.member.session_timeout_ms // 3, 1))
         response = GroupHeartbeatResponse(group.group_id, member_id, self.epoch, current.member_epoch, interval_ms)
         if session.sent_epoch != current.member_epoch:
@@ -1047,9 +1061,11 @@ class GroupCoordinatorShard(CoordinatorShard):
     # Sessions
 
     def _renew_session(self, group: ConsumerGroup, member_id: str) -> MemberSession:
-        member, metadata = (group.group_id, member_id), group.members[member_id]
+        member = (group.group_id, member_id)
+        metadata = group.members[member_id]
         session = self._sessions.setdefault(member, MemberSession(metadata, self._now_ms))
-        session.member, session.last_heartbeat_ms = metadata, self._now_ms
+        session.member = metadata
+        session.last_heartbeat_ms = self._now_ms
         self._timers.set(("session", member), self._now_ms + metadata.session_timeout_ms)
         return session
 
@@ -1063,7 +1079,8 @@ class GroupCoordinatorShard(CoordinatorShard):
     def _extend_sessions_after_pause(self) -> None:
         """Gives the coordinator time to read the heartbeats that arrived while it was paused."""
         for member, session in self._sessions.items():
-            key, grace_ms = ("session", member), min(session.member.session_timeout_ms, self._config.recovery_grace_ms)
+            key = ("session", member)
+            grace_ms = min(session.member.session_timeout_ms, self._config.recovery_grace_ms)
             self._timers.set(key, max(self._timers.deadlines[key], self._now_ms + grace_ms))
         for classic in self._classic_groups.values():
             classic.extend_sessions(self._config.recovery_grace_ms)
@@ -1194,9 +1211,11 @@ class GroupCoordinatorShard(CoordinatorShard):
 def _listing(group: ConsumerGroup) -> GroupListing:
     classic = group.classic.metadata
     if classic is not None:
-        epoch, protocol_type = classic.generation, classic.protocol_type
+        epoch = classic.generation
+        protocol_type = classic.protocol_type
     else:
-        epoch, protocol_type = group.metadata.epoch, consumer_protocol.PROTOCOL_TYPE if group.group_type else ""
+        epoch = group.metadata.epoch
+        protocol_type = consumer_protocol.PROTOCOL_TYPE if group.group_type else ""
     return GroupListing(group.group_id, group.state, group.size, epoch, group.group_type, protocol_type)
 
 

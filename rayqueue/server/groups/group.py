@@ -434,7 +434,8 @@ class ConsumerGroup:
         """Returns a member's next assignment, or None if it stays the same."""
         if self.is_reconciled(member_id):
             return None
-        current, target = self.current[member_id], self.target[member_id]
+        current = self.current[member_id]
+        target = self.target[member_id]
         # A revoking partition that returns to the target was never released, so it keeps its original epoch.
         owned = current.assigned | current.revoking
         assigned = {partition: since for partition, since in owned.items() if partition in target}
@@ -448,7 +449,8 @@ class ConsumerGroup:
 
     def _release_revoked(self, member_id: str, still_owned: Iterable[GroupPartition]) -> list[Record]:
         """Frees the revoking partitions that the member no longer owns. Its epoch stays the same."""
-        current, owned = self.current[member_id], set(still_owned)
+        current = self.current[member_id]
+        owned = set(still_owned)
         revoking = {partition: since for partition, since in current.revoking.items() if partition in owned}
         if len(revoking) == len(current.revoking):
             return []

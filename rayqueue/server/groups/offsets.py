@@ -81,7 +81,8 @@ def commit_offsets(
                 check_ownership(partition)
             _check_exists(partition, topics, names)  # A member owns a deleted partition until it releases it.
         except RayQueueError as error:
-            response.errors[index], response.messages[index] = error.code, str(error)
+            response.errors[index] = error.code
+            response.messages[index] = str(error)
             continue
         if not _is_superseded(group.offsets.get(partition), committer_id, request.sequence):
             value = OffsetAndMetadata(

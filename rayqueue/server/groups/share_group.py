@@ -66,7 +66,8 @@ class ShareGroup:
             UnknownMember: The sender is not a member, and is not joining.
             StaleMemberEpoch: The sender claims an epoch that it was not given.
         """
-        member_id, old = request.member_id, self.members.get(request.member_id)
+        member_id = request.member_id
+        old = self.members.get(request.member_id)
         if request.member_epoch == JOIN_EPOCH:
             if request.topics is None:
                 raise InvalidGroup("The first heartbeat of a member must list its subscribed topics.")

@@ -80,7 +80,8 @@ KEY_COLUMN_SETTING = "key.column"
 MAX_SCHEMA_CHARACTERS = 32_767  # This is the length of a string in the older versions of Kafka's protocol.
 MAX_DESCRIBED_PARTITIONS = 2_000
 
-PREFERRED_ELECTION, UNCLEAN_ELECTION = 0, 1
+PREFERRED_ELECTION = 0
+UNCLEAN_ELECTION = 1
 _ELECTION_FAILURES = {
     PREFERRED_ELECTION: ErrorCode.PREFERRED_LEADER_NOT_AVAILABLE,
     UNCLEAN_ELECTION: ErrorCode.ELIGIBLE_LEADERS_NOT_AVAILABLE,
@@ -203,7 +204,8 @@ class AdminApis:
     # Topics
 
     async def _create_topics(self, request: KafkaRequest) -> Message:
-        calls, validate_only = ControllerCalls(self._server, request), request.body["validate_only"]
+        calls = ControllerCalls(self._server, request)
+        validate_only = request.body["validate_only"]
         topics, results = _distinct(request.body["topics"], lambda topic: topic["name"])
         specs = {}
         for name, topic in topics.items():
@@ -238,7 +240,8 @@ class AdminApis:
         }
 
     async def _delete_topics(self, request: KafkaRequest) -> Message:
-        calls, body = ControllerCalls(self._server, request), request.body
+        calls = ControllerCalls(self._server, request)
+        body = request.body
         wanted = body["topics"] if "topics" in body else [{"name": name} for name in body["topic_names"]]
         topics, results = _distinct(wanted, lambda topic: (topic["name"], topic.get("topic_id", NO_TOPIC_ID)))
         names = {}
@@ -273,7 +276,9 @@ class AdminApis:
         calls = ControllerCalls(self._server, request)
 
         async def create(topic: Message) -> Message:
-            name, count, assignments = topic["name"], topic["count"], topic["assignments"]
+            name = topic["name"]
+            count = topic["count"]
+            assignments = topic["assignments"]
             # The controller accepts the current number, because native clients retry.
             if count == len(_find_topic(await calls.current_state(), name).partitions):
                 raise InvalidPartitions(f"Topic {name!r} already has {count} partitions.")
@@ -287,7 +292,8 @@ class AdminApis:
 
     def _describe_topic_partitions(self, request: KafkaRequest) -> Message:
         """Returns one page of partitions in the order of topic names (KIP-966)."""
-        state, body = self._loader.state, request.body
+        state = self._loader.state
+        body = request.body
         cursor = body["cursor"] or {"topic_name": "", "partition_index": 0}
         remaining = max(1, min(body["response_partition_limit"], MAX_DESCRIBED_PARTITIONS))
         caller = request.connection.peer.caller
@@ -339,7 +345,8 @@ class AdminApis:
         }
 
     async def _describe_configs(self, request: KafkaRequest) -> Message:
-        body, results = request.body, list[Message]()
+        body = request.body
+        results = list[Message]()
         for resource in body["resources"]:
             await asyncio.sleep(0)  # Describing thousands of topics must not delay the records and the heartbeats.
             kind, name = _resource_key(resource)
@@ -388,10 +395,12 @@ class AdminApis:
 
     async def _alter_configs(self, request: KafkaRequest, is_incremental: bool) -> Message:
         """Handles AlterConfigs and IncrementalAlterConfigs. A change for any broker applies to the whole cluster."""
-        calls, validate_only = ControllerCalls(self._server, request), request.body["validate_only"]
+        calls = ControllerCalls(self._server, request)
+        validate_only = request.body["validate_only"]
 
         async def alter(resource: Message) -> Message:
-            (kind, name), entries = _resource_key(resource), _without_repeats(resource["configs"])
+            kind, name = _resource_key(resource)
+            entries = _without_repeats(resource["configs"])
             state = await calls.current_state()
             if kind == ConfigResource.TOPIC:
                 check_topic_name(name)
@@ -430,7 +439,8 @@ class AdminApis:
     # Partitions
 
     async def _elect_leaders(self, request: KafkaRequest) -> Message:
-        calls, wanted = ControllerCalls(self._server, request), request.body["topic_partitions"]
+        calls = ControllerCalls(self._server, request)
+        wanted = request.body["topic_partitions"]
         election = request.body.get("election_type", PREFERRED_ELECTION)
         results: dict[tuple[str, int], Message] = {
             (topic["topic"], number): {} for topic in wanted or () for number in topic["partitions"]
@@ -481,11 +491,13 @@ class AdminApis:
         return {"allow_replication_factor_change": may_resize, "responses": topics}
 
     def _list_reassignments(self, request: KafkaRequest) -> Message:
-        state, topics = self._loader.state, request.body["topics"]
+        state = self._loader.state
+        topics = request.body["topics"]
         wanted = {(topic["name"], number) for topic in topics or () for number in topic["partition_indexes"]}
         results = {}
         for topic_id, number in sorted(state.reassigning):
-            key, partition = (state.topics_by_id[topic_id].name, number), state.partition(topic_id, number)
+            key = (state.topics_by_id[topic_id].name, number)
+            partition = state.partition(topic_id, number)
             if topics is None or key in wanted:
                 removing = [broker_id for broker_id in partition.replicas if broker_id not in partition.target]
                 results[key] = {
@@ -565,7 +577,8 @@ def _find_partitions(
 
 
 def _topic_spec(topic: Message, config: BrokerConfig) -> rpc.TopicSpec:
-    count, factor = topic["num_partitions"], topic["replication_factor"]
+    count = topic["num_partitions"]
+    factor = topic["replication_factor"]
     assignments = sorted(topic["assignments"], key=lambda one: one["partition_index"])
     if assignments and (count, factor) != (-1, -1):
         raise ProtocolError("With assignments, the number of partitions and the replication factor must be -1.")
@@ -632,7 +645,8 @@ def _value_of(entry: Message, config: BrokerConfig) -> str:
     Kafka accepts any `max.message.bytes`, and the limit for requests then applies first. Native producers check their
     records against the stored value, so it is lowered to that limit.
     """
-    name, value = entry["name"], entry["value"]
+    name = entry["name"]
+    value = entry["value"]
     if value is None:
         raise ConfigError(f"The setting {name!r} has no value.")
     if KAFKA_TOPIC_DEFAULTS.get(name, name) == "max.message.bytes" and _INT32_TEXT.fullmatch(value):
@@ -646,7 +660,8 @@ def _changed_settings(
     """Converts the entries of a request to new values. `current` has the values that list operations start from."""
     changes: dict[str, str | None] = {}
     for entry in entries:
-        name, declared = entry["name"], find(entry["name"])
+        name = entry["name"]
+        declared = find(entry["name"])
         operation = entry.get("config_operation", AlterConfigOperation.SET)
         if name in (SCHEMA_SETTING, KEY_COLUMN_SETTING):
             raise ConfigError(
@@ -665,7 +680,8 @@ def _changed_settings(
         elif declared is None or declared.name not in _LIST_SETTINGS:
             raise ConfigError(f"Cannot append to or subtract from the setting {name!r}, which is not a list.")
         else:
-            items, given = set(split_list(current[declared.name])), set(split_list(entry["value"]))
+            items = set(split_list(current[declared.name]))
+            given = set(split_list(entry["value"]))
             changes[name] = ",".join(
                 sorted(items | given if operation == AlterConfigOperation.APPEND else items - given)
             )
@@ -697,7 +713,8 @@ def _value_type(name: str, value: Any) -> ValueType:
 def _topic_settings(state: ClusterState, overrides: Mapping[str, str], factor: int) -> list[Message]:
     built_in = effective_configs({}, {}, factor)
     sources = {Source.TOPIC: overrides, Source.DYNAMIC_DEFAULT_BROKER: state.topic_defaults, Source.DEFAULT: built_in}
-    effective, entries = effective_configs(overrides, state.topic_defaults, factor), []
+    effective = effective_configs(overrides, state.topic_defaults, factor)
+    entries = []
     for name, setting in TopicConfig.settings().items():
         values = {source: _kafka_value(name, given[name]) for source, given in sources.items() if name in given}
         entry = _entry(name, _value_type(name, setting.default), values, setting.doc)

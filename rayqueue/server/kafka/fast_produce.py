@@ -68,7 +68,9 @@ class FastProduce:
         request = codec.read_produce_request(frame, BATCHES_PER_STEP)
         if request is None:
             return False
-        connection, started_s, now_ms = session.connection, time.perf_counter(), self._context.wall_ms()
+        connection = session.connection
+        started_s = time.perf_counter()
+        now_ms = self._context.wall_ms()
         appends: list[ValidatedAppend] = []
         partitions: list[Partition] = []
         converted_bytes = 0
@@ -146,7 +148,9 @@ class FastProduce:
 
     def _respond(self, session: KafkaSession, requests: list[_AcceptedRequest]) -> None:
         """Sends the responses to requests of one connection with one write."""
-        connection, memory_bytes, throttle_ms = session.connection, 0, 0
+        connection = session.connection
+        memory_bytes = 0
+        throttle_ms = 0
         try:
             if connection.throttle.quotas is not None:
                 throttle_ms = to_throttle_ms(connection.throttle.delay_s(apis.PRODUCE.key))

@@ -119,8 +119,11 @@ class FetchApi:
 
     async def _read_until_complete(self, fetch: _Fetch) -> None:
         """Reads until the response has `min_bytes`, a partition has an error or is full, or the time has passed."""
-        loop, request, session = self._context.loop, fetch.request, fetch.session
-        account, min_bytes = request.connection.charges.account, request.body["min_bytes"]
+        loop = self._context.loop
+        request = fetch.request
+        session = fetch.session
+        account = request.connection.charges.account
+        min_bytes = request.body["min_bytes"]
         deadline_s = loop.time() + min(request.body["max_wait"] / 1000, MAX_WAIT_S)
         while session.partitions and not request.connection.closed:
             await self._read_changed(fetch)
@@ -136,7 +139,8 @@ class FetchApi:
         """Examines the partitions that have changed, and adds their new records to the response in that order."""
         changed, fetch.session.changed = fetch.session.changed, {}
         connection = fetch.request.connection
-        account, clock = connection.charges.account, connection.scheduler.clock
+        account = connection.charges.account
+        clock = connection.scheduler.clock
         step_end_s = clock() + TURN_S
         unread: deque[_PartitionFetch] = deque()  # The first partition that must wait, and those behind it.
         for cached in changed:
@@ -157,7 +161,8 @@ class FetchApi:
 
     def _examine(self, fetch: _Fetch, progress: _PartitionFetch) -> PartitionRead | None:
         """Notes the offsets or the error of a partition, and watches it. Returns a read if records are to be added."""
-        cached, connection = progress.cached, fetch.request.connection
+        cached = progress.cached
+        connection = fetch.request.connection
         if progress.error_code:
             return None
         try:
@@ -167,7 +172,8 @@ class FetchApi:
             bounds = partition.read_bounds(fetch.isolation)
             cached.watch(partition)
             unified = partition.unified_log
-            progress.high_watermark, progress.log_start_offset = unified.high_watermark, bounds.log_start
+            progress.high_watermark = unified.high_watermark
+            progress.log_start_offset = bounds.log_start
             progress.last_stable_offset = max(bounds.log_start, unified.last_stable_offset)
             progress.readable_end = bounds.limit
             if not bounds.log_start <= progress.offset <= bounds.log_end:
@@ -180,7 +186,8 @@ class FetchApi:
         if fetch.is_full:
             return None
         wanted = max(0, min(fetch.max_bytes - fetch.used_bytes, progress.available_bytes))
-        limit, allows_zstd = connection.charges.account.read_limit(wanted), fetch.request.version >= FIRST_ZSTD_VERSION
+        limit = connection.charges.account.read_limit(wanted)
+        allows_zstd = fetch.request.version >= FIRST_ZSTD_VERSION
         return PartitionRead(partition, fetch.isolation, bounds, progress.offset, limit, allows_zstd)
 
     def _add_from_memory(self, fetch: _Fetch, progress: _PartitionFetch, read: PartitionRead) -> bool:
@@ -245,7 +252,8 @@ class FetchApi:
 
     def _plan_job(self, fetch: _Fetch, first: PartitionRead, unread: deque[_PartitionFetch]) -> list[PartitionRead]:
         """Returns the reads of the first partitions in `unread`, as far as they need the disk and fit into one job."""
-        reads, records = [first], first.bounds.limit - first.offset
+        reads = [first]
+        records = first.bounds.limit - first.offset
         max_reads = 1 if fetch.request.connection.charges.account.responses_are_full else ITEMS_PER_STEP
         for progress in islice(unread, 1, max_reads):
             if records >= JOB_RECORDS:
@@ -264,7 +272,8 @@ class FetchApi:
             fetch.request.connection.count_rejection(self._partitions.topic_name(progress.cached.key), error)
         # A timeout means that the disk hangs. The Java consumer would treat that code as fatal.
         progress.error_code = StorageError.code if isinstance(error, RequestTimeout) else error_code(error.code)
-        progress.batches, fetch.is_complete = [], True
+        progress.batches = []
+        fetch.is_complete = True
 
 
 def _add_records(fetch: _Fetch, progress: _PartitionFetch, read: PartitionRead, converted: Converted) -> bool:

@@ -32,7 +32,8 @@ from rayqueue.server.replication.partition_state import NO_EPOCH
 
 NO_SESSION = 0
 # A request with one of these epochs is a full fetch. Only `INITIAL_EPOCH` asks for a new session.
-FINAL_EPOCH, INITIAL_EPOCH = -1, 0
+FINAL_EPOCH = -1
+INITIAL_EPOCH = 0
 MAX_INT32 = 2**31 - 1
 FIRST_TOPIC_ID_VERSION = 13
 
@@ -118,7 +119,8 @@ class KafkaFetchSession:
                     cached = self.partitions[key, index] = CachedPartition(self, key, index)
                     self.size += PARTITION_BYTES + sys.getsizeof(key)
                 cached.leader_epoch = entry.get("current_leader_epoch", NO_EPOCH)
-                cached.offset, cached.max_bytes = entry["fetch_offset"], entry["partition_max_bytes"]
+                cached.offset = entry["fetch_offset"]
+                cached.max_bytes = entry["partition_max_bytes"]
                 self.changed[cached] = None
                 if not (count := count + 1) % ELEMENTS_PER_STEP:
                     await asyncio.sleep(0)
@@ -134,7 +136,8 @@ class KafkaFetchSession:
         """Returns when a partition has changed, or at the deadline."""
         if not self.changed:
             loop = asyncio.get_running_loop()
-            self._waiter, timer = loop.create_future(), loop.call_at(deadline_s, self.wake)
+            self._waiter = loop.create_future()
+            timer = loop.call_at(deadline_s, self.wake)
             try:
                 await self._waiter
             finally:
@@ -178,9 +181,12 @@ class FetchSessionCache:
             InvalidFetchSessionEpoch: The request is not the next one of its session.
             FetchSessionTopicIdError: The session has topic names and the request has topic ids, or the reverse.
         """
-        body, connection = request.body, request.connection
-        session_id, epoch = body.get("session_id", NO_SESSION), body.get("session_epoch", FINAL_EPOCH)
-        uses_topic_ids, is_full = request.version >= FIRST_TOPIC_ID_VERSION, epoch in (FINAL_EPOCH, INITIAL_EPOCH)
+        body = request.body
+        connection = request.connection
+        session_id = body.get("session_id", NO_SESSION)
+        epoch = body.get("session_epoch", FINAL_EPOCH)
+        uses_topic_ids = request.version >= FIRST_TOPIC_ID_VERSION
+        is_full = epoch in (FINAL_EPOCH, INITIAL_EPOCH)
         session, _ = self._sessions.get(connection, (None, 0))
         if is_full:
             if session is not None and (epoch == INITIAL_EPOCH or session_id == session.id):
@@ -194,7 +200,8 @@ class FetchSessionCache:
             raise FetchSessionTopicIdError("A fetch session cannot change between topic names and topic ids.")
         else:
             session.next_epoch = epoch % MAX_INT32 + 1
-        session.is_in_use, session.used_s = True, self._loop.time()
+        session.is_in_use = True
+        session.used_s = self._loop.time()
         await session.update(body)
         is_cached = epoch != FINAL_EPOCH and self._store(connection, session)
         # A full fetch works without the cache, and an incremental one may end its session by removing all partitions.

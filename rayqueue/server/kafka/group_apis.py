@@ -376,7 +376,8 @@ class GroupApis:
             for number in topic["partition_indexes"]
         }
         partitions = None if group["topics"] is None else [key for key in wanted.values() if key is not None]
-        code, response = 0, rpc.OffsetFetchResponse([])
+        code = 0
+        response = rpc.OffsetFetchResponse([])
         try:
             response = await self._coordinator.call(rpc.OFFSET_FETCH, rpc.OffsetFetchRequest(group_id, partitions))
         except RayQueueError as error:
@@ -405,11 +406,13 @@ class GroupApis:
         return {"group_id": group_id, "error_code": code, "topics": entries}
 
     async def _offset_delete(self, request: KafkaRequest) -> Message:
-        group_id, topics = request.body["group_id"], request.body["topics"]
+        group_id = request.body["group_id"]
+        topics = request.body["topics"]
         check_id("group id", group_id)
         group = await self._describe(group_id)
         subscribed = {name for member in group.members for name in member.topics}
-        codes, deleted = [], []
+        codes = []
+        deleted = []
         for topic in topics:
             for partition, _ in self._partitions([topic]):
                 if partition is None:
@@ -585,7 +588,8 @@ def describe_member(member: rpc.MemberDescription) -> Message:
 
 def _describe_classic_member(member: rpc.MemberDescription, group_type: str, caller: Caller | None) -> Message:
     """Describes a member. The bytes of a classic member are opaque, so they cannot be restricted for the caller."""
-    metadata, assignment = member.classic_metadata, member.classic_assignment
+    metadata = member.classic_metadata
+    assignment = member.classic_assignment
     if group_type == CONSUMER_GROUP:
         metadata = consumer_protocol.encode_subscription([name for name in member.topics if _may_see(caller, name)])
         assigned = {topic.topic: topic.partitions for topic in member.assigned if _may_see(caller, topic.topic)}

@@ -60,7 +60,8 @@ class LogApis:
 
     def _delete_records(self, request: KafkaRequest) -> Awaitable[Message]:
         """Deletes records. As in Kafka, the request's timeout limits only the wait for the followers."""
-        now_s, timeout_s = asyncio.get_running_loop().time(), request.body["timeout"] / 1000
+        now_s = asyncio.get_running_loop().time()
+        timeout_s = request.body["timeout"] / 1000
         deadline_s = now_s + DELETE_RECORDS_TIMEOUT_S
         followers_deadline_s = min(deadline_s, now_s + timeout_s) if timeout_s > 0 else None
 
@@ -83,7 +84,8 @@ class LogApis:
         )
         logs: dict[str, list[Message]] = {}
         async for partition in in_steps(self._partitions.manager.partitions.values()):
-            name, log = partition.topic.name, partition.log
+            name = partition.topic.name
+            log = partition.log
             if log is not None and (wanted is None or (name, partition.index) in wanted):
                 logs.setdefault(name, []).append({"partition_index": partition.index, "partition_size": log.size_bytes})
         described = [{"name": name, "partitions": partitions} for name, partitions in logs.items()]
@@ -92,7 +94,8 @@ class LogApis:
 
 async def _list_offset(isolation: FetchIsolation, partition: Partition, entry: Message) -> Message:
     partition.leader_log()
-    end, timestamp = partition.read_bounds(isolation).limit, entry["timestamp"]
+    end = partition.read_bounds(isolation).limit
+    timestamp = entry["timestamp"]
     found: tuple[int, int] | None
     if timestamp == LATEST_TIMESTAMP:
         return {"offset": end, "leader_epoch": partition.leader_epoch}

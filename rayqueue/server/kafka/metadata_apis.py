@@ -120,7 +120,8 @@ class MetadataApis:
         """
         state = self._loader.state
         addresses = AddressBook(state, request.connection.listener)
-        nodes, online_ids = [], []
+        nodes = []
+        online_ids = []
         for actor in state.replica_actors.values():
             if addresses.address_of(actor) == NO_ADDRESS:
                 continue

@@ -257,7 +257,8 @@ def _new_topic(topic: Message) -> Iterable[Action]:
 
 def _config_resource(operation: Operation) -> Needs:
     def needs(resource: Message) -> Iterable[Action]:
-        kind, name = resource["resource_type"], resource["resource_name"]
+        kind = resource["resource_type"]
+        name = resource["resource_name"]
         if kind == ConfigResource.TOPIC:
             return [Action(operation, TOPIC, name)]
         if kind != ConfigResource.GROUP:

@@ -82,7 +82,8 @@ class _Append:
             error = TransactionAbortable(str(error))
         if isinstance(error, InvalidRecord):
             # The traceback and the context would keep the parsed records in memory.
-            self.invalid, error.__context__ = error.with_traceback(None), None
+            self.invalid = error.with_traceback(None)
+            error.__context__ = None
         _set_error(self.response, error)
         self.request.connection.count_rejection(self.topic.name, error)
 
@@ -106,7 +107,8 @@ class ProduceApi:
             quotas.record(QuotaType.PRODUCE, request.size)
         entries = []
         for topic in request.body["topic_data"]:
-            key, topic["partition_responses"] = topic_key(topic), []
+            key = topic_key(topic)
+            topic["partition_responses"] = []
             entries += [(topic, key, entry) for entry in topic.pop("partition_data")]
         appends: list[_Append] = []
         if len(entries) <= ITEMS_PER_STEP and request.size <= MAX_INLINE_REQUEST_BYTES:
@@ -139,7 +141,8 @@ class ProduceApi:
 
     def _convert_inline(self, appends: list[_Append]) -> list[_Converted] | None:
         """Converts the batches of a small request. Returns None if one of them is invalid or needs more work."""
-        now_ms, converted = int(self._context.wall_clock() * 1000), []
+        now_ms = int(self._context.wall_clock() * 1000)
+        converted = []
         for append in appends:
             schema = append.partition.topic.schemas.current
             try:
@@ -219,7 +222,8 @@ class ProduceApi:
                 append.response["log_start_offset"] = -1 if log is None else append.partition.log_start_offset
             self._finish(request, appends, future)
 
-        charges, size = request.connection.charges, sum(len(data) for _, _, data in converted)
+        charges = request.connection.charges
+        size = sum(len(data) for _, _, data in converted)
         charges.hold(size)
         within_size_limit = set()
         for position, (append, batch, _) in enumerate(converted):
@@ -265,7 +269,8 @@ class ProduceApi:
         errors = RecordErrors(self._context.wall_ms(), appends[0].request.is_from_librdkafka)
         for append in appends:
             assert append.invalid is not None
-            schema, config = append.partition.topic.schemas.current, append.partition.config
+            schema = append.partition.topic.schemas.current
+            config = append.partition.config
             append.response |= errors.describe(append.source, self._batch_limit, schema, config, append.invalid)
 
     @property
@@ -325,7 +330,8 @@ def describe_batch(
 
 
 def _set_error(response: Message, error: RayQueueError) -> None:
-    response["error_code"], response["error_message"] = error_code(error.code), str(error)
+    response["error_code"] = error_code(error.code)
+    response["error_message"] = str(error)
 
 
 def _complete(request: KafkaRequest, future: asyncio.Future[Message | None]) -> None:

@@ -64,7 +64,8 @@ class RecordErrors:
             reasons, late_or_early = self._find(batch, data, schema, config, error, limit)
         except (InvalidRecord, RecordTooLarge) as failure:
             log.debug("Failed to find the invalid records of a batch: %s", failure)
-            reasons, late_or_early = {}, {}
+            reasons = {}
+            late_or_early = {}
         if isinstance(error, InvalidJsonRecord):
             reasons[error.index] = str(error)  # This message also shows the value.
         # As in Kafka, a record has one reason, and an invalid timestamp determines the code of the batch.
@@ -103,7 +104,8 @@ class RecordErrors:
             reasons |= dict.fromkeys(missing[:limit], MISSING_KEY)
 
         earliest, latest = accepted_timestamps(config, self._now_ms)
-        times, late_or_early = int64_values(rows.column("timestamp")), {}
+        times = int64_values(rows.column("timestamp"))
+        late_or_early = {}
         for position in np.flatnonzero((times < earliest) | (times > latest))[:limit].tolist():
             late_or_early[position] = (
                 f"The timestamp {times[position]} is not between {earliest} and {latest}. Correct it, or check the "

@@ -139,7 +139,9 @@ class RecordReader:
 
     def read_from_memory(self, read: PartitionRead) -> tuple[list[Converted], bool]:
         """Returns the first records as far as they are in memory, and whether the caller should read more from disk."""
-        offset, limit, end = read.offset, read.limit, read.bounds.limit
+        offset = read.offset
+        limit = read.limit
+        end = read.bounds.limit
         found: list[Converted] = []
         while (
             offset < end and len(found) < MAX_SHARED_PER_READ and (shared := self._shared.get((read.variant, offset)))
@@ -149,7 +151,8 @@ class RecordReader:
                     return found, False
                 break
             found.append(shared)
-            offset, limit = shared.next_offset, limit - shared.size
+            offset = shared.next_offset
+            limit = limit - shared.size
         if offset >= end:
             return found, False
         converted = self._convert_writes(read.partition, offset, read.bounds, limit)
@@ -173,7 +176,9 @@ class RecordReader:
 
     def _convert_writes(self, partition: Partition, offset: int, bounds: ReadBounds, limit: int) -> Converted | None:
         """Converts all readable records from `offset` on if they are in memory and the work is small."""
-        writes, size, next_offset = [], 0, offset
+        writes = []
+        size = 0
+        next_offset = offset
         while next_offset < bounds.limit:
             batches = self._writes.get(partition, next_offset)
             if batches is None or (size := size + len(batches.data)) > MAX_INLINE_INPUT_BYTES:
@@ -274,7 +279,8 @@ async def convert_batches(partition: Partition, batches: LogSlice, limit: int) -
         RayQueueError: See `Partition.read_log` and `StoredRecords.to_kafka`.
     """
     first, end = batches.base_offset, batches.next_offset
-    max_input, max_output = MAX_INLINE_INPUT_BYTES, MAX_INLINE_OUTPUT_BYTES
+    max_input = MAX_INLINE_INPUT_BYTES
+    max_output = MAX_INLINE_OUTPUT_BYTES
     if codec.NAME == "compiled" and not partition.topic.schemas.current.typed:  # The conversion only copies.
         max_input = max_output = MAX_INLINE_COPY_BYTES
     if len(batches.data) <= max_input:
@@ -316,7 +322,9 @@ def _convert(
         The Kafka batches, and the batches that were read if some of their records did not fit.
     """
     pieces: list[bytes] = []
-    uncompressed_size, count, empty_run = 0, 0, None
+    uncompressed_size = 0
+    count = 0
+    empty_run = None
     deadline_s = time.monotonic() + MAX_CONVERSION_S
     while not pieces or stored is not None:  # The log is read again only while it has had no records.
         if stored is None:
@@ -333,7 +341,8 @@ def _convert(
         if pieces and run.count and len(run.payload) > available:
             break
         if run.count:
-            is_readable, has_gap = stored.codec != "zstd" or allows_zstd, stored.ends_with_gap(run)
+            is_readable = stored.codec != "zstd" or allows_zstd
+            has_gap = stored.ends_with_gap(run)
             pieces += records.write_batch(run, stored.codec if is_readable else "none", has_gap)
             uncompressed_size += records.HEADER_SIZE + len(run.payload) + has_gap * records.CONTROL_BATCH_SIZE
             count += run.count

@@ -96,7 +96,8 @@ class SecurityApis:
         return {"results": results}
 
     async def _delete_acls(self, request: KafkaRequest) -> Message:
-        calls, results = ControllerCalls(self._server, request), list[Message]()
+        calls = ControllerCalls(self._server, request)
+        results = list[Message]()
         async for entry in in_steps(request.body["filters"]):
             try:
                 _check_count(len(request.body["filters"]))
@@ -129,7 +130,8 @@ class SecurityApis:
         return {"results": results}
 
     async def _alter_users(self, request: KafkaRequest) -> Message:
-        calls, results = ControllerCalls(self._server, request), []
+        calls = ControllerCalls(self._server, request)
+        results = []
         changes: dict[str, list[Message]] = {}
         async for entry in in_steps([*request.body["deletions"], *request.body["upsertions"]]):
             changes.setdefault(entry["name"], []).append(entry)
@@ -167,7 +169,8 @@ class SecurityApis:
         return {"entries": entries}
 
     async def _alter_quotas(self, request: KafkaRequest) -> Message:
-        calls, results = ControllerCalls(self._server, request), []
+        calls = ControllerCalls(self._server, request)
+        results = []
         async for entry in in_steps(request.body["entries"]):
             try:
                 _check_count(len(request.body["entries"]))
@@ -216,7 +219,9 @@ def _to_acl(entry: Message) -> Acl:
 
 def _to_filter(entry: Message) -> AclFilter | None:
     """Converts a filter. Returns None if no ACL can have one of its values, such as a delegation token."""
-    principal, name, pattern = entry["principal_filter"], entry["resource_name_filter"], entry["pattern_type_filter"]
+    principal = entry["principal_filter"]
+    name = entry["resource_name_filter"]
+    pattern = entry["pattern_type_filter"]
     operation = _find(ACL_OPERATIONS, entry["operation"])
     kind = _find(_RESOURCE_TYPES, entry["resource_type_filter"])
     pattern_type = _find(_PATTERN_TYPES, pattern)
@@ -265,7 +270,8 @@ def _to_alteration(name: str, entries: list[Message]) -> rpc.AlterUserRequest:
         if "salt" not in entry:  # The entry is a deletion.
             request.removed.append(mechanism)
             continue
-        salt, iterations = bytes(entry["salt"]), entry["iterations"]
+        salt = bytes(entry["salt"])
+        iterations = entry["iterations"]
         if not MIN_ITERATIONS <= iterations <= MAX_ITERATIONS or not 0 < len(salt) <= MAX_SALT_BYTES:
             raise UnacceptableCredential(
                 f"A credential needs {MIN_ITERATIONS} to {MAX_ITERATIONS} iterations, and a salt of 1 to "

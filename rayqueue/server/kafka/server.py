@@ -443,7 +443,8 @@ class KafkaSession:
     # ApiVersions and SASL
 
     def _api_versions(self, request: KafkaRequest) -> Message:
-        api, features = apis.API_VERSIONS, apis.FINALIZED_FEATURES.items()
+        api = apis.API_VERSIONS
+        features = apis.FINALIZED_FEATURES.items()
         software = request.body.get("client_software_name", "")  # A binding can replace the name of the library.
         self._is_librdkafka = "rdkafka" in software or software.startswith("confluent-kafka")
         return {
@@ -499,5 +500,6 @@ class KafkaSession:
         response, login = await self._actor.server.access.continue_sasl(self.connection, self._sasl, message)
         if login is not None:
             self.connection.authenticated(login)
-            self._sasl, self._has_final_identity = None, True
+            self._sasl = None
+            self._has_final_identity = True
         return response

@@ -78,7 +78,8 @@ class ShareFetchApis:
         server.register(apis.SHARE_ACKNOWLEDGE, self._share_acknowledge)
 
     async def _share_fetch(self, request: KafkaRequest) -> Message:
-        body, listed = request.body, _listed_partitions(request.body)
+        body = request.body
+        listed = _listed_partitions(request.body)
         epoch = body["share_session_epoch"]
         try:
             if epoch == OPEN_EPOCH:
@@ -133,12 +134,14 @@ class ShareFetchApis:
             session = self._manager.open_session(request.connection, *_member_of(request))
         except NotLeaderOrFollower as error:
             raise ShareSessionNotFound(str(error)) from error
-        session.epoch, session.partitions = 1, {}
+        session.epoch = 1
+        session.partitions = {}
         return session
 
     def _continue_session(self, request: KafkaRequest, from_any_connection: bool) -> ShareSession:
         """Returns the session of a request, and advances its epoch."""
-        epoch, (group_id, member_id) = request.body["share_session_epoch"], _member_of(request)
+        epoch = request.body["share_session_epoch"]
+        group_id, member_id = _member_of(request)
         if epoch == OPEN_EPOCH:
             raise InvalidShareSessionEpoch("Only a ShareFetch request can open a share session.")
         session = self._manager.find_session(group_id, member_id)
@@ -157,7 +160,8 @@ class ShareFetchApis:
         self, session: ShareSession, listed: Iterable[GroupPartition], forgotten: list[Message]
     ) -> bool:
         """Adds and removes partitions of a session, and returns whether any was added."""
-        partitions, count = session.partitions, len(session.partitions)
+        partitions = session.partitions
+        count = len(session.partitions)
         partitions.update(dict.fromkeys(listed))
         has_grown = len(partitions) > count
         for topic in forgotten:
@@ -189,7 +193,8 @@ class ShareFetchApis:
     ) -> PendingAcknowledgements:
         """Applies the acknowledgements of each partition as a whole."""
         types = _TYPES_WITH_RENEW if request.version >= FIRST_RENEW_VERSION else _TYPES
-        calls, invalid = {}, {}
+        calls = {}
+        invalid = {}
         async for key in in_steps([key for key, batches in listed.items() if batches]):
             try:
                 if (caller := request.connection.peer.caller) is not None:
@@ -247,7 +252,8 @@ class ShareFetchApis:
 
 
 def _member_of(request: KafkaRequest) -> tuple[str, str]:
-    group_id, member_id = request.body["group_id"], request.body["member_id"]
+    group_id = request.body["group_id"]
+    member_id = request.body["member_id"]
     if not group_id or not member_id:
         raise ProtocolError("The request needs a group id and a member id.")
     return group_id, member_id
@@ -271,7 +277,9 @@ def _acknowledgements(batches: list[Message], types: Mapping[int, AcknowledgeTyp
     """Converts acknowledgement batches. Each has one type for all of its offsets, or one type for each offset."""
     ranges = []
     for batch in batches:
-        first, end, given = batch["first_offset"], batch["last_offset"] + 1, batch["acknowledge_types"]
+        first = batch["first_offset"]
+        end = batch["last_offset"] + 1
+        given = batch["acknowledge_types"]
         if len(given) not in (1, end - first) or not given:
             raise ProtocolError(f"The offsets {first} to {end - 1} cannot have {len(given)} acknowledgement types.")
         for kind, run in itertools.groupby(map(types.get, given)):

@@ -133,7 +133,8 @@ class ShareGroupApis:
 
     async def _lags(self, summaries: list[rpc.SharePartitionSummary]) -> dict[GroupPartition, int]:
         """Returns the number of unfinished records in each partition whose leader responds."""
-        state, led = self._loader.state, dict[str, tuple[ReplicaActorRecord, list[rpc.SharePartitionSummary]]]()
+        state = self._loader.state
+        led = dict[str, tuple[ReplicaActorRecord, list[rpc.SharePartitionSummary]]]()
         async for summary in in_steps(summaries):
             key = summary.partition
             topic = state.topics_by_id.get(key.topic_id)
@@ -165,7 +166,8 @@ class ShareGroupApis:
             ]
         )
         results = (await self._peers.call(leader, replica.LIST_OFFSETS, request, LIST_OFFSETS_TIMEOUT_S)).results
-        lags, queries = {}, {}
+        lags = {}
+        queries = {}
         for summary, first, end in zip(summaries, results[::2], results[1::2], strict=True):
             if not first.error and not end.error:
                 key = summary.partition
@@ -184,12 +186,16 @@ class ShareGroupApis:
         return lags
 
     async def _alter_offsets(self, request: KafkaRequest) -> Message:
-        offsets, responses = {}, []
+        offsets = {}
+        responses = []
         async for wanted in in_steps(request.body["topics"]):
-            name, entries = wanted["topic_name"], []
+            name = wanted["topic_name"]
+            entries = []
             topic = self._loader.state.topics.get(name)
             for entry in wanted["partitions"]:
-                number, offset, failure = entry["partition_index"], entry["start_offset"], {}
+                number = entry["partition_index"]
+                offset = entry["start_offset"]
+                failure = {}
                 if topic is None or not 0 <= number < len(topic.partitions):
                     failure = {"error_code": UnknownTopicOrPartition.code}
                 elif offset < 0:

@@ -39,7 +39,8 @@ class TopicMatcher:
             return self._cache[regex]
         async with self._lock:
             if topics != self._topics:
-                self._topics, self._cache = topics, OrderedDict()
+                self._topics = topics
+                self._cache = OrderedDict()
             if regex not in self._cache:
                 self._cache[regex] = await asyncio.to_thread(match_topics, regex, topics)
                 if len(self._cache) > MAX_CACHED_EXPRESSIONS:

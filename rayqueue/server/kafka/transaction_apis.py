@@ -85,7 +85,8 @@ class TransactionApis:
 
     async def _add_partitions(self, request: KafkaRequest) -> Message:
         """Adds all partitions of a request or none."""
-        body, state = request.body, self._loader.state
+        body = request.body
+        state = self._loader.state
         codes = {
             (topic["name"], number): self._check_partition(topic["name"], number)
             for topic in body["v3_and_below_topics"]
@@ -139,7 +140,8 @@ class TransactionApis:
 
     async def _list_transactions(self, request: KafkaRequest) -> Message:
         body = request.body
-        states, min_duration_ms = set(body["state_filters"]), body.get("duration_filter", -1)
+        states = set(body["state_filters"])
+        min_duration_ms = body.get("duration_filter", -1)
 
         async def list_shard(shard: int) -> rpc.ListTransactionsResponse:
             listing = rpc.ListTransactionsRequest(shard, body["producer_id_filters"])

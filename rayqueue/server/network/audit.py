@@ -49,7 +49,8 @@ class AuditLog:
     def record(self, event: AuditEvent, user: str | None, address: str, text: str) -> None:
         """Adds an entry. `user` is None for a client that uses a token."""
         self.counts[event] += 1
-        now_s, limit = self._clock(), (event, user if event is AuditEvent.CHANGE else None)
+        now_s = self._clock()
+        limit = (event, user if event is AuditEvent.CHANGE else None)
         refilled_s = max(self._refilled_s.get(limit, now_s), now_s) + 1 / ENTRIES_PER_S
         if refilled_s - now_s > MAX_BURST / ENTRIES_PER_S:
             if not self._omitted[event]:

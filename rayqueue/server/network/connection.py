@@ -166,7 +166,8 @@ class ServerConnection(FramedConnection):
     @property
     def is_local(self) -> bool:
         """Whether the peer uses the internal listener from the same address, so it probably runs on this host."""
-        own, peer = self.transport.get_extra_info("sockname"), self.transport.get_extra_info("peername")
+        own = self.transport.get_extra_info("sockname")
+        peer = self.transport.get_extra_info("peername")
         return self.listener.is_internal and bool(own and peer and own[0] == peer[0])
 
     def _has_disconnected(self) -> bool:
@@ -305,7 +306,9 @@ class ServerConnection(FramedConnection):
             self._session.frame_received(frame, copy)
             return
         # This is `FairScheduler.run`, without the cost of further calls on the record path.
-        scheduler, memory, throttle = self.scheduler, self._server.memory, self.throttle
+        scheduler = self.scheduler
+        memory = self._server.memory
+        throttle = self.throttle
         if not is_admitted and (
             scheduler.remaining_s <= 0
             or (throttle.quotas is not None and throttle.frame_delay_s(frame))

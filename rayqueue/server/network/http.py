@@ -151,7 +151,8 @@ class HttpConnection(ServerConnection):
             raise too_large
         if self._parser.they_are_waiting_for_100_continue:
             self.write([self._parser.send(h11.InformationalResponse(status_code=100, headers=[]))])
-        body, chunks = bytearray(), 0
+        body = bytearray()
+        chunks = 0
         while isinstance(event := await self._next_event(), h11.Data):
             body += event.data
             chunks += event.chunk_start
@@ -260,7 +261,8 @@ class HttpConnection(ServerConnection):
             return self.certificate_login() or await self._access.log_in_with_token(self, "")
         scheme, _, value = credentials.partition(b" ")
         if scheme.lower() == b"bearer":
-            user, password = b"", value
+            user = b""
+            password = value
         else:
             try:
                 user, _, password = base64.b64decode(value if scheme.lower() == b"basic" else b"").partition(b":")

@@ -148,7 +148,8 @@ class _Progress:
     def check(self, transferred: int, charged: int) -> int:
         """Returns the number of such checks. `transferred` is the total number of bytes so far."""
         if not charged or self._transferred is None or transferred - self._transferred >= charged * MIN_PROGRESS:
-            self._checks, self._transferred = 0, transferred
+            self._checks = 0
+            self._transferred = transferred
         else:
             self._checks += 1
         return self._checks

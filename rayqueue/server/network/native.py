@@ -137,7 +137,8 @@ class NativeSession:
 
     def _authorize(self, api: Api[Any, Any], correlation_id: int, request: Any) -> bool:
         """Checks and audits a request. If it is denied, this method sends the error and returns False."""
-        permission, caller = self._checked[api.key], self._peer.caller
+        permission = self._checked[api.key]
+        caller = self._peer.caller
         if caller is not None:
             error = caller.find_denial(permission.needs(request, self._server.access.metadata()))
             if error is not None:
@@ -153,7 +154,8 @@ class NativeSession:
 
     def authenticate(self, correlation_id: int, request: AuthenticateMessage, _: list[Buffer]) -> None:
         """Handles one message of a SASL exchange."""
-        connection, access = self.connection, self._server.access
+        connection = self.connection
+        access = self._server.access
         if self._peer.principal is not Principal.NONE or self._login is not None:
             raise ProtocolError("The connection has already authenticated.")
         exchange = self._sasl = self._sasl or access.start_sasl(request.mechanism)
@@ -173,7 +175,8 @@ class NativeSession:
 
     def handshake(self, correlation_id: int, request: HandshakeRequest, _: list[Buffer]) -> None:
         """Authenticates the connection, and sends the versions of the server's APIs."""
-        connection, server = self.connection, self._server
+        connection = self.connection
+        server = self._server
         if self._peer.principal is not Principal.NONE:
             raise ProtocolError("The connection has already completed its handshake.")
         if self._sasl is not None and self._login is None:
@@ -199,7 +202,8 @@ class NativeSession:
         connection.turns.start_handler(verify_token(), len(request.token))
 
     def _complete_handshake(self, correlation_id: int, request: HandshakeRequest, login: Login) -> None:
-        connection, server = self.connection, self._server
+        connection = self.connection
+        server = self._server
         _check_identity(server.identity, request)
         if login.user is not None:
             self._checked = server.permissions
@@ -215,7 +219,8 @@ class NativeSession:
         self, api: Api[Any, Any], handler: Callable[[Any], Any], correlation_id: int, request: Any
     ) -> None:
         """Calls a function or a coroutine function with a request, and sends its result or its error."""
-        connection, started_s = self.connection, time.perf_counter()
+        connection = self.connection
+        started_s = time.perf_counter()
         response: Any
         if api.is_client_work and self._peer.principal is Principal.MEMBER:
             # A member's frames never wait, because its heartbeats use the same connection.

@@ -43,7 +43,8 @@ class PeerIdentity:
         connection = self._connection
         origin = self._origin = login.origin
         if login.user is not None:
-            host, address = origin or connection.host, origin or connection.address
+            host = origin or connection.host
+            address = origin or connection.address
             self.caller = self._access.create_caller(login.user, host, address)
         self.principal = login.principal
 

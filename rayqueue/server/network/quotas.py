@@ -45,7 +45,8 @@ class ClientQuotaManager:
 
     def configure(self, quotas: Quotas) -> None:
         """Replaces the quotas. It forgives all debts, so that a higher limit takes effect immediately."""
-        self.quotas, self._paid_at = quotas, {}
+        self.quotas = quotas
+        self._paid_at = {}
 
     def quotas_of(self, user: str | None, client_id: str) -> ClientQuotas | None:
         """Returns the quotas of a client, or None if it has none."""

@@ -83,11 +83,15 @@ class RejectionCounter:
 
     def _count(self, client: object, topic: str, error: str, message: str, is_missing_topic: bool) -> None:
         now_ms = self._clock()
-        peer, message = printable(str(client), MAX_CLIENT_CHARACTERS), printable(message, MAX_MESSAGE_CHARACTERS)
+        peer = printable(str(client), MAX_CLIENT_CHARACTERS)
+        message = printable(message, MAX_MESSAGE_CHARACTERS)
         with self._lock:
-            counts, key = self._by_topic[error], topic
+            counts = self._by_topic[error]
+            key = topic
             if not (topic in counts or (is_topic_name(topic) and _make_room(counts, now_ms))):
-                counts, key, topic = self._without_topic, error, ""
+                counts = self._without_topic
+                key = error
+                topic = ""
             count = counts.pop(key).count if key in counts else 0
             counts[key] = Rejection(topic, error, count + 1, now_ms, peer, message, is_missing_topic)
 

@@ -151,7 +151,8 @@ class FairScheduler:
         if len(share.steps) == 1 and share is not self._running:
             self._enqueue(share)
         if not self._round_is_scheduled:
-            self._round_is_scheduled, self.remaining_s = True, 0.0
+            self._round_is_scheduled = True
+            self.remaining_s = 0.0
             asyncio.get_running_loop().call_soon(self._run_round)
 
     async def in_turns(self, share: CpuShare, handler: Awaitable[T]) -> T:
@@ -162,7 +163,8 @@ class FairScheduler:
     @types.coroutine
     def _drive(self, share: CpuShare, handler: Generator[Any, None, T]) -> Generator[Any, None, T]:
         error: BaseException | None = None
-        computed_s, has_yielded = 0.0, False
+        computed_s = 0.0
+        has_yielded = False
         while True:
             if self.remaining_s <= 0:
                 owner = self._long_handlers if has_yielded and computed_s >= LONG_HANDLER_S else share
@@ -177,7 +179,8 @@ class FairScheduler:
                 result: T = stop.value
                 return result
             finally:
-                error, elapsed_s = None, self.clock() - started_s
+                error = None
+                elapsed_s = self.clock() - started_s
                 self.remaining_s -= elapsed_s
                 computed_s += elapsed_s
                 share.used_s += elapsed_s
@@ -187,7 +190,8 @@ class FairScheduler:
                     yield awaited
                 except (Exception, asyncio.CancelledError) as failure:
                     # The failed future refers to this frame, and that cycle would keep the handler's request.
-                    error, awaited = failure, None
+                    error = failure
+                    awaited = None
 
     def _submit_continuation(self, share: CpuShare, step: Step) -> None:
         """Submits the next step of a handler that is computing. It keeps its place until it finishes or waits."""
@@ -210,26 +214,30 @@ class FairScheduler:
             lane.shares.append(share)
 
     def _run_round(self) -> None:
-        started_s, used_s = self.clock(), 0.0
+        started_s = self.clock()
+        used_s = 0.0
         lane = min((lane for lane in self._lanes if lane.shares), key=lambda lane: lane.used_s, default=None)
         if lane is not None:
             self._least_used_s = lane.used_s
             while lane.shares and used_s < ROUND_S:
                 used_s += self._run_turn(lane.shares.popleft())
             lane.used_s += used_s
-        loop, elapsed_s = asyncio.get_running_loop(), self.clock() - started_s
+        loop = asyncio.get_running_loop()
+        elapsed_s = self.clock() - started_s
         self.remaining_s = 0.0
         if elapsed_s > OVERRUN_S:
             loop.call_later(elapsed_s * REST_FRACTION, self._run_round)
         elif any(lane.shares for lane in self._lanes):
             loop.call_soon(self._run_round)
         else:
-            self._round_is_scheduled, self.remaining_s = False, ROUND_S
+            self._round_is_scheduled = False
+            self.remaining_s = ROUND_S
 
     def _run_turn(self, share: CpuShare) -> float:
         """Runs steps of a share for `TURN_S`, and returns the time that they used."""
         started_s = self._cpu_clock()
-        self._running, self.remaining_s = share, TURN_S
+        self._running = share
+        self.remaining_s = TURN_S
         while share.steps and self.remaining_s > 0:
             self._run_step(share.steps.popleft())
         self._running = None
@@ -239,7 +247,8 @@ class FairScheduler:
         return TURN_S - self.remaining_s
 
     def _run_step(self, step: Step) -> None:
-        started_s, remaining_s = self.clock(), self.remaining_s
+        started_s = self.clock()
+        remaining_s = self.remaining_s
         step()
         # The step may have subtracted a part of its time already, or the estimated time of work that it has started.
         self.remaining_s = min(self.remaining_s, remaining_s - (self.clock() - started_s))

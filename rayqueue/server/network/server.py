@@ -218,7 +218,8 @@ class Server:
         for connection in self._connections:
             if connection.peer.caller is not None:
                 callers[connection] = connection.peer.caller
-        deadline_s, unchecked = self.scheduler.clock() + MAX_REVOCATION_CHECK_S, 0
+        deadline_s = self.scheduler.clock() + MAX_REVOCATION_CHECK_S
+        unchecked = 0
         for connection in sorted(callers, key=lambda one: callers[one].used_bytes):
             if self.scheduler.clock() >= deadline_s:
                 unchecked += 1
@@ -257,7 +258,8 @@ class Server:
         return ServerConnection(self, self._accepted, listener or self.internal)
 
     def _new_protocol(self, listener: Listener) -> asyncio.BaseProtocol:
-        connection, tls = self.new_connection(listener), listener.tls
+        connection = self.new_connection(listener)
+        tls = listener.tls
         return connection if tls is None else TlsStream(connection, self.scheduler, connection.share, tls)
 
     def open_native_session(self, connection: ServerConnection) -> NativeSession:

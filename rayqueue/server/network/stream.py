@@ -163,7 +163,8 @@ class TlsStream(ScheduledStream):
             return 0
         if self._session is None:
             self._session = self._context.wrap_bio(self.incoming, self._outgoing, server_side=True)
-        size, self._is_drained = 0, False
+        size = 0
+        self._is_drained = False
         try:
             if not self._is_established:
                 self._continue_handshake(self._session)

@@ -121,7 +121,8 @@ class RaftLog:
         for entry in entries:
             self.bytes_after_snapshot += len(entry.payload)
             if entry.kind == MEMBERSHIP:
-                self.membership_index, self.membership = entry.index, decode_membership(entry.payload)
+                self.membership = decode_membership(entry.payload)
+                self.membership_index = entry.index
                 self._memberships.append((entry.index, self.membership))
         self._update_end()
 

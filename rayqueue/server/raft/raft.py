@@ -256,7 +256,8 @@ class RaftNode:
 
     def status(self) -> QuorumStatus:
         """Returns this node's view of the quorum."""
-        role, peers = self.role, []
+        role = self.role
+        peers = []
         if isinstance(role, LeaderRole):
             peers = [
                 PeerStatus(voter, peer.match, self.now_ms - peer.contact_ms, role.is_caught_up(peer))
@@ -367,7 +368,8 @@ class RaftNode:
         if self._snapshot_write is None or self.writes.completed < self._snapshot_write[0]:
             return
         base = self._snapshot_write[1] - self.config.kept_entries
-        self._snapshot_write, self.snapshot_requested = None, False
+        self._snapshot_write = None
+        self.snapshot_requested = False
         if base > self.log.base_index:
             self.log.compact(base)
             self.emit(Compact(self.writes.next_write(), base, self.log.base_epoch))
@@ -381,7 +383,8 @@ class RaftNode:
         self.writes.extend(write, snapshot.index)
         self.emit(InstallSnapshot(write, snapshot))
         self.commit = snapshot.index
-        self._snapshot_write, self.snapshot_requested = None, False
+        self._snapshot_write = None
+        self.snapshot_requested = False
         self.emit(Restore(snapshot))
 
     # --- Operations for the roles ---
@@ -411,7 +414,8 @@ class RaftNode:
     def persist_vote(self, epoch: int, vote: Voter | None) -> None:
         """Sets the epoch and the vote, and writes them to disk."""
         assert (epoch, self.vote) == (self.epoch, None) or epoch > self.epoch
-        self.epoch, self.vote = epoch, vote
+        self.epoch = epoch
+        self.vote = vote
         self.incoming_snapshot = None  # Another leader's snapshot at the same index may have different bytes.
         self.writes.vote_write = self.writes.next_write()
         self.emit(PersistVote(self.writes.vote_write, epoch, vote))
@@ -537,8 +541,10 @@ class FollowerRole:
             node.become_candidate(pre=False, forced=True)
 
     def _on_append(self, request: AppendRequest) -> None:
-        node, log = self._node, self._node.log
-        prev, entries = request.prev_index, request.entries
+        node = self._node
+        log = self._node.log
+        prev = request.prev_index
+        entries = request.entries
         end = prev + len(entries)
         if prev < node.commit:
             # Committed entries match every leader's log. They need no comparison, and may already be compacted.
@@ -559,7 +565,8 @@ class FollowerRole:
 
     def _truncate_conflicts(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
         """Truncates the log at the first entry that conflicts with `entries`. Returns the entries that it lacks."""
-        node, log = self._node, self._node.log
+        node = self._node
+        log = self._node.log
         for position, entry in enumerate(entries):
             if entry.index > log.end:
                 return entries[position:]
@@ -665,7 +672,8 @@ class CandidateRole:
             node.role.on_message(message)
 
     def _request_votes(self, epoch: int) -> None:
-        node, log = self._node, self._node.log
+        node = self._node
+        log = self._node.log
         self.granted.add(node.me)
         for voter in log.membership.voters:
             if voter != node.me:
@@ -758,7 +766,9 @@ class LeaderRole:
             self._change_membership(event)
 
     def _propose(self, event: Propose) -> None:
-        node, config, size = self._node, self._node.config, len(event.payload)
+        node = self._node
+        config = self._node.config
+        size = len(event.payload)
         if size > config.entry_bytes_max:
             node.emit(Dropped(event.token, f"the proposal has {size} bytes, and the limit is {config.entry_bytes_max}"))
         elif self.uncommitted_entries >= config.uncommitted_entries_max:
@@ -792,7 +802,8 @@ class LeaderRole:
     def _check_read_round(self) -> None:
         if not self._reads.in_progress:
             return
-        node, membership = self._node, self._node.log.membership
+        node = self._node
+        membership = self._node.log.membership
         echoes = sum(voter == node.me or self.peers[voter].round >= self._reads.round for voter in membership.voters)
         if echoes >= membership.majority:
             for ready in self._reads.finish_round():
@@ -828,7 +839,8 @@ class LeaderRole:
         return responsive and peer.match >= max(self._commit_at_heartbeat, self._epoch_start_index)
 
     def _update_peers(self) -> None:
-        node, membership = self._node, self._node.log.membership
+        node = self._node
+        membership = self._node.log.membership
         self.peers = {
             voter: self.peers.get(voter) or Progress(node.log.end + 1, node.now_ms)
             for voter in (*membership.voters, *membership.learners)
@@ -837,7 +849,8 @@ class LeaderRole:
 
     def _transfer_leadership(self) -> None:
         """Steps down after this node's removal, and asks the voter with the longest log to campaign immediately."""
-        node, peers = self._node, self.peers
+        node = self._node
+        peers = self.peers
         successor = max(node.log.membership.voters, key=lambda voter: (peers[voter].match, peers[voter].contact_ms))
         for voter, peer in peers.items():
             self._send_heartbeat(voter, peer)
@@ -848,7 +861,8 @@ class LeaderRole:
 
     def on_message(self, message: AnyMessage) -> None:
         """Handles a message of the current epoch."""
-        node, voter = self._node, message.sender
+        node = self._node
+        voter = message.sender
         peer = self.peers.get(voter)
         if peer is None or not isinstance(message, AppendResponse | SnapshotResponse):
             return
@@ -858,7 +872,8 @@ class LeaderRole:
         if isinstance(message, SnapshotResponse):
             # An unchanged offset is the response to a duplicate. Ignoring it keeps only one chunk in flight.
             if peer.snapshot is not None and peer.snapshot.index == message.index and peer.offset != message.offset:
-                peer.offset, peer.waiting = message.offset, False
+                peer.offset = message.offset
+                peer.waiting = False
                 self._send_snapshot_chunk(voter, peer)
         elif message.rejected:
             if peer.on_rejected(message, self._next_index_after(message)):
@@ -885,7 +900,8 @@ class LeaderRole:
         self._update_commit()
 
     def _update_commit(self) -> None:
-        node, log = self._node, self._node.log
+        node = self._node
+        log = self._node.log
         voters = log.membership.voters
         matches = sorted(node.writes.durable_end if voter == node.me else self.peers[voter].match for voter in voters)
         index = matches[len(matches) - log.membership.majority]
@@ -930,7 +946,8 @@ class LeaderRole:
 
     def _is_majority_responsive(self, membership: Membership, require_response: bool) -> bool:
         """Without `require_response`, a new peer counts as responsive for one election timeout."""
-        node, peers = self._node, self.peers
+        node = self._node
+        peers = self.peers
         since_ms = node.now_ms - node.config.election_timeout_ms_max
         responsive = sum(
             voter == node.me
@@ -941,7 +958,8 @@ class LeaderRole:
 
     def _send_entries(self, voter: Voter, peer: Progress) -> None:
         """Sends one request in probe mode, or fills the window in pipeline mode."""
-        log, config = self._node.log, self._node.config
+        log = self._node.log
+        config = self._node.config
         while not peer.waiting and peer.mode is not ReplicationMode.SNAPSHOT:
             if peer.mode is ReplicationMode.PIPELINE and (
                 peer.next > log.end or len(peer.inflight) >= config.inflight_max
@@ -981,7 +999,8 @@ class LeaderRole:
         node.send(AppendRequest(node.me, voter, node.epoch, prev, prev_epoch, entries, node.commit, self._reads.round))
 
     def _send_snapshot_chunk(self, voter: Voter, peer: Progress) -> None:
-        node, snapshot = self._node, peer.snapshot
+        node = self._node
+        snapshot = peer.snapshot
         assert snapshot is not None
         request = SnapshotRequest(
             sender=node.me,
@@ -999,7 +1018,8 @@ class LeaderRole:
 
     def validate(self) -> None:
         """Asserts the invariants."""
-        node, log = self._node, self._node.log
+        node = self._node
+        log = self._node.log
         assert node.vote == node.me and node.epoch == self.epoch
         assert list(self.peers) == [v for v in (*log.membership.voters, *log.membership.learners) if v != node.me]
         for peer in self.peers.values():
@@ -1015,7 +1035,8 @@ def apply_membership_change(
     current: Membership, action: MembershipAction, voter: Voter, config: RaftConfig
 ) -> Membership | str:
     """Returns the membership after a change, or the reason why the change is not allowed."""
-    voters, learners = current.voters, current.learners
+    voters = current.voters
+    learners = current.learners
     match action:
         case MembershipAction.ADD_LEARNER:
             if voter in voters or voter in learners:
@@ -1082,7 +1103,9 @@ class Progress:
         self.next = max(self.next, self.match + 1)
         # If the log has been compacted past this snapshot in the meantime, the next send starts a new one.
         if self.snapshot is None or self.match >= min(base_index, self.snapshot.index):
-            self.mode, self.snapshot, self.waiting = ReplicationMode.PIPELINE, None, False
+            self.mode = ReplicationMode.PIPELINE
+            self.snapshot = None
+            self.waiting = False
 
     def on_rejected(self, response: AppendResponse, next_index: int) -> bool:
         """Goes back to probing at `next_index`. Returns `False` and changes nothing if the rejection is outdated."""
@@ -1095,13 +1118,17 @@ class Progress:
         if response.prev_index == self.match:
             self.match = 0  # The peer lost an entry that it had acknowledged, for example by restoring a backup.
         self.next = max(self.match + 1, min(next_index, response.prev_index))
-        self.mode, self.waiting = ReplicationMode.PROBE, False
+        self.mode = ReplicationMode.PROBE
+        self.waiting = False
         self.inflight.clear()
         return True
 
     def start_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Switches to sending `snapshot` from its first byte."""
-        self.mode, self.snapshot, self.offset, self.waiting = ReplicationMode.SNAPSHOT, snapshot, 0, False
+        self.mode = ReplicationMode.SNAPSHOT
+        self.snapshot = snapshot
+        self.offset = 0
+        self.waiting = False
         self.inflight.clear()
 
     def validate(self, end: int, inflight_max: int) -> None:
@@ -1148,7 +1175,9 @@ class ReadQueue:
         if self._current or not self._next:
             return False
         self.round += 1
-        self._current, self._next, self._round_commit = self._next, [], commit
+        self._current = self._next
+        self._next = []
+        self._round_commit = commit
         return True
 
     def finish_round(self) -> list[ReadReady]:
@@ -1158,7 +1187,9 @@ class ReadQueue:
 
     def clear(self) -> list[int]:
         """Removes all reads and returns their tokens."""
-        tokens, self._current, self._next = self._current + self._next, [], []
+        tokens = self._current + self._next
+        self._current = []
+        self._next = []
         return tokens
 
 

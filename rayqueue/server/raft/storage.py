@@ -198,7 +198,9 @@ class RaftStorage:
         self._write_file("snapshot", _header() + _frame(encode(effect.snapshot)))
         state.snapshot = effect.snapshot
         if isinstance(effect, InstallSnapshot):
-            state.base_index, state.base_epoch, state.entries = effect.snapshot.index, effect.snapshot.epoch, []
+            state.base_index = effect.snapshot.index
+            state.base_epoch = effect.snapshot.epoch
+            state.entries = []
             self._rewrite_journal()
 
     def _rewrite_journal(self) -> None:
@@ -304,7 +306,8 @@ def read_state(files: FileSystem, directory: Path, must_exist: bool = False) -> 
         UnsupportedVersion: A file has an unknown format version.
         OSError: A file cannot be read.
     """
-    journal_path, snapshot_path = f"{directory}/journal", f"{directory}/snapshot"
+    journal_path = f"{directory}/journal"
+    snapshot_path = f"{directory}/snapshot"
     journal = _read_file(files, journal_path)
     snapshot = _read_single_frame(files, snapshot_path, _snapshot_decoder)
     state = PersistentState(snapshot=snapshot or RaftSnapshot())
@@ -324,7 +327,9 @@ def read_state(files: FileSystem, directory: Path, must_exist: bool = False) -> 
 def _apply(state: PersistentState, op: _JournalOp, path: str) -> None:
     match op:
         case _BaseOp():
-            state.base_index, state.base_epoch, state.entries = op.index, op.epoch, []
+            state.base_index = op.index
+            state.base_epoch = op.epoch
+            state.entries = []
         case _AppendOp():
             for entry in op.entries:
                 if entry.index != state.base_index + len(state.entries) + 1:
@@ -333,7 +338,8 @@ def _apply(state: PersistentState, op: _JournalOp, path: str) -> None:
         case _TruncateOp():
             del state.entries[op.end - state.base_index :]
         case _VoteOp():
-            state.epoch, state.vote = op.epoch, op.vote
+            state.epoch = op.epoch
+            state.vote = op.vote
 
 
 # --- File format ---
@@ -386,7 +392,8 @@ def _read_single_frame(files: FileSystem, path: str, decoder: msgspec.msgpack.De
 
 def _journal_payloads(data: bytes, path: str) -> list[bytes]:
     """Returns the payloads of the journal's frames, without a torn tail."""
-    payloads, position = [], _HEADER_BYTES
+    payloads = []
+    position = _HEADER_BYTES
     while (payload := _payload_at(data, position)) is not None:
         payloads.append(payload)
         # The marker is skipped without a check. It has no data, so a torn or corrupt marker loses nothing.

@@ -84,7 +84,8 @@ class ProduceSession:
         Raises:
             ProtocolError: The request is malformed.
         """
-        connection, started_s = self._connection, perf_counter()
+        connection = self._connection
+        started_s = perf_counter()
         if len(buffers) != len(request.batches) and self._shared_memory is not None and request.acks != 0:
             size = sum(batch.size for batch in request.batches)
             if not connection.charges.may_use(size):
@@ -96,7 +97,8 @@ class ProduceSession:
             raise ProtocolError(
                 "A produce request needs at least one batch, a buffer for each, and acks of -1, 0 or 1."
             )
-        on_written, size = None, sum(map(len, buffers))
+        on_written = None
+        size = sum(map(len, buffers))
         if connection.throttle.quotas is not None:
             connection.throttle.quotas.record(QuotaType.PRODUCE, size)
         if size > MIN_CHARGED_BYTES and self._origin is AppendOrigin.CLIENT:
@@ -307,7 +309,8 @@ class ReplicaApis:
         partition = self._manager.partitions.get((query.topic_id, query.partition))
         if partition is None or partition.remote is None or partition.leader is None or partition.log is None:
             return None
-        start, end = max(offset, partition.log_start_offset), partition.log.start_offset
+        start = max(offset, partition.log_start_offset)
+        end = partition.log.start_offset
         if start >= end:
             return None
         return await partition.remote_log.query(lambda reader: read(reader, start, end), REMOTE_LOOKUP_TIMEOUT_S)
@@ -394,7 +397,8 @@ class ReplicaApis:
         async def find(query: rpc.WrittenQuery) -> rpc.IntervalsResult:
             partition = self._manager.get_partition(query.topic_id, query.partition)
             partition.leader_log()
-            end, aborted = partition.high_watermark, partition.read_bounds(FetchIsolation.TXN_COMMITTED).aborted
+            end = partition.high_watermark
+            aborted = partition.read_bounds(FetchIsolation.TXN_COMMITTED).aborted
             unstable = partition.unified_log.producers.transactions.unstable or ()
             undecided = [one.producer_id for one in unstable if one.marker_offset >= end]
             return await _find_intervals(
@@ -448,7 +452,8 @@ def _look_up(lookups: list[Callable[[], Result] | RayQueueError], result_type: C
 async def _measure_range(partition: Partition, query: rpc.RangeQuery, splits: int) -> rpc.MeasureResult:
     partition.leader_log()
     bounds = partition.read_bounds(FetchIsolation.of_consumer(query.read_committed))
-    end, last_marker_offset = min(query.end, bounds.limit), partition.last_marker_offset
+    end = min(query.end, bounds.limit)
+    last_marker_offset = partition.last_marker_offset
 
     def measure_remote(reader: RemoteLogReader, start: int, stop: int) -> rpc.MeasureResult:
         if start >= end:
@@ -480,7 +485,8 @@ def _column_widths(log: BatchSource, offset: int, high_watermark: int, max_bytes
     A local log returns a whole batch. A row group creates one of at most `max_bytes`, or one with a single record.
     """
     while (found := log.read(offset, max_bytes, high_watermark)) is not None:
-        entries, current = unpack_entries(found.entries)[:1], log.schemas.current
+        entries = unpack_entries(found.entries)[:1]
+        current = log.schemas.current
         layout = first_layout(entries)
         schema = log.schemas.version(layout.schema_version)
         (batch,) = decode(pa.py_buffer(found.data), entries, schema)
@@ -555,7 +561,9 @@ def _find_local_intervals(
 def _adjacent_ranges(matching: Entries, start: int, end: int) -> list[tuple[int, int]]:
     if not len(matching):
         return []
-    starts, ends = np.maximum(matching["base_offset"], start), np.minimum(matching["last_offset"] + 1, end)
+    starts = np.maximum(matching["base_offset"], start)
+    ends = np.minimum(matching["last_offset"] + 1, end)
     gaps = np.flatnonzero(starts[1:] != ends[:-1])
-    first, last = np.concatenate([[0], gaps + 1]), np.concatenate([gaps, [len(matching) - 1]])
+    first = np.concatenate([[0], gaps + 1])
+    last = np.concatenate([gaps, [len(matching) - 1]])
     return list(zip(starts[first].tolist(), ends[last].tolist(), strict=True))

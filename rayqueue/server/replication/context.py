@@ -206,7 +206,9 @@ class ReplicaContext:
             self._tick_timer = self.loop.call_later(TICK_INTERVAL_S, self._run_ticks)
 
     def _run_ticks(self) -> None:
-        callbacks, self._ticking, self._tick_timer = self._ticking, {}, None
+        callbacks = self._ticking
+        self._ticking = {}
+        self._tick_timer = None
         now_s = self.loop.time()
         for callback in callbacks:
             if callback(now_s):

@@ -57,7 +57,8 @@ class DiskOperations:
 
     async def read(self, operation: Callable[[], T], *, for_follower: bool = False) -> T:
         """Runs an operation on the read pool. Raises `RequestTimeout` if it exceeds `log.io.timeout.ms`."""
-        context, timeout_s = self._context, self._context.config.log_io_timeout_ms / 1000
+        context = self._context
+        timeout_s = self._context.config.log_io_timeout_ms / 1000
 
         def start() -> asyncio.Future[T]:
             return self.watch(context.loop.run_in_executor(context.read_pool, operation))

@@ -84,7 +84,8 @@ class PartitionSubscription(ABC):
     def close(self, error: RayQueueError | None = None) -> None:
         """Ends the subscription, and reports the error to the reader if there is one."""
         if self.active:
-            self.active, self.from_disk = False, None
+            self.active = False
+            self.from_disk = None
             del self.session.subscriptions[self.id]
             self.detach()
             if error is not None:
@@ -187,7 +188,8 @@ class FetchSession(Generic[S]):
 
     def send(self) -> None:
         """Sends one response with the changes of the ready subscriptions, and starts the next read from disk."""
-        connection, scheduler = self._connection, self._connection.scheduler
+        connection = self._connection
+        scheduler = self._connection.scheduler
         if not connection.writable:
             if self._reading is None:
                 self._release_memory()  # The next read waits for the consumer, so it must not block other consumers.
@@ -202,7 +204,8 @@ class FetchSession(Generic[S]):
         data_parts: list[Any] = []
         other_parts: list[Any] = []
         buffers: list[Buffer] = []
-        size, max_bytes = 0, self.context.config.fetch_max_bytes
+        size = 0
+        max_bytes = self.context.config.fetch_max_bytes
         while self.ready and size < max_bytes and len(data_parts) + len(other_parts) < MAX_PARTS_PER_RESPONSE:
             subscription = next(iter(self.ready))
             del self.ready[subscription]
@@ -299,7 +302,8 @@ class FetchSession(Generic[S]):
         return False
 
     async def _read_from_disk(self, subscription: PartitionSubscription) -> None:
-        charges, max_bytes = self._connection.charges, self.context.config.fetch_max_bytes
+        charges = self._connection.charges
+        max_bytes = self.context.config.fetch_max_bytes
         if self._is_client:
             await charges.wait_to_respond()
             # The whole size is charged, because the first batch is read even if it exceeds the limit.
@@ -355,7 +359,8 @@ class ConsumerSubscription(PartitionSubscription):
         self._awaits_store = False
 
     def limit(self) -> int:
-        partition, log = self.partition, self.partition.unified_log.log
+        partition = self.partition
+        log = self.partition.unified_log.log
         bounds = self._bounds = partition.read_bounds(self._isolation)
         if log is None or (partition.leader is None and not self._follower_can_serve(bounds.log_end)):
             raise partition.not_leader_error()
@@ -381,7 +386,8 @@ class ConsumerSubscription(PartitionSubscription):
         offset = self.offset
         room = min(MAX_INLINE_BYTES, self.session.credit, self.session.context.config.fetch_max_bytes)
         while offset < end and (batches := self.partition.recent_batches.get(offset)) is not None:
-            offset, room = batches.next_offset, room - batches.decompressed_size
+            offset = batches.next_offset
+            room = room - batches.decompressed_size
             if room <= 0:
                 return False
         return self.offset < end == offset
@@ -404,7 +410,8 @@ class ConsumerSubscription(PartitionSubscription):
         return await self.session.manager.read(self.partition, self.offset, max_bytes, self._isolation, self._end)
 
     def part(self, batches: LogSlice | None) -> FetchPart | None:
-        partition, log = self.partition, self.partition.unified_log.log
+        partition = self.partition
+        log = self.partition.unified_log.log
         assert log is not None
         # A mapped consumer continues over the connection below the start that it receives.
         start = max(log.start_offset, self._bounds.log_start) if self.mapped else self._bounds.log_start
@@ -416,23 +423,27 @@ class ConsumerSubscription(PartitionSubscription):
         if self.mapped and self._bounds.aborted.ordered:
             self._add_aborted_transactions(part)
         if batches is not None:
-            part.entries, part.cost = batches.entries, batches.decompressed_size
+            part.entries = batches.entries
+            part.cost = batches.decompressed_size
             traffic = partition.topic.traffic
             traffic.records_out += batches.next_offset - batches.base_offset
             traffic.bytes_out += len(batches.data)
         elif self.mapped:
-            part.path, part.generation = partition.directory, state[3]
+            part.path = partition.directory
+            part.generation = state[3]
         return part
 
     def _add_aborted_transactions(self, part: FetchPart) -> None:
         """Adds those that are new to the consumer. If they do not fit into one part, it may not read further yet."""
         aborted = self._bounds.aborted
-        first, end = aborted.position_of(self._aborted_end), aborted.position_of(self.partition.high_watermark)
+        first = aborted.position_of(self._aborted_end)
+        end = aborted.position_of(self.partition.high_watermark)
         if first < end:
             part.aborted = aborted.ordered[first : min(end, first + MAX_ABORTED_PER_PART)]
             self._aborted_end = part.aborted[-1].marker_offset + 1
         if end - first > MAX_ABORTED_PER_PART:
-            part.readable_end, self.sent_state = part.log_start, ()
+            part.readable_end = part.log_start
+            self.sent_state = ()
             self.wake()
 
     def without_aborted(self, batches: LogSlice) -> LogSlice:
@@ -557,7 +568,8 @@ class ReplicaSubscription(PartitionSubscription):
         if finished is not self._sent_finished:
             part.finished = self._sent_finished = finished
         if batches is not None:
-            part.entries, part.cost = batches.entries, batches.decompressed_size
+            part.entries = batches.entries
+            part.cost = batches.decompressed_size
         return part
 
     def error_part(self, error: RayQueueError) -> ReplicatePart:
@@ -610,5 +622,6 @@ class ReplicationSession(FetchSession[ReplicaSubscription]):
         subscription.wake()
 
     def is_throttled(self, subscription: ReplicaSubscription) -> bool:
-        record, broker_id = subscription.partition.record, self._identity.broker_id
+        record = subscription.partition.record
+        broker_id = self._identity.broker_id
         return broker_id in record.adding and broker_id not in record.isr

@@ -156,7 +156,8 @@ class Follower:
     def stop_fetching(self) -> None:
         """Ends the subscription, and cancels a planned retry."""
         self._fetcher.unsubscribe(self)
-        self._logs_match, self._acked_offset = False, UNKNOWN_OFFSET
+        self._logs_match = False
+        self._acked_offset = UNKNOWN_OFFSET
         self._leader_high_watermark = 0
         if self._fetch_timer is not None:
             self._fetch_timer.cancel()
@@ -214,7 +215,8 @@ class Follower:
                 self._write_failed(log, error)
                 return
         if self._fetch_failures and (batches or log.end_offset >= part.high_watermark):
-            self._fetch_failures, self._fetch_error = 0, ""
+            self._fetch_failures = 0
+            self._fetch_error = ""
         self._adopt_watermarks(log, part)
 
     def _waits_for_schema(self, batches: list[LogBatch]) -> bool:

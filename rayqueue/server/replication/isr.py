@@ -78,7 +78,8 @@ class FollowerState:
             self.caught_up_s = now_s
         elif self.end_offset >= self._leader_end_at_last_ack:
             self.caught_up_s = max(self.caught_up_s, self._last_ack_s)
-        self._last_ack_s, self._leader_end_at_last_ack = now_s, leader_end
+        self._last_ack_s = now_s
+        self._leader_end_at_last_ack = leader_end
 
     @property
     def last_contact_s(self) -> float:
@@ -123,7 +124,8 @@ class IsrTracker:
         if record.partition_epoch > self.partition_epoch:
             self.partition_epoch = record.partition_epoch
             self.isr = self.maximal_isr = frozenset((self._broker_id, *record.isr))
-            self._proposal_pending, self._retry_at_s = False, 0.0
+            self._proposal_pending = False
+            self._retry_at_s = 0.0
         previous, self.followers = self.followers, {}
         for broker_id in sorted({*record.replicas, *record.isr} - {self._broker_id}):
             incarnation = incarnations.get(broker_id, "")

@@ -141,7 +141,9 @@ class Leader:
         batches: list[LogBatch] = []
         decompressed_size = record_count = 0
         for pending in ready:
-            request, batch, validated = pending.request, pending.batch, pending.validated
+            request = pending.request
+            batch = pending.batch
+            validated = pending.validated
             assert validated is not None
             try:
                 if isinstance(validated, RayQueueError):
@@ -154,11 +156,9 @@ class Leader:
                 continue
             if duplicate is not None:
                 # A duplicate is acknowledged under the same condition as the original.
-                base_offset, end_offset, timestamp = (
-                    duplicate.base_offset,
-                    duplicate.last_offset + 1,
-                    duplicate.timestamp,
-                )
+                base_offset = duplicate.base_offset
+                end_offset = duplicate.last_offset + 1
+                timestamp = duplicate.timestamp
             else:
                 header = self._new_header(batch, validated.layout, next_offset, wall_ms)
                 if pending.origin is AppendOrigin.MEMBER and self._partition.config.errors_deadletterqueue_group_enable:
@@ -170,7 +170,9 @@ class Leader:
                 batches.append(validated.to_log_batch(header))
                 decompressed_size += validated.decompressed_size
                 record_count += batch.record_count
-                base_offset, end_offset, timestamp = next_offset, header.last_offset + 1, wall_ms
+                base_offset = next_offset
+                end_offset = header.last_offset + 1
+                timestamp = wall_ms
                 next_offset = end_offset
             if self._partition.config.message_timestamp_type != "LogAppendTime":
                 timestamp = NO_TIMESTAMP
@@ -202,7 +204,8 @@ class Leader:
         Raises:
             RayQueueError: The batch is rejected.
         """
-        batch, producers = pending.batch, self._unified.producers
+        batch = pending.batch
+        producers = self._unified.producers
         producer_id = batch.producer_id
         if producer_id == NO_PRODUCER:
             raise InvalidRecord("A transactional batch must have a producer id.")
@@ -255,7 +258,9 @@ class Leader:
         Raises:
             RayQueueError: The batch is rejected.
         """
-        request, batch, producers = pending.request, pending.batch, self._unified.producers
+        request = pending.request
+        batch = pending.batch
+        producers = self._unified.producers
         if pending.origin is AppendOrigin.MARKER:
             return self._check_marker(batch)
         if batch.leader_epoch > self.epoch:
@@ -298,16 +303,20 @@ class Leader:
             raise NotLeaderOrFollower(f"Partition {self._partition} rejects records during the cluster's shutdown.")
 
     def _describe_small_isr(self) -> str:
-        size, required = len(self.tracker.isr), self._partition.config.min_insync_replicas
+        size = len(self.tracker.isr)
+        required = self._partition.config.min_insync_replicas
         return f"Partition {self._partition} has {size} in-sync replicas, but min.insync.replicas is {required}."
 
     def _new_header(self, batch: ProduceBatch, layout: BatchLayout, base_offset: int, wall_ms: int) -> BatchHeader:
         attributes = batch.attributes | layout.attributes | (TRANSACTIONAL if batch.transactional_id else 0)
         min_timestamp, max_timestamp = batch.min_timestamp, batch.max_timestamp
         if self._partition.config.message_timestamp_type == "LogAppendTime":
-            attributes, min_timestamp, max_timestamp = attributes | LOG_APPEND_TIME, wall_ms, wall_ms
+            attributes = attributes | LOG_APPEND_TIME
+            min_timestamp = wall_ms
+            max_timestamp = wall_ms
         if batch.delay_ms:
-            attributes, min_timestamp = attributes | DELAYED_BATCH, wall_ms + batch.delay_ms
+            attributes = attributes | DELAYED_BATCH
+            min_timestamp = wall_ms + batch.delay_ms
         return BatchHeader(
             base_offset=base_offset,
             last_offset=base_offset + (batch.record_count or 1) - 1,  # A marker has no record, but takes an offset.
@@ -325,7 +334,8 @@ class Leader:
 
     def _stream_new_batches(self, batches: list[LogBatch], entries: bytes, decompressed_size: int) -> None:
         """Wakes the followers, and keeps the batches in memory if any subscriber may want them."""
-        context, base_offset = self._context, batches[0].header.base_offset
+        context = self._context
+        base_offset = batches[0].header.base_offset
         is_small = len(batches[0].body) < MAX_INLINE_BYTES
         has_subscribers = bool(self._partition.consumers if is_small else self._partition.streaming_consumers)
         for follower in self.tracker.followers.values():

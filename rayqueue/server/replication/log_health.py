@@ -125,7 +125,9 @@ class LogHealth:
 
     def _report_health(self) -> None:
         """Sends what the controller must know about this replica and the metadata does not show yet."""
-        record, broker_id, log = self._partition.record, self._context.broker_id, self._unified.log
+        record = self._partition.record
+        broker_id = self._context.broker_id
+        log = self._unified.log
         is_listed_offline = self._context.incarnation in record.offline
         if self.suspect:
             is_counted_on = broker_id in record.candidates or record.leader_epoch <= self._partition.leader_epoch
@@ -155,7 +157,8 @@ class LogHealth:
             unclean: Whether bytes that were not flushed may have been lost.
             predecessor: The closing of an earlier `Partition` in the same directory, which must finish first.
         """
-        self._unified.busy, self._unclean_start = True, unclean
+        self._unified.busy = True
+        self._unclean_start = unclean
         return self._disk.watch(self._context.spawn(self._open(unclean, predecessor)))
 
     def retry_open(self) -> None:
@@ -218,7 +221,8 @@ class LogHealth:
     async def close(self, delete: bool) -> bool:
         """Closes or deletes the log. Returns whether it is deleted, or else whether all its records are on disk."""
         async with self._context.deletion_slots if delete else contextlib.nullcontext(), self._disk.lock:
-            log, directory = self._unified.log, self._partition.directory
+            log = self._unified.log
+            directory = self._partition.directory
             try:
                 if log is not None:
                     await self._disk.run(log.abort if delete or log.failed else log.close)
@@ -252,7 +256,8 @@ class LogHealth:
 
     def _leave_isr(self) -> None:
         """Resigns because the disk is full or hangs, if another in-sync replica can take over."""
-        context, isr = self._context, self._partition.record.isr
+        context = self._context
+        isr = self._partition.record.isr
         if context.broker_id not in isr or len(isr) == 1:
             return
         if self._partition.record.leader == context.broker_id:
@@ -303,7 +308,8 @@ class LogHealth:
 
     def _may_quarantine(self) -> bool:
         """Returns whether another replica leads, and no leader can still count on this one's acknowledgements."""
-        record, broker_id = self._partition.record, self._context.broker_id
+        record = self._partition.record
+        broker_id = self._context.broker_id
         has_other_leader = record.leader not in (NO_LEADER, broker_id)
         return (
             has_other_leader
@@ -312,7 +318,8 @@ class LogHealth:
         )
 
     async def _quarantine(self) -> None:
-        context, log = self._context, self._unified.log
+        context = self._context
+        log = self._unified.log
         if self._quarantine_attempts:  # The disk may keep failing, and each attempt costs the partition an epoch.
             attempt = self._quarantine_attempts - 1
             await asyncio.sleep(doubled(MIN_QUARANTINE_BACKOFF_S, attempt, MAX_QUARANTINE_BACKOFF_S))
@@ -330,7 +337,8 @@ class LogHealth:
                     logger.error("Failed to quarantine partition %s: %s", self._partition, error)
                 else:
                     logger.warning("Quarantined the log of partition %s, and will replicate it again", self._partition)
-                    self.suspect, self._quarantine_may_exist = "", True
+                    self.suspect = ""
+                    self._quarantine_may_exist = True
                     self._controller.withdraw(self._partition.key)
                     await self._open_log(unclean=False)
         self._unified.busy = False
@@ -338,7 +346,8 @@ class LogHealth:
 
     def release_quarantine(self) -> None:
         """Deletes the quarantine if this replica has rejoined the ISR."""
-        record, broker_id = self._partition.record, self._context.broker_id
+        record = self._partition.record
+        broker_id = self._context.broker_id
         if not self.suspect and broker_id in record.isr and len(record.isr) > 1:
             self._quarantine_attempts = 0
             self._delete_quarantine()

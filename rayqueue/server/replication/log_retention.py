@@ -101,7 +101,9 @@ class LogRetention:
     def find_deletion(self, log: Log, is_disk_low: bool) -> Deletion:
         """Returns what retention deletes from the disk. It changes nothing, and it can block."""
         # The loop can change the settings meanwhile. The local limits must never apply without the end of the uploads.
-        config, remote, committed = self._partition.config, self._partition.remote, self._unified.high_watermark
+        config = self._partition.config
+        remote = self._partition.remote
+        committed = self._unified.high_watermark
         if not config.remote_storage_enable:
             return self._exceeding(log, config.local_retention, committed, is_disk_low)
         pointer = RemotePointer() if remote is None else remote.pointer

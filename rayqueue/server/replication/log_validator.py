@@ -131,7 +131,8 @@ class LogValidator:
         """
         view = memoryview(data).cast("B")
         body_at = ipc.PREFIX_SIZE + int.from_bytes(view[4:8], "little")
-        metadata, body = bytes(view[:body_at]), view[body_at:]
+        metadata = bytes(view[:body_at])
+        body = view[body_at:]
         body_crc = ipc.crc_of(body)
         if google_crc32c.extend(body_crc, metadata) != batch.crc:
             raise CorruptRecord("The batch does not match its CRC32C. It was corrupted in transit.")
@@ -150,7 +151,8 @@ class LogValidator:
                 summary = codec.check_message(view)
         if summary is not None:
             rows, null_keys, low, high = summary
-            template, compression = (metadata[: ipc.VALUE_AT], metadata[ipc.CRC_END :]), "none"
+            template = (metadata[: ipc.VALUE_AT], metadata[ipc.CRC_END :])
+            compression = "none"
             if batch.attributes != layout.attributes:
                 raise _attributes_error(batch, compression)
         else:
@@ -163,9 +165,13 @@ class LogValidator:
             stored = schema.stored(layout.attributes)
             _check_layout(message, schema, layout.attributes)
             size = self._check_sizes(message)
-            template, rows, compression = ipc.metadata_template(message), message.length, message.codec
+            template = ipc.metadata_template(message)
+            rows = message.length
+            compression = message.codec
             if is_from_converter and compression != "none" and not self._must_read_records(size, config):
-                null_keys, low, high = 0, batch.min_timestamp, batch.max_timestamp
+                null_keys = 0
+                low = batch.min_timestamp
+                high = batch.max_timestamp
             else:
                 records = _decode(template, message.body, schema, stored)
                 if limits_records and size > config.max_message_bytes:
@@ -218,7 +224,8 @@ class LogValidator:
         self, batch: ValidatedBatch, records: pa.RecordBatch, compression: str, target: BatchLayout
     ) -> ValidatedBatch:
         """Returns the batch in the target layout, or unchanged if it would become too large."""
-        source, version = batch.layout, self._schemas.version
+        source = batch.layout
+        version = self._schemas.version
         converter = layout_converter(
             version(source.schema_version), source.attributes, version(target.schema_version), target.attributes
         )
@@ -227,7 +234,8 @@ class LogValidator:
         if converter.added_bytes(records) > room:
             return batch
         message = encode_batch(converter.convert(records), compression)
-        template, size = ipc.metadata_template(message), message.body.size
+        template = ipc.metadata_template(message)
+        size = message.body.size
         if compression != "none":
             size = max(size, ipc.decompressed_body_size(message.buffers, message.body))
         size += ipc.CRC_END + len(template[1])
@@ -243,7 +251,8 @@ class LogValidator:
         # Buffers that share their bytes would multiply when a consumer converts or copies the columns.
         # Arrow ignores the position of a buffer that it does not need, but the codec checks it.
         buffers = memoryview(message.buffers).cast("q")
-        starts, lengths = buffers[::2], buffers[1::2]
+        starts = buffers[::2]
+        lengths = buffers[1::2]
         if min(buffers, default=0) < 0 or sum(lengths) > size or max(map(add, starts, lengths), default=0) > size:
             raise CorruptRecord("The buffers of the batch overlap or are outside its body.")
         if message.codec != "none":
@@ -267,10 +276,8 @@ def _check_layout(message: ipc.IpcMessage, schema: LogSchema, attributes: int) -
     Arrow ignores additional ones, but compaction would mistake them for the offset column that it appends. The check
     also makes the size of the stored metadata depend only on the schema, whose size is limited.
     """
-    counts, required = (
-        (len(message.nodes) // 16, len(message.buffers) // 16),
-        schema.count_nodes_and_buffers(attributes),
-    )
+    counts = (len(message.nodes) // 16, len(message.buffers) // 16)
+    required = schema.count_nodes_and_buffers(attributes)
     if counts != required:
         raise SchemaMismatch(
             f"The batch has {counts[0]} field nodes and {counts[1]} buffers, but the topic's schema requires "
@@ -360,7 +367,8 @@ class _MessageFile:
     def read(self, size: int) -> bytes | pa.Buffer:
         if not self._metadata:
             return self._body
-        part, self._metadata = self._metadata[:size], self._metadata[size:]
+        part = self._metadata[:size]
+        self._metadata = self._metadata[size:]
         return part
 
 
@@ -386,10 +394,14 @@ def parse_log_batches(entries: bytes, data: ipc.Bytes) -> list[LogBatch]:
         UnsupportedVersion: A batch has an unknown format version.
     """
     view = memoryview(data).cast("B")
-    batches, start = [], 0
+    batches = []
+    start = 0
     for entry in parse_valid_entries(entries):
-        header, length, header_length = entry.header(), entry.length, entry.header_length
-        metadata, body = bytes(view[start : start + header_length]), view[start + header_length : start + length]
+        header = entry.header()
+        length = entry.length
+        header_length = entry.header_length
+        metadata = bytes(view[start : start + header_length])
+        body = view[start + header_length : start + length]
         start += length
         if start > len(view) or not ipc.matches_crc(metadata, body, header.crc):
             raise CorruptRecord(

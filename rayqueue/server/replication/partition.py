@@ -220,7 +220,8 @@ class Partition:
     @property
     def log_start_offset(self) -> int:
         """The first offset that a client can read. The log must be open."""
-        log, remote = self.unified_log.log, self.remote
+        log = self.unified_log.log
+        remote = self.remote
         assert log is not None
         if remote is None or remote.pointer.end_offset < log.start_offset:
             return log.start_offset  # The records in the store, if any, are older than some that have expired.
@@ -420,7 +421,8 @@ class Partition:
             CorruptRecord: The only copy of the log is corrupt.
             RequestTimeout: The read did not finish within `log.io.timeout.ms`.
         """
-        leader, log = self.leader, self.log
+        leader = self.leader
+        log = self.log
         if leader is None or log is None:
             raise self.not_leader_error()
         try:
@@ -439,7 +441,8 @@ class Partition:
         Returns:
             The result or the error of each read that has run. `DiskOperations.read_together` decides which ones run.
         """
-        roles, operations = [], []
+        roles = []
+        operations = []
         for partition, read in reads:
             assert partition.leader is not None and partition.log is not None
             roles.append((partition, partition.leader, partition.log))
@@ -563,7 +566,8 @@ class Partition:
 
     async def _delete_remote_records(self, offset: int, deadline_s: float) -> None:
         """Commits the new start offset of a tiered partition. The uploader then deletes the files."""
-        remote, loop = self.remote, self._context.loop
+        remote = self.remote
+        loop = self._context.loop
         if remote is None or offset <= remote.pointer.start_offset:
             return
         pointer = RemotePointer(start_offset=offset)
@@ -606,8 +610,10 @@ class Partition:
     def update(self, assignment: Assignment) -> None:
         """Applies a change of the partition's metadata or of its topic's settings."""
         self._count_changes(self.record, assignment.record)
-        self.record, self.endpoints = assignment.record, assignment.endpoints
-        has_new_pointer, self.remote = assignment.remote not in (None, self.remote), assignment.remote
+        self.record = assignment.record
+        self.endpoints = assignment.endpoints
+        has_new_pointer = assignment.remote not in (None, self.remote)
+        self.remote = assignment.remote
         if self.log is not None:
             self.log.max_segment_bytes = self._context.disk_space.max_segment_bytes()
         if assignment.config != self.config:
@@ -629,7 +635,8 @@ class Partition:
         """Brings the role in line with the metadata and the health of the log. It can be called at any time."""
         if self.closed is not None:
             return
-        record, broker_id = self.record, self._context.broker_id
+        record = self.record
+        broker_id = self._context.broker_id
         if record.leader_epoch > self.leader_epoch:
             self._end_role()
         if not self.health.reconcile():
@@ -698,7 +705,8 @@ class Partition:
         self.follower.start_fetching()
 
     def _end_role(self) -> None:
-        leader, follower = self.leader, self.follower
+        leader = self.leader
+        follower = self.follower
         self.leader = self.follower = None
         if follower is not None:
             follower.end()

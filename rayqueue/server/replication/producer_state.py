@@ -272,7 +272,8 @@ class ProducerStateManager:
 
     def _entries_below(self, end_offset: int) -> dict[int, ProducerStateEntry]:
         """Returns the states without the batches from `end_offset` on. It shares the entries that do not change."""
-        entries, shortened = self.entries.copy(), {}
+        entries = self.entries.copy()
+        shortened = {}
         for producer_id, entry in reversed(self.entries.items()):
             if entry.batches[-1].last_offset < end_offset:
                 break

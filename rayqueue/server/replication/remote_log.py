@@ -85,10 +85,12 @@ class RemoteLog:
             RemoteStorageError: The store has failed, or did not respond in time.
             CorruptRemoteObject: An object is missing or corrupt.
         """
-        partition, context = self._partition, self._context
+        partition = self._partition
+        context = self._context
 
         def run(uri: str, sequence: int) -> T:
-            topic, schemas = self._cache.open_topic(uri), partition.topic.schemas
+            topic = self._cache.open_topic(uri)
+            schemas = partition.topic.schemas
             return read(RemoteLogReader(topic, partition.key[1], sequence, schemas, self._cache.metadata))
 
         while True:
@@ -120,7 +122,8 @@ class RemoteLog:
         Raises:
             RemoteStorageError: The partition has not moved on in time. A consumer tries again.
         """
-        loop, journal = self._context.loop, self._cache.open_topic(remote.uri).manifests(self._partition.key[1])
+        loop = self._context.loop
+        journal = self._cache.open_topic(remote.uri).manifests(self._partition.key[1])
         deadline_s = loop.time() + timeout_s
         sequences = await loop.run_in_executor(self._context.remote_pool, journal.sequences)
         if max(sequences, default=0) <= remote.pointer.sequence:

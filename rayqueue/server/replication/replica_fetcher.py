@@ -98,7 +98,8 @@ class ReplicaFetcher:
             self._fail(error)
 
     def _send(self) -> None:
-        connection, request = self._connection, self._request
+        connection = self._connection
+        request = self._request
         if not self._followers:
             self.close()
         if self.closed or connection is None:

@@ -301,7 +301,8 @@ class ReplicaManager:
                     pending.origin = AppendOrigin.COORDINATOR
                 inline_bytes += len(data[index])
                 columns = partition.optional_columns(batch, len(data[index])) if batch.schema_version else 0
-                validator, is_converted = partition.topic.validator, origin is AppendOrigin.CONVERTER
+                validator = partition.topic.validator
+                is_converted = origin is AppendOrigin.CONVERTER
                 is_compressed = batch.attributes & COMPRESSION_MASK
                 if (
                     inline_bytes > MAX_INLINE_VALIDATION_BYTES
@@ -348,7 +349,9 @@ class ReplicaManager:
             request.results[index] = ProduceResult(-1, -1)
             request.complete()
             return
-        marker, schemas, wall_ms = target.marker, partition.topic.schemas, self.context.wall_ms()
+        marker = target.marker
+        schemas = partition.topic.schemas
+        wall_ms = self.context.wall_ms()
         batch = ProduceBatch(
             topic_id=target.topic_id,
             partition=target.partition,
@@ -463,7 +466,8 @@ class ReplicaManager:
             self._update_schemas(state)
         keys = self._all_keys(state) if affects_all else self._changed_keys(state, records)
         # The latest change comes first, so that a failover does not wait for the creation of a large topic.
-        self._state, self._unapplied = state, dict.fromkeys(keys) | self._unapplied
+        self._state = state
+        self._unapplied = dict.fromkeys(keys) | self._unapplied
         if self._next_metadata_step is None:
             self._apply_next_partitions()
 
@@ -473,7 +477,8 @@ class ReplicaManager:
                 topic.schemas.update(stored.schema)
 
     def _apply_next_partitions(self) -> None:
-        state, self._next_metadata_step = self._state, None
+        state = self._state
+        self._next_metadata_step = None
         if self._stopping or not self._is_registered(state):
             return
         configs: dict[bytes, TopicConfig] = {}
@@ -520,7 +525,8 @@ class ReplicaManager:
 
     def _changed_keys(self, state: ClusterState, records: Sequence[Record]) -> list[PartitionKey]:
         keys: dict[PartitionKey, None] = {}
-        topic_ids, broker_ids = set(), set()
+        topic_ids = set()
+        broker_ids = set()
         for record in records:
             if isinstance(record, (PartitionRecord, RemotePointerRecord)):
                 keys[record.topic_id, record.partition] = None
@@ -607,7 +613,8 @@ class ReplicaManager:
 
     def _delete_stray_logs(self, state: ClusterState) -> None:
         """Deletes the logs of this slot that were deleted or reassigned while no process was running."""
-        files, parent = self.context.files, os.path.join(self.context.directory, "partitions")
+        files = self.context.files
+        parent = os.path.join(self.context.directory, "partitions")
         try:
             names = {*(files.list_directory(parent) or []), *_list_markers(files, self.context.directory)}
         except OSError as error:
@@ -619,7 +626,8 @@ class ReplicaManager:
                 self._start_deleting(key, os.path.join(parent, match["log"]))
 
     def _is_stray(self, state: ClusterState, key: PartitionKey) -> bool:
-        broker_id, topic = self.context.broker_id, state.topics_by_id.get(key[0])
+        broker_id = self.context.broker_id
+        topic = state.topics_by_id.get(key[0])
         if topic is None:
             return key[0] in state.deleted and self._slot == 0
         if key[1] >= len(topic.partitions):
@@ -661,7 +669,8 @@ class ReplicaManager:
         context = self.context
         self._cleaner.set_memory(context.config.log_cleaner_dedupe_buffer_size)
         for partition in partitions:
-            log, wall_ms = partition.log, context.wall_ms()
+            log = partition.log
+            wall_ms = context.wall_ms()
             if log is None or not partition.is_cleanable or not needs_cleaning(log, wall_ms):
                 continue
             if context.loop.time() < self._cleaner_retry_s.get(partition, 0.0):
@@ -720,7 +729,9 @@ class ReplicaManager:
 
     async def metrics(self) -> ReplicaMetrics:
         """Returns the counters, and describes the logs that this process leads according to the metadata."""
-        broker_id, logs, log_bytes = self.context.broker_id, [], 0
+        broker_id = self.context.broker_id
+        logs = []
+        log_bytes = 0
         for number, partition in enumerate(list(self.partitions.values()), 1):
             if not number % PARTITIONS_PER_STEP:
                 await asyncio.sleep(0)

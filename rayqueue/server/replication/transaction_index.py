@@ -65,7 +65,8 @@ class TransactionIndex:
 
     def append(self, header: BatchHeader) -> None:
         """Records a batch or a marker that has the attribute `TRANSACTIONAL`."""
-        producer_id, offset = header.producer_id, header.base_offset
+        producer_id = header.producer_id
+        offset = header.base_offset
         if header.attributes & CONTROL_BATCH:
             self.last_marker_offset = offset
             if (transaction := self.open.pop(producer_id, None)) is not None:

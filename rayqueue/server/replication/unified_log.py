@@ -76,7 +76,8 @@ class UnifiedLog:
 
     def attach(self, log: Log, producers: ProducerStateManager) -> None:
         """Starts to use a log that has just been opened."""
-        self.log, self.producers = log, producers
+        self.log = log
+        self.producers = producers
         self.apply_config()
         self.durable_offset = self._required_flush_offset = 0
         # Everything in the log of an only replica is committed.
@@ -135,7 +136,8 @@ class UnifiedLog:
 
     def append(self, log: Log, batches: list[LogBatch], wall_ms: int) -> bytes:
         """Appends batches that the producer states already include, and returns their index entries."""
-        context, config = self._context, self._partition.config
+        context = self._context
+        config = self._partition.config
         size = attributes = 0
         for batch in batches:
             attributes |= batch.header.attributes
@@ -165,7 +167,8 @@ class UnifiedLog:
 
     def keep_recent(self, batches: list[LogBatch], entries: bytes, decompressed_size: int) -> None:
         """Keeps one copy of appended batches until they are committed, for all subscribers at the tail of the log."""
-        context, base_offset = self._context, batches[0].header.base_offset
+        context = self._context
+        base_offset = batches[0].header.base_offset
         if entries and context.cached_bytes < MAX_CACHED_BYTES:
             pieces: list[Any] = []
             for batch in batches:
@@ -226,7 +229,8 @@ class UnifiedLog:
         return self._must_flush(bool(transactions.open) or transactions.last_marker_offset >= 0)
 
     def _must_flush(self, is_transactional: bool) -> bool:
-        name, config = self._partition.topic.name, self._partition.config
+        name = self._partition.topic.name
+        config = self._partition.config
         return durability.must_flush(name, config, is_transactional, self._context.has_flushed_topics)
 
     def cancel_flush_timer(self) -> None:
@@ -284,11 +288,13 @@ def load_producers(log: Log, wall_ms: int) -> ProducerStateManager:
     A snapshot from before the log's start is not used, because it lacks the batches that were deleted since. All
     producers count as recently active, because record timestamps do not show when a batch was appended.
     """
-    producers, offset = ProducerStateManager(), log.start_offset
+    producers = ProducerStateManager()
+    offset = log.start_offset
     snapshot = log.latest_snapshot()
     if snapshot is not None and log.start_offset <= snapshot[0] <= log.end_offset:
         try:
-            producers, offset = ProducerStateManager(snapshot[1]), snapshot[0]
+            producers = ProducerStateManager(snapshot[1])
+            offset = snapshot[0]
         except CorruptRecord as error:
             logger.warning("Ignored a producer snapshot in %s: %s", log.directory, error)
     for entries in log.entries_from(offset):

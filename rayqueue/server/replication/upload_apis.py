@@ -28,7 +28,8 @@ class UploadApis:
 
     async def describe_uploads(self, _: Empty) -> rpc.DescribeUploadsResponse:
         """Describes the tiered partitions that this process leads."""
-        context, statuses = self._manager.context, []
+        context = self._manager.context
+        statuses = []
         outdated_topics = set()
         async for partition in in_steps(self._manager.partitions.values()):
             if partition.remote is None or partition.leader is None or (log := partition.log) is None:
@@ -46,7 +47,8 @@ class UploadApis:
 
     async def prepare_shutdown(self, request: rpc.PrepareShutdownRequest) -> rpc.PrepareShutdownResponse:
         """Stops the writes to tiered partitions, and returns the ends of those that this process leads."""
-        context, ends = self._manager.context, []
+        context = self._manager.context
+        ends = []
         context.shutdown_until_s = context.loop.time() + request.duration_ms / 1000
         async for partition in in_steps(self._manager.partitions.values()):
             if partition.remote is not None and partition.leader is not None and (log := partition.log) is not None:

@@ -61,7 +61,8 @@ async def require_schema(caller: Caller | None, registry: Registry, schema_id: i
 
 async def _may_read_any(caller: Caller | None, registry: Registry, versions: Iterable[SubjectVersion]) -> bool:
     """Returns whether the user may read the subject of one of the versions, or of a schema that refers to one."""
-    is_readable, pending = readable_subjects(caller), list(versions)
+    is_readable = readable_subjects(caller)
+    pending = list(versions)
     visited: set[int] = set()
     while pending:
         referrers: set[int] = set()

@@ -70,7 +70,8 @@ class RegistryReader:
 
         Concurrent callers share one request to the coordinator. It must start after their calls.
         """
-        needed, coordinator = self._started_syncs + 1, self._process.coordinator
+        needed = self._started_syncs + 1
+        coordinator = self._process.coordinator
         try:
             async with asyncio.timeout(SYNC_TIMEOUT_S), self._sync_turn:
                 if self._finished_sync < needed:

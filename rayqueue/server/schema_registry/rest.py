@@ -302,7 +302,8 @@ class RestApi:
 
     async def _handle(self, request: HttpRequest) -> HttpResponse:
         """Returns the response to a request."""
-        started_s, name = time.perf_counter(), "unknown"
+        started_s = time.perf_counter()
+        name = "unknown"
         try:
             route, call = self._match(request)
             name = f"{route.method} {route.path}"
@@ -365,7 +366,8 @@ async def _list_schemas(call: RestCall) -> Any:
         async for subject in in_steps(await _selected_subjects(call)):
             found = call.reader.registry.versions(subject, call.flag("deleted"))
             versions += found[-1:] if call.flag("latestOnly") else found
-        listed, size = [], 0
+        listed = []
+        size = 0
         async for version in in_steps(call.page(versions)):
             if (schema := call.reader.registry.schemas.get(version.schema_id)) is not None:
                 listed.append(_version_entity(call, version))
@@ -399,7 +401,8 @@ async def _list_versions_of_schema(call: RestCall) -> Any:
 
 
 async def _versions_of_schema(call: RestCall) -> list[SubjectVersion]:
-    schema_id, is_readable = await call.schema_id(), access.readable_subjects(call.caller)
+    schema_id = await call.schema_id()
+    is_readable = access.readable_subjects(call.caller)
     async with call.reader.list_slots:
         versions = [
             version
@@ -478,7 +481,8 @@ async def _list_referrers(call: RestCall) -> Any:
 
 @_route("POST", "/subjects/{subject}/versions", needs=_allowed(Operation.WRITE))
 async def _register(call: RestCall) -> Any:
-    body, imported = call.decode(_SchemaBody, 42201), None
+    body = call.decode(_SchemaBody, 42201)
+    imported = None
     if body.id is not None and body.id > 0:
         if call.caller is not None:
             call.caller.require(Operation.ALTER, ResourceType.CLUSTER)  # All subjects share the ids.
@@ -504,7 +508,8 @@ async def _look_up(call: RestCall) -> Any:
     needs=_readable_subject,
 )
 async def _test_compatibility(call: RestCall) -> Any:
-    schema, version = await _new_schema(call, call.decode(_SchemaBody, 42201)), None
+    schema = await _new_schema(call, call.decode(_SchemaBody, 42201))
+    version = None
     await call.reader.sync()
     # Every schema is compatible with the latest version of a subject that has none.
     if "version" in call.path and (call.version != LATEST_VERSION or call.reader.registry.versions(call.subject)):
@@ -548,7 +553,8 @@ async def _delete(
     call: RestCall, versions: list[SubjectVersion], name: str, deleted_code: int, present_code: int
 ) -> list[int]:
     """Deletes versions, and returns their numbers. A permanent deletion must follow an ordinary one."""
-    is_permanent, present = call.flag("permanent"), [version for version in versions if not version.is_deleted]
+    is_permanent = call.flag("permanent")
+    present = [version for version in versions if not version.is_deleted]
     if is_permanent and present:
         raise HttpError(404, f"{name} is not deleted. Delete it without permanent=true first.", present_code)
     if not is_permanent and not present:
@@ -588,7 +594,8 @@ async def _set_compatibility(call: RestCall) -> Any:
     level = _choice(Compatibility, level_name, 42203) if isinstance(level_name, str) else None
     policy_name = body.compatibility_policy
     policy = _choice(CompatibilityPolicy, policy_name, 42203) if isinstance(policy_name, str) else None
-    sets_level, sets_policy = level_name is not msgspec.UNSET, policy_name is not msgspec.UNSET
+    sets_level = level_name is not msgspec.UNSET
+    sets_policy = policy_name is not msgspec.UNSET
     changes: dict[str, str | None] = {}
     if sets_level:
         changes["compatibility"] = level

@@ -197,11 +197,13 @@ class RegistryWriter:
         async with self._checker.turn(user):
             registry = self._reader.registry
             registry.check_references(schema.schema_type, schema.references)
-            request, digest = CheckRequest([], rejects_flaws=rejects_flaws, normalizes=schema.normalizes), b""
+            request = CheckRequest([], rejects_flaws=rejects_flaws, normalizes=schema.normalizes)
+            digest = b""
             if subject is not None:
                 versions = registry.versions_to_check(subject) if only is None else [only]
                 request.versions = [(version.version, version.schema_id) for version in versions]
-                request.level, request.policy = registry.compatibility(subject), registry.policy(subject)
+                request.level = registry.compatibility(subject)
+                request.policy = registry.policy(subject)
                 digest = registry.digest_of_check(subject, schema.references)
             references = registry.link_references(schema.references)
             request.schemas = registry.link(schema_id for _, schema_id in (*references, *request.versions))

@@ -209,7 +209,8 @@ class ActiveSharePartition:
         partition = self.partition
 
         async def attempt() -> SharePartition:
-            self._owner, start = self._services.new_owner_id(), await self._initial_offset()
+            start = await self._initial_offset()
+            self._owner = self._services.new_owner_id()
             request = LoadShareStateRequest(
                 self.group_id, self.key, self._owner, partition.leader_epoch, partition_count, start
             )
@@ -237,14 +238,17 @@ class ActiveSharePartition:
         except RayQueueError as error:
             self._fenced(error)
         else:
-            self.state_wait_started_ms, self.last_failure = None, ""
+            self.state_wait_started_ms = None
+            self.last_failure = ""
             self.changed(store=self.machine.has_changes)
 
     async def _initial_offset(self) -> int:
         """Returns the offset at which the group starts if it has no state."""
-        partition, reset = self.partition, self._config.share_auto_offset_reset
+        partition = self.partition
+        reset = self._config.share_auto_offset_reset
         partition.leader_log()
-        log_start, end = partition.log_start_offset, self.readable_end
+        log_start = partition.log_start_offset
+        end = self.readable_end
         if reset == "earliest" or partition.config.queue_enable:
             return log_start
         if reset == "latest":
@@ -255,7 +259,8 @@ class ActiveSharePartition:
 
     async def _retry(self, action: str, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeats an operation until it succeeds or fails with an error that is not retriable."""
-        failures, retry_log = 0, RetryLog(log)
+        failures = 0
+        retry_log = RetryLog(log)
         while True:
             try:
                 return await attempt()
@@ -281,7 +286,8 @@ class ActiveSharePartition:
         if self.partition.leader is not self._leader:
             self.close(self.partition.not_leader_error())
         elif self.is_serving:
-            machine, log_start = self.serving_machine(), self.partition.read_bounds(FetchIsolation.LOG_END).log_start
+            machine = self.serving_machine()
+            log_start = self.partition.read_bounds(FetchIsolation.LOG_END).log_start
             is_behind = machine.start_offset < log_start
             if is_behind:
                 machine.skip(0, log_start)
@@ -306,7 +312,8 @@ class ActiveSharePartition:
 
     def _offer_records(self, machine: SharePartition) -> None:
         """Serves the waiting fetches in order, for as long as there are records."""
-        end, promised = self.readable_end, 0
+        end = self.readable_end
+        promised = 0
         if not machine.deliverable_count(end):
             return
         for waiter in list(self.waiters):
@@ -392,8 +399,11 @@ class ActiveSharePartition:
     async def _write_changes(self, machine: SharePartition) -> None:
         """Writes one change at a time. What happens in the meantime forms the next change."""
         while self._needs_write:
-            self._needs_write, self._current_write, self._next_write = False, self._next_write, []
-            change, start_offset = machine.take_change() if machine.has_changes else None, machine.start_offset
+            self._needs_write = False
+            self._current_write = self._next_write
+            self._next_write = []
+            change = machine.take_change() if machine.has_changes else None
+            start_offset = machine.start_offset
             self._sequence += change is not None
             request = WriteShareStateRequest(self.group_id, self.key, self._owner, self._sequence, change)
             started_ms = self.state_wait_started_ms = self.now().monotonic_ms
@@ -402,7 +412,8 @@ class ActiveSharePartition:
             except RayQueueError as error:
                 self._fenced(error)
                 return
-            self.state_wait_started_ms, self.last_failure = None, ""
+            self.state_wait_started_ms = None
+            self.last_failure = ""
             self._excuse_stall(machine, started_ms)
             self.stored_start_offset = start_offset
             _finish(self._current_write, None)
@@ -414,7 +425,8 @@ class ActiveSharePartition:
 
     async def _archive(self, machine: SharePartition) -> None:
         """Writes the dead letters of the archiving records, and only then finishes those records."""
-        failures, retry_log = 0, RetryLog(log)
+        failures = 0
+        retry_log = RetryLog(log)
         while batches := machine.archiving():
             try:
                 await self.store()  # A leader that has been replaced must not write dead letters.

@@ -50,7 +50,8 @@ class ShareApis:
     async def _fetch(
         self, native: NativeSession, session: ShareSession, correlation_id: int, request: rpc.ShareFetchRequest
     ) -> None:
-        connection, started_s = session.connection, perf_counter()
+        connection = session.connection
+        started_s = perf_counter()
         params = FetchParams(
             max_records=request.max_records,
             max_bytes=request.max_bytes,
@@ -72,7 +73,8 @@ class ShareApis:
         errors = [rpc.PartitionError(key, error.code, str(error)) for key, error in result.errors.items()]
         config = self._manager.group_config(request.group_id)
         response = rpc.ShareFetchResponse(parts, errors, result.has_records, config.share_record_lock_duration_ms)
-        response.time_limit_ms, response.feature_level = config.share_record_time_limit_ms, self._manager.feature_level
+        response.time_limit_ms = config.share_record_time_limit_ms
+        response.feature_level = self._manager.feature_level
         native.respond(rpc.SHARE_FETCH, correlation_id, response, [one.data.data for one in result.deliveries])
         self._fetch_durations.observe(perf_counter() - started_s)
 
@@ -97,7 +99,8 @@ class ShareApis:
         )
 
     async def _queue_size(self, request: rpc.QueueSizeRequest) -> rpc.QueueSizeResponse:
-        queue, max_wait_s = self._manager.queue(request.topic_id), min(request.max_wait_ms / 1000, MAX_WAIT_S)
+        queue = self._manager.queue(request.topic_id)
+        max_wait_s = min(request.max_wait_ms / 1000, MAX_WAIT_S)
         if request.until_empty:
             return await queue.wait_until_empty(max_wait_s)
         return await queue.size(request.room, max_wait_s)

@@ -122,19 +122,21 @@ class StoredSharePartition:
     """
 
     def __init__(self, snapshot: Snapshot) -> None:
-        self.owner, self.owner_epoch, self.sequence = snapshot.owner, snapshot.owner_epoch, snapshot.sequence
-        self.update_keys, self.update_count, self.update_items = snapshot.update_keys, 0, 0
+        self.owner = snapshot.owner
+        self.owner_epoch = snapshot.owner_epoch
+        self.sequence = snapshot.sequence
+        self.update_keys = snapshot.update_keys
+        self.update_count = 0
+        self.update_items = 0
         self.batches: dict[int, StateBatch] = {}
         self.receipts: dict[str, Receipt] = {}
         self.apply(snapshot.state)
 
     def apply(self, change: ShareState) -> None:
         """Applies a change, or the content of a snapshot."""
-        self.next_offset, self.leader_epoch, self.dead_count = (
-            change.next_offset,
-            change.leader_epoch,
-            change.dead_count,
-        )
+        self.next_offset = change.next_offset
+        self.leader_epoch = change.leader_epoch
+        self.dead_count = change.dead_count
         for offset in change.removed:
             self.batches.pop(offset, None)
         for batch in change.batches:
@@ -156,7 +158,8 @@ class StoredSharePartition:
         self.update_keys = max(self.update_keys, self.update_count)
 
     def state(self) -> ShareState:
-        batches, receipts = list(self.batches.values()), list(self.receipts.values())
+        batches = list(self.batches.values())
+        receipts = list(self.receipts.values())
         return ShareState(self.next_offset, self.leader_epoch, self.dead_count, batches, receipts)
 
     def snapshot(self) -> Snapshot:
@@ -220,7 +223,8 @@ class ShareCoordinatorShard(CoordinatorShard):
     # Loading
 
     def _reset(self) -> None:
-        self.groups, self._unused_update_keys = {}, []
+        self.groups = {}
+        self._unused_update_keys = []
 
     def _replay(self, key: bytes, value: bytes | None) -> None:
         decoded_key, decoded = _CODEC.decode(key, value)
@@ -267,18 +271,22 @@ class ShareCoordinatorShard(CoordinatorShard):
         return Empty()
 
     def _load(self, request: LoadShareStateRequest) -> ShareState:
-        group_id, partition = request.group_id, request.partition
+        group_id = request.group_id
+        partition = request.partition
         if partition.topic_id in self._deleted_topics:
             raise UnknownTopicOrPartition("The topic was deleted.")
         stored = self._find(group_id, partition) or self._initialize(request)
         if request.leader_epoch < stored.owner_epoch:
             raise FencedLeaderEpoch(f"The leader of epoch {stored.owner_epoch} has loaded the share partition.")
-        stored.owner, stored.owner_epoch, stored.sequence = request.owner, request.leader_epoch, 0
+        stored.owner = request.owner
+        stored.owner_epoch = request.leader_epoch
+        stored.sequence = 0
         self._write_snapshot(group_id, partition, stored)
         return stored.state()
 
     def _initialize(self, request: LoadShareStateRequest) -> StoredSharePartition:
-        group, topic_id = self.groups.setdefault(request.group_id, StoredShareGroup()), request.partition.topic_id
+        group = self.groups.setdefault(request.group_id, StoredShareGroup())
+        topic_id = request.partition.topic_id
         if topic_id not in group.initial_counts:
             group.initial_counts[topic_id] = request.partition_count
             record = TopicKey(request.group_id, topic_id), InitialPartitionCount(request.partition_count)
@@ -289,7 +297,8 @@ class ShareCoordinatorShard(CoordinatorShard):
         return stored
 
     def _write(self, request: WriteShareStateRequest) -> None:
-        group_id, partition = request.group_id, request.partition
+        group_id = request.group_id
+        partition = request.partition
         stored = self._find(group_id, partition)
         if stored is None or stored.owner != request.owner or request.sequence > stored.sequence + 1:
             raise FencedStateEpoch(f"The state of group {group_id!r} has been loaded again, reset or deleted.")
@@ -340,9 +349,11 @@ class ShareCoordinatorShard(CoordinatorShard):
 
     def _delete(self, group_id: str, topic_ids: Container[bytes] | None) -> None:
         """Deletes a group's state for some topics, or for all of them."""
-        group, keys = self.groups[group_id], list[StoredStruct]()
+        group = self.groups[group_id]
+        keys = list[StoredStruct]()
         for partition in [key for key in group.partitions if topic_ids is None or key.topic_id in topic_ids]:
-            stored, name = group.partitions.pop(partition), (group_id, partition.topic_id, partition.partition)
+            stored = group.partitions.pop(partition)
+            name = (group_id, partition.topic_id, partition.partition)
             keys.append(SnapshotKey(*name))
             self._unused_update_keys += [UpdateKey(*name, position) for position in range(stored.update_keys)]
         for topic_id in [key for key in group.initial_counts if topic_ids is None or key in topic_ids]:

@@ -70,7 +70,8 @@ class DeadLetterWriter:
                     return await self._write(group_id, partition, batch, end, omission=str(error))
 
     async def _write(self, group_id: str, partition: Partition, batch: StateBatch, end: int, omission: str) -> int:
-        config, context = self._metadata.state.group_config(group_id), self._context
+        config = self._metadata.state.group_config(group_id)
+        context = self._context
         target = config.errors_deadletterqueue_topic_name
         if not target:
             return batch.end_offset
@@ -136,14 +137,16 @@ def _build(
     else:
         contents += _read_records(stored, partition.topic.schemas)
     letters: list[RecordContent] = []
-    topic, report = partition.topic.name, last_error(batch)
+    topic = partition.topic.name
+    report = last_error(batch)
     for offset, content in enumerate(contents, stored.base_offset):
         if keeps_source and not isinstance(content, str) and content.headers != original_headers(content.headers):
             letters.append(content)
         else:
             failure = Failure(group_id, topic, partition.index, offset, batch.delivery_count, report)
             letters.append(build_dead_letter(failure, content))
-    keys, values = [letter.key for letter in letters], [letter.value for letter in letters]
+    keys = [letter.key for letter in letters]
+    values = [letter.value for letter in letters]
     headers = [letter.headers for letter in letters]
     return len(letters), *write_message(keys, values, headers, [wall_ms] * len(letters))
 

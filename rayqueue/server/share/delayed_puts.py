@@ -35,7 +35,8 @@ async def find_delayed_puts(partition: Partition, offset: int, wall_ms: int) -> 
 
 def _search(offset: int, end_offset: int, wall_ms: int, log: Log) -> tuple[list[DelayedRecords], int]:
     """Returns the delayed batches of the next blocks, and the offset at which the search continues."""
-    found, next_offset = [], end_offset
+    found = []
+    next_offset = end_offset
     for entries in islice(log.entries_from(offset), BLOCKS_PER_STEP):
         delayed = entries[(entries["attributes"] & DELAYED_BATCH != 0) & (entries["min_timestamp"] > wall_ms)]
         for first, last, due_ms in delayed[["base_offset", "last_offset", "min_timestamp"]].tolist():

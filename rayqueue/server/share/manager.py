@@ -195,13 +195,15 @@ class DelayedShareFetch:
 
     def try_acquire(self) -> bool:
         """Acquires what is available, and returns whether the fetch is complete."""
-        params, member_id = self._params, self._session.member_id
+        params = self._params
+        member_id = self._session.member_id
         remaining = params.max_records if params.provisional else min(params.max_records, MAX_RECORD_LOCKS)
         topic_id = None
         for share in self._shares:
             if not share.is_serving or (params.single_topic and topic_id not in (None, share.key.topic_id)):
                 continue
-            machine, end = share.serving_machine(), share.readable_end
+            machine = share.serving_machine()
+            end = share.readable_end
             if not params.max_records:
                 self.has_records |= machine.has_records_for(member_id, end, share.now())
                 share.set_timer()
@@ -217,7 +219,8 @@ class DelayedShareFetch:
             )
             share.set_timer()  # Passing a suspected record starts a wait, even if nothing is acquired.
             if ranges:
-                self.acquired[share], topic_id = ranges, share.key.topic_id
+                self.acquired[share] = ranges
+                topic_id = share.key.topic_id
                 remaining -= sum(one.end_offset - one.first_offset for one in ranges)
                 if is_isolated or not remaining:
                     break
@@ -287,7 +290,8 @@ class SharePartitionManager:
     def apply_metadata(self, state: ClusterState, records: Iterable[Record], is_snapshot: bool) -> None:
         """Adopts the settings of the groups. The arguments are those of `ReplicaManager.apply_metadata`."""
         self._state = state
-        changed, affects_all = set[str](), is_snapshot
+        changed = set[str]()
+        affects_all = is_snapshot
         for record in records:
             affects_all |= isinstance(record, SettingsRecord)
             if isinstance(record, GroupConfigRecord):
@@ -364,7 +368,8 @@ class SharePartitionManager:
         del self._sessions_of[connection]
 
     def _detach(self, session: ShareSession, share: ActiveSharePartition) -> None:
-        member_id, grace_ms = session.member_id, self._context.config.group_disconnect_grace_ms
+        member_id = session.member_id
+        grace_ms = self._context.config.group_disconnect_grace_ms
         share.members.discard(member_id)
         if not share.is_serving or not (machine := share.serving_machine()).holds_locks(member_id):
             share.close_if_unused()
@@ -529,7 +534,8 @@ class SharePartitionManager:
     ) -> FetchResult[T]:
         """Acquires and reads records. The caller must send them without waiting for anything else."""
         result: FetchResult[T] = FetchResult()
-        loop, charges = self._context.loop, session.connection.charges
+        loop = self._context.loop
+        charges = session.connection.charges
         deadline_s = loop.time() + min(params.max_wait_s, MAX_WAIT_S)
         shares = await self._prepare(session, keys, params, result)
         if (quotas := session.connection.throttle.quotas) is not None:
@@ -564,7 +570,8 @@ class SharePartitionManager:
                 errors[key] = error.with_traceback(None)
             if not number % ITEMS_PER_STEP:
                 await asyncio.sleep(0)
-        shares, deadline_s = [], self._context.loop.time() + COORDINATOR_WAIT_S
+        shares = []
+        deadline_s = self._context.loop.time() + COORDINATOR_WAIT_S
         for share in attached:
             try:
                 if self._context.loop.time() < deadline_s:
@@ -640,7 +647,9 @@ class SharePartitionManager:
         result: FetchResult[T],
     ) -> None:
         """Reads the acquired records and stores their locks. It gives back every record that it does not deliver."""
-        charges, config, member_id = session.connection.charges, self._context.config, session.member_id
+        charges = session.connection.charges
+        config = self._context.config
+        member_id = session.member_id
         is_atomic = params.min_records > 1
         limit = config.socket_request_max_bytes if is_atomic else min(params.max_bytes, config.fetch_max_bytes)
         await charges.wait_to_respond()  # One append can wake the fetches of many groups.
@@ -675,7 +684,8 @@ class SharePartitionManager:
         for share, ranges in acquired.items():
             if not share.is_serving:
                 continue
-            machine, now = share.serving_machine(), share.now()
+            machine = share.serving_machine()
+            now = share.now()
             sent = [] if share.key in result.errors else deliveries[share]
             sent = [one for one in sent if machine.confirm_delivery(member_id, one.records, now)]
             unsent = list(_difference(ranges, [one.records for one in sent]))
@@ -722,7 +732,8 @@ class SharePartitionManager:
                         records = AcquiredRecords(offset, encoded.end_offset, delivery_count)
                         deliveries.append(Delivery(share, records, encoded.data))
                         partition.topic.traffic.bytes_out += encoded.size
-                        result.size, offset = result.size + encoded.size, encoded.end_offset
+                        result.size = result.size + encoded.size
+                        offset = encoded.end_offset
                     if offset < end or len(ranges) > 1:
                         await asyncio.sleep(0)
         return deliveries
@@ -752,6 +763,7 @@ def _difference(ranges: list[AcquiredRecords], parts: list[AcquiredRecords]) -> 
         while part is not None and part.first_offset < end:
             if first < part.first_offset:
                 yield AcquiredRecords(first, part.first_offset, delivery_count)
-            first, part = part.end_offset, next(remaining, None)
+            first = part.end_offset
+            part = next(remaining, None)
         if first < end:
             yield AcquiredRecords(first, end, delivery_count)

@@ -40,7 +40,8 @@ class ShareMonitor:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            problems, queues = [], []
+            problems = []
+            queues = []
             async for share, queue in in_steps(self._manager.active_partitions()):
                 if share.error is not None:
                     continue

@@ -103,7 +103,8 @@ class QueueLeader:
         return self._size(self.share.readable_end)
 
     def _size(self, end_offset: int) -> QueueSizeResponse:
-        machine, max_size = self.share.serving_machine(), self._partition.config.queue_max_size
+        machine = self.share.serving_machine()
+        max_size = self._partition.config.queue_max_size
         size = machine.waiting_count(end_offset)
         return QueueSizeResponse(size, max_size, machine.in_flight_count, machine.delayed_count)
 
@@ -116,7 +117,8 @@ class QueueLeader:
         The size includes the uncommitted items, because a new leader's high watermark can be behind confirmed puts.
         """
         self.note_use()
-        share, machine = self.share, await self.share.loaded()
+        share = self.share
+        machine = await self.share.loaded()
 
         def is_empty() -> bool:
             return not share.is_serving or not (machine.in_flight_count or machine.waiting_count(self._log_end()))
@@ -131,7 +133,8 @@ class QueueLeader:
     async def purge(self) -> int:
         """Removes the waiting and the delayed items, and returns their number when that has been stored."""
         self.note_use()
-        share, _ = self.share, await self.share.loaded()
+        share = self.share
+        await self.share.loaded()
         log_end = self._log_end()  # A new leader's high watermark can be behind confirmed puts.
         if not await share.condition.wait_for(
             lambda: not share.is_serving or share.readable_end >= log_end, COORDINATOR_WAIT_S
@@ -144,7 +147,8 @@ class QueueLeader:
 
     async def _wait_for_room(self, room: int, max_wait_s: float) -> None:
         """Lets the waiting producers continue one at a time, so that one free place does not wake all of them."""
-        share, log_end = self.share, self._log_end
+        share = self.share
+        log_end = self._log_end
 
         def has_room() -> bool:
             if not share.is_serving or not (max_size := self._partition.config.queue_max_size):
@@ -168,7 +172,8 @@ class QueueLeader:
 
         The ranges extend as far as possible, because the segments of a follower can start at other offsets.
         """
-        machine, leader = self.share.serving_machine(), self._partition.leader
+        machine = self.share.serving_machine()
+        leader = self._partition.leader
         assert leader is not None
         ranges: list[tuple[int, int]] = []
         for segment in self._partition.leader_log().segments[:-1]:

@@ -74,8 +74,10 @@ class StoredBatches:
 
     def is_cheap(self, first: int, end: int) -> bool:
         """Returns whether `cut` takes little time for this range."""
-        start, stop = self._row_of(first), self._row_of(min(end, self.next_offset) - 1)
-        entry, last = self._fields[start], self._fields[stop]
+        start = self._row_of(first)
+        stop = self._row_of(min(end, self.next_offset) - 1)
+        entry = self._fields[start]
+        last = self._fields[stop]
         if entry.attributes & COMPRESSION_MASK:
             return False
         if first > entry.base_offset and self._decoded is not None and self._decoded[0] == start:
@@ -92,12 +94,14 @@ class StoredBatches:
         entry = self._fields[row]
         if entry.attributes & CONTROL_BATCH or not entry.record_count:
             return Piece(first, entry.last_offset + 1, None)
-        stop, size = row, 0
+        stop = row
+        size = 0
         while stop < len(self._fields) and self._is_whole(self._fields[stop], first, end):
             batch_size = message_size(self._data, self._position(stop), self._fields[stop])
             if size + batch_size > max_bytes and (size or entry.record_count > 1):
                 break
-            stop, size = stop + 1, size + batch_size
+            stop = stop + 1
+            size = size + batch_size
         if stop == row:
             return self._cut_batch(row, first, end, max_bytes)
         last = self._fields[stop - 1]
@@ -111,8 +115,10 @@ class StoredBatches:
         return is_dense and first <= entry.base_offset and entry.last_offset < end
 
     def _cut_batch(self, row: int, first: int, end: int, max_bytes: int) -> Piece:
-        entry, rows = self._fields[row], self._decode(row)
-        start, count = first - entry.base_offset, min(end, entry.last_offset + 1) - first
+        entry = self._fields[row]
+        rows = self._decode(row)
+        start = first - entry.base_offset
+        count = min(end, entry.last_offset + 1) - first
         if entry.attributes & SPARSE_BATCH:
             offsets = offsets_of(rows)
             start = int(np.searchsorted(offsets, first))
@@ -123,7 +129,9 @@ class StoredBatches:
         size = message_size(self._data, self._position(row), entry)
         count = max(1, min(count, max_bytes * rows.num_rows // size))
         header = entry.header()
-        header.base_offset, header.last_offset, header.record_count = first, first + count - 1, count
+        header.base_offset = first
+        header.last_offset = first + count - 1
+        header.record_count = count
         header.attributes &= ~(COMPRESSION_MASK | SUBSTITUTE_CODEC)
         batch = ipc.to_log_batch(encode_batch(rows.slice(start, count)), header)
         data = b"".join((batch.metadata, batch.body))
@@ -133,10 +141,8 @@ class StoredBatches:
     def _decode(self, row: int) -> pa.RecordBatch:
         decoded = self._decoded
         if decoded is None or decoded[0] != row:
-            data, entries = (
-                pa.py_buffer(self._data[self._position(row) :]),
-                unpack_entries(self._entries)[row : row + 1],
-            )
+            data = pa.py_buffer(self._data[self._position(row) :])
+            entries = unpack_entries(self._entries)[row : row + 1]
             (rows,) = decode(data, entries, self._schemas.version(self._fields[row].schema_version), check_crc=False)
             decoded = self._decoded = row, rows
         return decoded[1]
@@ -167,7 +173,8 @@ class ShareReader:
         Raises:
             RayQueueError: See `Partition.read_at`.
         """
-        bounds, content = partition.read_bounds(isolation), (content_of(partition), isolation)
+        bounds = partition.read_bounds(isolation)
+        content = (content_of(partition), isolation)
         if first < bounds.log_start:
             return Piece(first, bounds.log_start, None)
         if end >= bounds.limit:

@@ -56,7 +56,9 @@ from rayqueue.protocol.share import (
     StateBatch,
 )
 
-AVAILABLE, ACQUIRED, ARCHIVING = RecordState.AVAILABLE, RecordState.ACQUIRED, RecordState.ARCHIVING
+AVAILABLE = RecordState.AVAILABLE
+ACQUIRED = RecordState.ACQUIRED
+ARCHIVING = RecordState.ARCHIVING
 
 FIRST_ISOLATED_DELIVERY = 3  # For abandoned records.
 LOCK_DOUBLINGS = 6  # The longest lock in a queue is 64 times the first one.
@@ -160,7 +162,8 @@ class InFlightBatch:
 
     def set_delay(self, delay_ms: int, now: Now) -> None:
         """Delays an available batch that is not in the state yet."""
-        self.deadline_ms, self.retry_at_ms = now.monotonic_ms + delay_ms, now.wall_ms + delay_ms
+        self.deadline_ms = now.monotonic_ms + delay_ms
+        self.retry_at_ms = now.wall_ms + delay_ms
 
     def stored(self) -> StateBatch:
         """Returns the form in which the coordinator stores the batch."""
@@ -238,9 +241,11 @@ class SharePartition:
 
     def _restore(self, batch: InFlightBatch, now: Now) -> None:
         """Adds a stored batch. The previous leader's clock may have been far ahead, so the settings bound its times."""
-        remaining_ms, time_limit_ms = batch.retry_at_ms - now.wall_ms, self.config.share_record_time_limit_ms
+        remaining_ms = batch.retry_at_ms - now.wall_ms
+        time_limit_ms = self.config.share_record_time_limit_ms
         if batch.state is ACQUIRED:
-            batch.deadline_ms, batch.inherited = self._lock_deadline(batch, now), True
+            batch.deadline_ms = self._lock_deadline(batch, now)
+            batch.inherited = True
             batch.sent_ms = now.monotonic_ms
             if time_limit_ms > 0:
                 has_stored_limit = batch.retry_at_ms > 0
@@ -445,7 +450,10 @@ class SharePartition:
         self._note_lock_deadline(until_ms)
 
     def _lock(self, batch: InFlightBatch, member_id: str, provisional: bool, now: Now) -> AcquiredRecords:
-        batch.state, batch.member_id, batch.provisional, batch.retry_at_ms = ACQUIRED, member_id, provisional, 0
+        batch.state = ACQUIRED
+        batch.member_id = member_id
+        batch.provisional = provisional
+        batch.retry_at_ms = 0
         batch.is_suspected = False
         batch.delivery_count = min(batch.delivery_count + 1, MAX_DELIVERY_COUNT)
         batch.deadline_ms = self._lock_deadline(batch, now) + SENDING_TIME_MS
@@ -469,7 +477,8 @@ class SharePartition:
             batch.sent_ms = now.monotonic_ms
             self._restart_lock(batch, now)
             if (limit_ms := self.config.share_record_time_limit_ms) > 0 and not batch.provisional:
-                batch.limit_ms, batch.retry_at_ms = now.monotonic_ms + limit_ms, now.wall_ms + limit_ms
+                batch.limit_ms = now.monotonic_ms + limit_ms
+                batch.retry_at_ms = now.wall_ms + limit_ms
                 self._note_lock_deadline(batch.limit_ms)
                 self._changed_offsets[batch.first_offset] = None  # The next write stores the time limit.
         return True
@@ -489,12 +498,15 @@ class SharePartition:
 
     def _return(self, batch: InFlightBatch) -> None:
         """Ends the delivery of a batch that has been removed from the state, without counting it."""
-        first, end, delivery_count = batch.first_offset, batch.end_offset, batch.delivery_count - 1
+        first = batch.first_offset
+        end = batch.end_offset
+        delivery_count = batch.delivery_count - 1
         if not delivery_count and end == self.next_offset:
             self.next_offset = first
             return
         returned = InFlightBatch(first, end, AVAILABLE, delivery_count, abandoned=batch.abandoned)
-        returned.abandoned_locks, returned.is_suspected = batch.abandoned_locks, self._is_suspect(returned)
+        returned.abandoned_locks = batch.abandoned_locks
+        returned.is_suspected = self._is_suspect(returned)
         self._add(returned)
 
     # Delayed puts
@@ -540,7 +552,10 @@ class SharePartition:
         self._changed_offsets |= dict.fromkeys(self._batches)
         self._offsets = sorted(chain(self._archiving, *self._locked.values()))
         self._batches = {offset: self._batches[offset] for offset in self._offsets}
-        self._deliverable, self._suspected, self._never_passed, self._waits = [], [], {}, []
+        self._deliverable = []
+        self._suspected = []
+        self._never_passed = {}
+        self._waits = []
         self._unfinished_count -= self._deliverable_count + self._delayed_count
         self._deliverable_count = self._delayed_count = self._delayed_batch_count = 0
         return count
@@ -611,7 +626,9 @@ class SharePartition:
         return first >= end
 
     def _apply(self, acknowledgement: Acknowledgement, now: Now) -> None:
-        first, end, kind = acknowledgement.first_offset, acknowledgement.end_offset, acknowledgement.type
+        first = acknowledgement.first_offset
+        end = acknowledgement.end_offset
+        kind = acknowledgement.type
         if kind is AcknowledgeType.RENEW:
             self._split(first)
             self._split(end)
@@ -676,7 +693,8 @@ class SharePartition:
 
     def _apply_late(self, member_id: str, acknowledgement: Acknowledgement, now: Now) -> bool:
         """Applies the acknowledgement of a member that has lost its lock. Returns False if it comes too late."""
-        offset, delivery_count = acknowledgement.first_offset, acknowledgement.delivery_count
+        offset = acknowledgement.first_offset
+        delivery_count = acknowledgement.delivery_count
         is_renewal = acknowledgement.type is AcknowledgeType.RENEW
         if acknowledgement.end_offset != offset + 1 or (is_renewal and not self.config.share_renew_acknowledge_enable):
             return False
@@ -707,9 +725,11 @@ class SharePartition:
             return False
         self._remove(batch)
         restored = InFlightBatch(batch.first_offset, batch.end_offset, ACQUIRED, lock.delivery_count, lock.member_id)
-        restored.abandoned, restored.sent_ms = True, now.monotonic_ms
+        restored.abandoned = True
+        restored.sent_ms = now.monotonic_ms
         restored.abandoned_locks = tuple(other for other in batch.abandoned_locks if other != lock)
-        restored.deadline_ms, restored.limit_ms = self._lock_deadline(restored, now), lock.limit_ms
+        restored.deadline_ms = self._lock_deadline(restored, now)
+        restored.limit_ms = lock.limit_ms
         if lock.limit_ms is not None:
             restored.retry_at_ms = now.wall_ms + lock.limit_ms - now.monotonic_ms
         self._add(restored)

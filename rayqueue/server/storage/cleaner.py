@@ -118,7 +118,9 @@ def _cleanable_segments(log: Log, stable_offset: int) -> list[Segment]:
 
 def _cleaning_end(log: Log, segments: Sequence[Segment], now_ms: int, tombstone_limit: int) -> int | None:
     """Returns the offset up to which the segments should be cleaned now, or None if no cleaning is due."""
-    config, clean, dirty = log.config, list[Segment](), list[Segment]()
+    config = log.config
+    clean = list[Segment]()
+    dirty = list[Segment]()
     for segment in segments:
         age_ms = now_ms - max(segment.timestamps.largest, segment.created_ms)
         if segment.next_offset <= log.compacted_offset:
@@ -127,7 +129,8 @@ def _cleaning_end(log: Log, segments: Sequence[Segment], now_ms: int, tombstone_
             break
         else:
             dirty.append(segment)
-    dirty_bytes, clean_bytes = sum(segment.size for segment in dirty), sum(segment.size for segment in clean)
+    dirty_bytes = sum(segment.size for segment in dirty)
+    clean_bytes = sum(segment.size for segment in clean)
     due = (
         (dirty and dirty_bytes >= config.min_cleanable_dirty_ratio * (dirty_bytes + clean_bytes))
         or any(now_ms - segment.timestamps.first > config.max_compaction_lag_ms for segment in dirty)
@@ -179,10 +182,12 @@ def hash_keys(column: pa.Array, seed: tuple[int, int]) -> KeyHashes:
     """Hashes a binary array of keys. `seed` consists of two 64-bit integers."""
     bounds = value_offsets(column)
     data = np.frombuffer(column.buffers()[2] or b"", np.uint8)[bounds[0] : bounds[-1]]
-    starts, lengths = bounds[:-1] - bounds[0], np.diff(bounds)
+    starts = bounds[:-1] - bounds[0]
+    lengths = np.diff(bounds)
     # In order of length, the keys that have bytes at any given position are a suffix of the arrays.
     order = np.argsort(lengths, kind="stable")
-    starts, lengths = starts[order], lengths[order]
+    starts = starts[order]
+    lengths = lengths[order]
     high = _mix(np.uint64(seed[0]) ^ lengths.astype(np.uint64), *_HASH_MULTIPLIERS[0])
     low = _mix(np.uint64(seed[1]) ^ lengths.astype(np.uint64), *_HASH_MULTIPLIERS[1])
     padded = np.concatenate([data, np.zeros(8, np.uint8)])
@@ -229,7 +234,9 @@ class OffsetMap:
 
     def add(self, keys: KeyHashes, offsets: Offsets) -> None:
         """Adds records, which must be newer than all that were added before."""
-        high, low, offsets = keys.high[keys.has_key], keys.low[keys.has_key], offsets[keys.has_key]
+        high = keys.high[keys.has_key]
+        low = keys.low[keys.has_key]
+        offsets = offsets[keys.has_key]
         if len(offsets):
             order = np.argsort(high, kind="stable")  # Sorted runs make the merge about four times faster.
             self._unmerged.append((high[order], low[order], offsets[order]))
@@ -239,16 +246,23 @@ class OffsetMap:
         if not self._unmerged:
             return
         parts = [(self._high, self._low, self._offsets), *self._unmerged]
-        self._unmerged, self._unmerged_count = [], 0
+        self._unmerged = []
+        self._unmerged_count = 0
         high, low, offsets = (np.concatenate([part[i] for part in parts]) for i in range(3))
         order = np.argsort(high, kind="stable")  # A stable sort leaves the newest record of each key last.
-        high, low, offsets = high[order], low[order], offsets[order]
+        high = high[order]
+        low = low[order]
+        offsets = offsets[order]
         new_high = high[1:] != high[:-1]
         if np.any((low[1:] != low[:-1]) & ~new_high):  # Different keys share the first half of their hash.
             order = np.lexsort((low, high))
-            high, low, offsets = high[order], low[order], offsets[order]
+            high = high[order]
+            low = low[order]
+            offsets = offsets[order]
         is_last = np.append(new_high | (low[1:] != low[:-1]), True)
-        self._high, self._low, self._offsets = high[is_last], low[is_last], offsets[is_last]
+        self._high = high[is_last]
+        self._low = low[is_last]
+        self._offsets = offsets[is_last]
 
     def superseded(self, keys: KeyHashes, offsets: Offsets) -> Flags:
         """Returns whether the map has a newer offset for the key of each record."""
@@ -461,13 +475,15 @@ class _Cleaning:
                 for row, (start, stop) in enumerate(zip(chunk.starts[:-1], chunk.starts[1:], strict=True)):
                     if not offset_map.has_room(stop - start):
                         return int(chunk.entries["base_offset"][row])
-                    (high, low, has_key), rows = chunk.keys, slice(start, stop)
+                    high, low, has_key = chunk.keys
+                    rows = slice(start, stop)
                     offset_map.add(KeyHashes(high[rows], low[rows], has_key[rows]), chunk.offsets[rows])
         return end
 
     def _read_chunks(self, segment: Segment, offset: int) -> Iterator[_Chunk]:
         """Yields the batches of a segment from the one that contains `offset`, after checking their CRCs."""
-        log, end = self._log, segment.next_offset
+        log = self._log
+        end = segment.next_offset
 
         def read(current: Segment) -> LogSlice | None:
             if current is not segment or log.generation != self._generation:
@@ -483,7 +499,8 @@ class _Cleaning:
             offset = found.next_offset
 
     def _decode_chunk(self, found: LogSlice, segment: Segment) -> _Chunk:
-        data, entries = pa.py_buffer(found.data), unpack_entries(found.entries)
+        data = pa.py_buffer(found.data)
+        entries = unpack_entries(found.entries)
         first_position = int(entries["position"][0])
         for entry in parse_entries(found.entries):
             check_crc(data, entry.position - first_position, entry)
@@ -514,14 +531,17 @@ class _Cleaning:
         return _Chunk(entries, data, starts, offsets, keys, is_tombstone, is_aborted)
 
     def _decide(self, chunk: _Chunk) -> _Decision:
-        entries, rows = chunk.entries, np.diff(chunk.starts)
+        entries = chunk.entries
+        rows = np.diff(chunk.starts)
 
         def count_per_batch(flags: Flags) -> Offsets:
             return np.diff(np.concatenate([[0], np.cumsum(flags)])[chunk.starts])
 
-        cleanable, attributes = entries["last_offset"] < self._end, entries["attributes"]
+        cleanable = entries["last_offset"] < self._end
+        attributes = entries["attributes"]
         is_last = np.isin(entries["base_offset"], self._last_batches)
-        is_marker, has_horizon = attributes & CONTROL_BATCH != 0, attributes & DELETE_HORIZON != 0
+        is_marker = attributes & CONTROL_BATCH != 0
+        has_horizon = attributes & DELETE_HORIZON != 0
         is_due = cleanable & has_horizon & (entries["min_timestamp"] <= self._now_ms)
         expired = chunk.is_tombstone & np.repeat(is_due, rows) & (chunk.offsets < self._tombstone_limit)
         expired_marker = is_marker & ~is_last & is_due & (entries["base_offset"] < self._tombstone_limit)
@@ -539,7 +559,8 @@ class _Cleaning:
 
     def _clean_group(self, group: list[Segment]) -> None:
         """Replaces adjacent segments by one, unless the group is a single segment with nothing to remove."""
-        log, first = self._log, group[0]
+        log = self._log
+        first = group[0]
         if len(group) == 1 and not any(
             self._decide(one).changed for one in self._read_chunks(first, first.base_offset)
         ):
@@ -564,19 +585,23 @@ class _Cleaning:
 
     def _write_group(self, group: list[Segment], writer: SegmentWriter) -> int:
         """Writes the batches that remain, and returns the tombstone horizon of the removed records."""
-        horizon, layout = 0, writer.segment.layout
+        horizon = 0
+        layout = writer.segment.layout
         gap: BatchHeader | None = None
 
         def end_gap() -> None:
             nonlocal gap
             if gap is not None:
-                schema, offsets = self._log.schemas.stored(layout), (gap.base_offset, gap.last_offset)
+                schema = self._log.schemas.stored(layout)
+                offsets = (gap.base_offset, gap.last_offset)
                 writer.add(gap_batch(schema, layout, *offsets, gap.leader_epoch, gap.max_timestamp))
                 gap = None
 
         for segment in group:
             for chunk in self._read_chunks(segment, segment.base_offset):
-                decision, size, position = self._decide(chunk), writer.segment.size, 0
+                decision = self._decide(chunk)
+                size = writer.segment.size
+                position = 0
                 horizon = max(horizon, decision.tombstone_horizon)
                 for row, entry in enumerate(parse_entries(chunk.entries.tobytes())):
                     header = entry.header()
@@ -600,7 +625,8 @@ class _Cleaning:
     ) -> ipc.LogBatch:
         """Returns the remaining records of one batch, in the layout of the new segment."""
         rows = slice(chunk.starts[row], chunk.starts[row + 1])
-        keep, offsets = decision.keep[rows], chunk.offsets[rows]
+        keep = decision.keep[rows]
+        offsets = chunk.offsets[rows]
         old_attributes = header.attributes & LAYOUT_ATTRIBUTES
         was_sparse = old_attributes & SPARSE_BATCH
         keeps_columns = old_attributes | SPARSE_BATCH == layout.attributes

@@ -62,8 +62,10 @@ class DiskSpace:
         """Accounts for an append of `size` bytes to a user topic. Raises `StorageError` if it needs the reserve."""
         self._allowance -= max(size, _MIN_APPEND_BYTES)
         if self._allowance < 0:
-            self._allowance, self._rejected_bytes = 0, size
-            self._allowance, self._rejected_bytes = self.check_room(size), 0
+            self._allowance = 0
+            self._rejected_bytes = size
+            self._allowance = self.check_room(size)
+            self._rejected_bytes = 0
 
     def claim_for_dead_letters(self, size: int) -> None:
         """Works like `claim`, but the append may use half of the reserve."""

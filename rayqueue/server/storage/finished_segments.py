@@ -114,7 +114,8 @@ def _empty_batches(log: Log, layout: BatchLayout, entries: Entries, kept_rows: s
     for first, end in pairwise(bounds):
         header = _header_at(entries, first)
         if first in kept_rows:
-            header.attributes, header.min_timestamp = layout.attributes, header.max_timestamp  # It has no delay.
+            header.attributes = layout.attributes
+            header.min_timestamp = header.max_timestamp  # It has no delay.
             batches.append(ipc.to_log_batch(empty_message(schema), header))
         else:
             offsets = header.base_offset, int(entries["last_offset"][end - 1])

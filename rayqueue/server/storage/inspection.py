@@ -140,7 +140,9 @@ class _SegmentFiles:
         # The index is read before the size of the data file, because a broker writes the data first.
         self.entries, self.corrupt_rows = _read_index(self.index_path)
         if not os.fstat(fd).st_nlink:
-            self.entries, self.corrupt_rows = {}, []  # Compaction replaced the file, so this may be the new index.
+            # Compaction replaced the file, so this may be the new index.
+            self.entries = {}
+            self.corrupt_rows = []
         self.scanner = SegmentScanner(lambda position, length: read_at(fd, position, length), os.fstat(fd).st_size)
         self.schema: pa.Schema | None = None
         self._first_batch = 0
@@ -151,7 +153,8 @@ class _SegmentFiles:
 
     def walk(self) -> Iterator[ScannedBatch | Problem]:
         """Yields every batch, valid or not, and a problem for each unreadable part of the file."""
-        scanner, position = self.scanner, self._first_batch
+        scanner = self.scanner
+        position = self._first_batch
         if self.schema is None:
             yield Problem(self.path, 0, -1, "the file does not start with a valid schema")
             position = scanner.find_batch(ipc.PREFIX_SIZE)
@@ -175,7 +178,8 @@ def _read_index(path: str) -> tuple[dict[int, IndexEntry], list[int]]:
         data = _files.read(path)
     except FileNotFoundError:
         return {}, []
-    entries, corrupt_rows = {}, []
+    entries = {}
+    corrupt_rows = []
     for row in range(len(data) // ENTRY_SIZE):
         entry = data[row * ENTRY_SIZE : (row + 1) * ENTRY_SIZE]
         if entry_is_valid(entry):
@@ -241,7 +245,8 @@ def dump(path: str) -> Iterator[DumpedBatch | Problem]:
         UnsupportedVersion: A batch has an unknown format version.
     """
     with storage_errors(f"Failed to access the log in {path}"):
-        paths, next_offset = _segment_paths(path), 0
+        paths = _segment_paths(path)
+        next_offset = 0
         while paths:
             # If compaction has merged the next segment into an earlier file, continue in that file.
             if not os.path.exists(paths[0]) and os.path.isdir(path):
@@ -284,7 +289,8 @@ def _verify_once(path: str) -> list[SegmentReport]:
     if not os.path.isdir(path):
         return [_verify_segment(segment) for segment in _open_segments(_segment_paths(path))]
     # The checkpoint is read first, because everything that it describes was written before it.
-    checkpoint_path, problems = os.path.join(path, CHECKPOINT_FILE), []
+    checkpoint_path = os.path.join(path, CHECKPOINT_FILE)
+    problems = []
     try:
         checkpoint = read_checkpoint(_files, path)
         if checkpoint is None:
@@ -313,18 +319,22 @@ def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
     report = SegmentReport(segment.path, segment.base_offset, segment.base_offset, size=segment.scanner.size)
     for row in segment.corrupt_rows:
         report.problems.append(Problem(segment.index_path, row * ENTRY_SIZE, -1, f"index entry {row} is corrupt"))
-    end, in_sequence = 0, True
+    end = 0
+    in_sequence = True
     layout: BatchLayout | None = None
     for item in segment.walk():
-        offset, entry = report.next_offset, segment.entries.get(item.position)
+        offset = report.next_offset
+        entry = segment.entries.get(item.position)
         if isinstance(item, Problem) or not item.valid:
             message = item.message if isinstance(item, Problem) else "the batch does not match its CRC32C"
             report.problems.append(Problem(segment.path, item.position, offset, message))
             report.next_offset = entry.last_offset + 1 if entry else offset
             report.batches += not isinstance(item, Problem)
-            end, in_sequence = max(end, item.position + 1), entry is not None
+            end = max(end, item.position + 1)
+            in_sequence = entry is not None
             continue
-        header, rows = item.batch.header, _decode(item.batch, segment.schema)
+        header = item.batch.header
+        rows = _decode(item.batch, segment.schema)
         layout = header.layout if layout is None else layout
         report.schema_version = layout.schema_version
         checks = (
@@ -336,7 +346,9 @@ def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
         report.problems += [Problem(segment.path, item.position, offset, text) for failed, text in checks if failed]
         report.batches += 1
         report.records += header.record_count if rows is None else rows.num_rows
-        report.next_offset, end, in_sequence = header.last_offset + 1, item.end, True
+        report.next_offset = header.last_offset + 1
+        end = item.end
+        in_sequence = True
     report.closed = end < report.size and segment.scanner.ends_at(end)
     if segment.entries and max(segment.entries) >= end:
         last = segment.entries[max(segment.entries)].last_offset
@@ -404,7 +416,8 @@ def plan_salvage(directory: str, min_end_offset: int = 0) -> SalvagePlan:
             entries, _ = _read_index(offset_path(plan.source, base, INDEX_SUFFIX))
             assigned.append(max((entry.last_offset + 1 for entry in entries.values()), default=0))
 
-        end, samples = plan.start_offset, dict[BatchLayout, ipc.LogBatch]()
+        end = plan.start_offset
+        samples = dict[BatchLayout, ipc.LogBatch]()
         for item in _salvageable_batches(plan):
             header = item.batch.header
             if not item.valid:
@@ -500,7 +513,8 @@ def salvage(plan: SalvagePlan) -> None:
     Raises:
         StorageError: A file cannot be read or written. The original files are intact, and salvage can be repeated.
     """
-    directory, staging = plan.directory, plan.directory + STAGING_SUFFIX
+    directory = plan.directory
+    staging = plan.directory + STAGING_SUFFIX
     with storage_errors(f"Failed to access the log in {directory}"):
         # The staging directory itself remains, because it is the evidence of an interrupted salvage.
         _files.make_directory(staging)

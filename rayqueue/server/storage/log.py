@@ -280,7 +280,9 @@ class Log:
         if not batches:
             return b""
         with self._append_lock:
-            segment, offset, epochs = self.active_segment, self.end_offset, self.leader_epochs
+            segment = self.active_segment
+            offset = self.end_offset
+            epochs = self.leader_epochs
             if segment is not None and now_ms - segment.created_ms >= self.config.segment_ms:
                 segment = None
             position = 0 if segment is None else segment.size
@@ -290,7 +292,8 @@ class Log:
             # For each segment: the segment, the data, the index entries, the new size and the new next offset.
             writes: list[tuple[Segment, list[Piece], bytes, int, int]] = []
             for batch in batches:
-                header, length = batch.header, len(batch.metadata) + len(batch.body)
+                header = batch.header
+                length = len(batch.metadata) + len(batch.body)
                 if header.base_offset != offset or header.last_offset < offset:
                     raise OffsetOutOfRange(f"Cannot append a batch with offset {header.base_offset} at {offset}.")
                 if length % 8:
@@ -301,13 +304,15 @@ class Log:
                         writes.append((segment, pieces, entries, position, offset))
                     segment = Segment(self.files, self.directory, offset, layout)
                     segment.created_ms = now_ms
-                    pieces, entries = [serialize_schema(self.schemas.stored(layout))], b""
+                    pieces = [serialize_schema(self.schemas.stored(layout))]
+                    entries = b""
                     position = len(pieces[0])
                 if not epochs or header.leader_epoch > epochs[-1][0]:
                     epochs = [*epochs, (header.leader_epoch, offset)]
                 pieces += (batch.metadata, batch.body)
                 entries += pack_entry(header, position, length, len(batch.metadata))
-                position, offset = position + length, header.last_offset + 1
+                position = position + length
+                offset = header.last_offset + 1
             assert segment is not None
             writes.append((segment, pieces, entries, position, offset))
 
@@ -325,13 +330,17 @@ class Log:
             for target, _, new_entries, size, next_offset in writes:
                 written, buffered = target.index
                 target.index = (written, buffered + new_entries)
-                target.size, target.next_offset = size, next_offset
+                target.size = size
+                target.next_offset = next_offset
                 if target is not self.active_segment:
                     self._close_active_segment()
-                    self.segments, self.active_segment = (*self.segments, target), target
+                    self.segments = (*self.segments, target)
+                    self.active_segment = target
                     # Recovery notices the loss of the last segment only if a checkpoint covers it.
                     self.rolled |= not is_first_write
-            self.leader_epochs, self.end_offset, self.has_buffered_index = epochs, offset, True
+            self.leader_epochs = epochs
+            self.end_offset = offset
+            self.has_buffered_index = True
             if len(segment.index[1]) > _MAX_BUFFERED_INDEX_BYTES:
                 self._write_index(segment)
         return entries if len(writes) == 1 else b""
@@ -387,7 +396,8 @@ class Log:
             self._write_index(self.active_segment)
             self.active_segment.drop_files()
             self.active_segment.checkpointed = False
-            self.active_segment, self.rolled = None, True
+            self.active_segment = None
+            self.rolled = True
 
     def roll_if_due(self, now_ms: int) -> None:
         """Closes the active segment if it is old or if retention or compaction is waiting for it.
@@ -409,10 +419,12 @@ class Log:
             self._end_offset_at_last_check = self.end_offset
 
     def _should_roll(self, segment: Segment, now_ms: int) -> bool:
-        config, age_ms = self.config, now_ms - segment.created_ms
+        config = self.config
+        age_ms = now_ms - segment.created_ms
         if age_ms >= config.segment_ms or (config.compacted and age_ms > config.max_compaction_lag_ms):
             return True
-        records, limits = segment.next_offset - segment.base_offset, config.local_retention
+        records = segment.next_offset - segment.base_offset
+        limits = config.local_retention
         return (
             0 <= limits.records <= records * _SEGMENTS_PER_RETENTION_LIMIT
             or 0 <= limits.bytes <= segment.size * _SEGMENTS_PER_RETENTION_LIMIT
@@ -433,7 +445,9 @@ class Log:
 
     def _flush(self, force_checkpoint: bool) -> None:
         with self._append_lock:
-            end, segments, active = self.end_offset, self.segments, self.active_segment
+            end = self.end_offset
+            segments = self.segments
+            active = self.active_segment
         new = [segment for segment in segments if not segment.checkpointed]
         try:
             for segment in segments:
@@ -595,7 +609,9 @@ class Log:
         rebuilt = False
         while True:
             self.check_open()
-            version, end, segments = self._files_version, self.end_offset, self.segments
+            version = self._files_version
+            end = self.end_offset
+            segments = self.segments
             if not version % 2:
                 try:
                     if not segments or not self.start_offset <= offset < end:
@@ -631,7 +647,8 @@ class Log:
                 return False
             with self._append_lock:
                 if segment is self.active_segment:
-                    self.active_segment, self.rolled = None, True
+                    self.active_segment = None
+                    self.rolled = True
             try:
                 scanner = segment.scanner(segment.size)
                 batches = scanner.valid_batches(scanner.schema()[1], segment.base_offset)
@@ -744,7 +761,8 @@ class Log:
             return None, next_offset
 
         self.check_open()
-        start, result = 0, None
+        start = 0
+        result = None
         while result is None and (start := max(start, self.start_offset)) < min(limit, self.end_offset):
             with contextlib.suppress(OffsetOutOfRange):  # The records were deleted in the meantime.
                 result, start = self.with_segment(start, search)
@@ -764,7 +782,8 @@ class Log:
         """
 
         def search(segment: Segment) -> tuple[tuple[int, int] | None, int]:
-            found, next_offset = best, segment.next_offset
+            found = best
+            next_offset = segment.next_offset
             for entries in segment.entry_blocks(segment.find_row(start)):
                 entries = entries[(entries["last_offset"] < limit) & (entries["record_count"] > 0)]
                 for row in np.argsort(-entries["max_timestamp"], kind="stable"):
@@ -799,7 +818,8 @@ class Log:
 
         def search(segment: Segment) -> tuple[tuple[int, int] | None, int]:
             (entry,) = entries = segment.entries(segment.find_row(start))
-            next_offset, timestamp = int(entry["last_offset"]) + 1, int(entry["max_timestamp"])
+            next_offset = int(entry["last_offset"]) + 1
+            timestamp = int(entry["max_timestamp"])
             if not entry["record_count"] or aborted.mask(entries)[0]:
                 return None, next_offset
             if not segment.sparse and entry["min_timestamp"] == timestamp:
@@ -809,7 +829,8 @@ class Log:
             return ((int(offsets[row]), int(timestamps[row])) if row < len(offsets) else None), next_offset
 
         self.check_open()
-        start, result = offset, None
+        start = offset
+        result = None
         while result is None and (start := max(start, self.start_offset)) < min(limit, self.end_offset):
             with contextlib.suppress(OffsetOutOfRange):  # The records were deleted in the meantime.
                 result, start = self.with_segment(start, search)
@@ -841,14 +862,16 @@ class Log:
         """
 
         def count_block(segment: Segment) -> tuple[int, int]:
-            key, remembered = (start, aborted is NO_ABORTED_TRANSACTIONS), segment.skipped_counts
+            key = (start, aborted is NO_ABORTED_TRANSACTIONS)
+            remembered = segment.skipped_counts
             if key in remembered and remembered[key][1] <= end:
                 return remembered[key]
             row = segment.find_row(start)
             entries = segment.entries(row, _COUNTED_BLOCK_ENTRIES - row % _COUNTED_BLOCK_ENTRIES)
             skipped = entries[(entries["record_count"] == 0) | aborted.mask(entries)]
             lengths = (skipped["last_offset"] + 1).clip(start, end) - skipped["base_offset"].clip(start, end)
-            count, block_end = int(lengths.sum()), int(entries["last_offset"][-1]) + 1
+            count = int(lengths.sum())
+            block_end = int(entries["last_offset"][-1]) + 1
             if len(entries) == _COUNTED_BLOCK_ENTRIES and entries["base_offset"][0] == start and block_end <= end:
                 remembered[key] = count, block_end
             return count, block_end
@@ -885,7 +908,8 @@ class Log:
             parts.append(part)
             start = int(part[0, -1])
         points = np.concatenate(parts, axis=1)
-        sizes, last = points[2], points.shape[1] - 1
+        sizes = points[2]
+        last = points.shape[1] - 1
         targets = np.arange(1, max(1, splits)) * (int(sizes[-1]) / max(1, splits))
         chosen = np.unique(np.concatenate([[0, last], np.searchsorted(sizes, targets)]))
         return SplitPoints(*points[:, chosen].tolist())
@@ -957,7 +981,8 @@ class Log:
             epochs = _epochs_from(self.leader_epochs, offset)
             self._commit(log_start_offset=offset, leader_epochs=epochs, corrupt_offset=corrupt_offset)
             with self._changing_files(), self._append_lock:
-                self.start_offset, self.corrupt_offset = offset, corrupt_offset
+                self.start_offset = offset
+                self.corrupt_offset = corrupt_offset
                 self.leader_epochs = _epochs_from(self.leader_epochs, offset)
                 deleted = [segment for segment in self.segments if segment.next_offset <= offset]
                 self.segments = self.segments[len(deleted) :]
@@ -993,15 +1018,19 @@ class Log:
             self.check_open()
             if not self.starts_within_segment:
                 return 0
-            old, start = self.segments[0], self.start_offset
+            old = self.segments[0]
+            start = self.start_offset
             first = self.with_segment(start, lambda segment: segment.entries(segment.find_row(start))[0])
-            base_offset, position = int(first["base_offset"]), int(first["position"])
+            base_offset = int(first["base_offset"])
+            position = int(first["position"])
             with self._append_lock:
                 max_bytes = min(max_bytes, position * _MAX_COPIED_PER_FREED_BYTE)
                 if base_offset == old.base_offset or old.size - position > max_bytes:
                     return 0
                 if old is self.active_segment:
-                    self.active_segment, self.rolled, old.checkpointed = None, True, False
+                    self.active_segment = None
+                    self.rolled = True
+                    old.checkpointed = False
             writer = self._copy_batches(old, base_offset, position)
             with self._changing_files():
                 for temporary, path in reversed(writer.paths):  # A consumer that finds the data needs its index.
@@ -1062,7 +1091,8 @@ class Log:
         # The epochs below the start offset remain. They describe deleted records, which were committed.
         epochs = [pair for pair in self.leader_epochs if pair[1] < end]
         kept = [one for one in self.segments if one.base_offset < end] if end > self.start_offset else []
-        flushed, generation = min(self.flushed_offset, end), self.generation + 1
+        flushed = min(self.flushed_offset, end)
+        generation = self.generation + 1
         self._commit(recovery_point=flushed, end_offset=end, generation=generation, leader_epochs=epochs)
         with self._changing_files():
             checkpoints.remove_snapshots_above(self.files, self.directory, end)
@@ -1074,8 +1104,11 @@ class Log:
                 kept[-1].checkpointed = False
                 self._write_index(kept[-1])
             with self._append_lock:
-                self.segments, self.active_segment = tuple(kept), None
-                self.end_offset, self.flushed_offset, self.generation = end, flushed, generation
+                self.segments = tuple(kept)
+                self.active_segment = None
+                self.end_offset = end
+                self.flushed_offset = flushed
+                self.generation = generation
                 self.leader_epochs = epochs
                 self.high_watermark = min(self.high_watermark, end)
                 self.compacted_offset = min(self.compacted_offset, end)
@@ -1112,8 +1145,11 @@ class Log:
             )
             with self._changing_files():
                 self.start_offset = self.end_offset = self.flushed_offset = start
-                self.leader_epochs, self.compacted_offset, self.corrupt_offset = [], 0, None
-                self.high_watermark, self.tombstone_horizon = high_watermark, horizon
+                self.leader_epochs = []
+                self.compacted_offset = 0
+                self.corrupt_offset = None
+                self.high_watermark = high_watermark
+                self.tombstone_horizon = horizon
 
     # Compaction
 
@@ -1165,12 +1201,14 @@ class Log:
             StorageError: If `failed` is not set, the disk is full and the log still has all its records.
         """
         new = Segment(self.files, self.directory, old[0].base_offset, batches[0].header.layout)
-        data, entries = bytearray(serialize_schema(self.schemas.stored(new.layout))), bytearray()
+        data = bytearray(serialize_schema(self.schemas.stored(new.layout)))
+        entries = bytearray()
         for batch in batches:
             entries += pack_entry(batch.header, len(data), len(batch.metadata) + len(batch.body), len(batch.metadata))
             data += b"".join((batch.metadata, batch.body))
         new.size = new.synced_size = len(data)
-        new.next_offset, new.created_ms = batches[-1].header.last_offset + 1, old[-1].created_ms
+        new.next_offset = batches[-1].header.last_offset + 1
+        new.created_ms = old[-1].created_ms
         new.replace_index(bytes(entries))
         with self.lock:
             self.check_open()

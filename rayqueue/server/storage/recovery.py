@@ -178,14 +178,17 @@ class _Recovery:
                 lost_writes = True
             else:
                 scanned = self._scan_segment(base)
-                end, self._problem, lost_writes = scanned.segment.next_offset, scanned.problem, scanned.lost_writes
+                end = scanned.segment.next_offset
+                self._problem = scanned.problem
+                lost_writes = scanned.lost_writes
                 if end > base:
                     self._kept.append(scanned)
                 else:
                     (self._dropped if scanned.problem else self._obsolete).append(base)
         if end <= start:
             self._obsolete += [scanned.segment.base_offset for scanned in self._kept]
-            self._kept, end = [], start
+            self._kept = []
+            end = start
         for base in set(named_offsets(names, INDEX_SUFFIX)).difference(bases):
             if base >= end and self._files.size(offset_path(self._directory, base, INDEX_SUFFIX)):
                 self._problem = self._problem or f"the segment that starts at offset {base} is missing"
@@ -208,7 +211,8 @@ class _Recovery:
                 schema, segment.size = scanner.schema()
             else:
                 self._check_version(scanner, last.position)
-                segment.size, segment.next_offset = last.position + last.length, last.last_offset + 1
+                segment.size = last.position + last.length
+                segment.next_offset = last.last_offset + 1
                 segment.layout = last.layout
             for scanned in scanner.valid_batches(segment.size, segment.next_offset):
                 header = scanned.batch.header
@@ -216,7 +220,8 @@ class _Recovery:
                     self._check_schema(schema, header.layout)
                     segment.layout = header.layout
                 entries.append(scanned.entry())
-                segment.size, segment.next_offset = scanned.end, header.last_offset + 1
+                segment.size = scanned.end
+                segment.next_offset = header.last_offset + 1
                 if not self._leader_epochs or header.leader_epoch > self._leader_epochs[-1][0]:
                     self._leader_epochs.append((header.leader_epoch, header.base_offset))
             lost_writes = False
@@ -277,7 +282,9 @@ class _Recovery:
     # The second phase writes. A crash can interrupt it at any point.
 
     def _repair(self, names: list[str], end: int) -> RecoveredLog:
-        files, directory, old = self._files, self._directory, self._checkpoint
+        files = self._files
+        directory = self._directory
+        old = self._checkpoint
         segments = [scanned.segment for scanned in self._kept]
         # The previous process may have been killed between a rename and its fsync. Nothing may depend on that rename
         # until it is durable.
@@ -324,7 +331,8 @@ class _Recovery:
         segment = scanned.segment
         segment.created_ms = self._files.modified_ms(segment.data_path)
         if segment.next_offset <= self._checkpoint.recovery_point:
-            segment.synced_size, segment.checkpointed = segment.size, True
+            segment.synced_size = segment.size
+            segment.checkpointed = True
         # Repeat the truncation of the last segment even if the marker is already there, because the previous process
         # may have been killed before the marker was durable.
         is_last = scanned is self._kept[-1]

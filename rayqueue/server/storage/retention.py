@@ -62,10 +62,13 @@ def find_expired(
         CorruptRecord: The index of that segment is corrupt and cannot be rebuilt.
     """
     log.check_open()
-    retention, segments, start = retention or log.config.local_retention, log.segments, log.start_offset
+    retention = retention or log.config.local_retention
+    segments = log.segments
+    start = log.start_offset
     if max(retention.ms, retention.bytes, retention.records) < 0 or not segments:
         return Expiry(start, [])
-    end_offset, remaining_bytes = segments[-1].next_offset, sum(segment.size for segment in segments)
+    end_offset = segments[-1].next_offset
+    remaining_bytes = sum(segment.size for segment in segments)
     limits: dict[str, None] = {}
 
     def expire(span: _Span) -> bool:
@@ -74,11 +77,14 @@ def find_expired(
         limit = retention.exceeded(remaining_bytes - span.size, end_offset - span.next_offset, age_ms)
         if not limit or span.next_offset > high_watermark:
             return False
-        start, remaining_bytes, limits[limit] = max(start, span.next_offset), remaining_bytes - span.size, None
+        start = max(start, span.next_offset)
+        remaining_bytes = remaining_bytes - span.size
+        limits[limit] = None
         return True
 
     for segment in segments:
-        next_offset, size = segment.next_offset, segment.size
+        next_offset = segment.next_offset
+        size = segment.size
         has_age = retention.ms >= 0 and next_offset <= high_watermark
         if expire(_Span(next_offset, size, _newest_timestamp(log, segment, is_uploaded) if has_age else now_ms)):
             continue

@@ -75,7 +75,8 @@ class OffsetPublication:
         if self.pending is not None:
             self.pending.lower_to(current)
             if self.pending.awaited_partition(state) is None:
-                published, self.pending = self.pending.groups, None
+                published = self.pending.groups
+                self.pending = None
         chosen = without_progress(current.groups, published)
         if chosen == current.groups:
             self.pending = None
@@ -93,7 +94,8 @@ def without_progress(current: Groups, safe: Groups) -> Groups:
     chosen = []
     for group in current:
         earlier = safe_by_id.get(group.group_id, replace(group, offsets={}))
-        offsets, metadata = {}, {}
+        offsets = {}
+        metadata = {}
         for number in sorted(group.offsets.keys() & earlier.offsets.keys()):
             source = group if group.offsets[number] < earlier.offsets[number] else earlier
             offsets[number] = source.offsets[number]

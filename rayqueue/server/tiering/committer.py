@@ -70,7 +70,8 @@ class TableCommitter:
     def has_work(self) -> bool:
         """Returns whether `step` should run."""
         settings, versions = self._inputs()
-        now_ms, interval_ms = self._services.wall_ms(), self._topic_config().remote_upload_interval_ms
+        now_ms = self._services.wall_ms()
+        interval_ms = self._topic_config().remote_upload_interval_ms
         if settings != self._settings or now_ms < self._started_ms:
             return True
         is_due = versions != self._versions or now_ms >= self._next_check_ms
@@ -78,7 +79,8 @@ class TableCommitter:
 
     def _inputs(self) -> tuple[Hashable, Hashable]:
         """Returns the metadata whose change is applied immediately, and the metadata that waits for the interval."""
-        topic, config = self._topic(), self._topic_config()
+        topic = self._topic()
+        config = self._topic_config()
         if not config.iceberg_enable:
             return (), ()
         settings = self._catalog(), config.iceberg_snapshot_retention_ms, topic.schema.version
@@ -90,8 +92,12 @@ class TableCommitter:
         Raises:
             RayQueueError: The change has failed, or its outcome is unknown.
         """
-        services, catalog, name = self._services, self._catalog(), self._topic().name
-        inputs, started_ms, is_enabled = self._inputs(), services.wall_ms(), self._topic_config().iceberg_enable
+        services = self._services
+        catalog = self._catalog()
+        name = self._topic().name
+        inputs = self._inputs()
+        started_ms = services.wall_ms()
+        is_enabled = self._topic_config().iceberg_enable
         if is_enabled and catalog is None:
             raise RemoteStorageError(missing_catalog_message(name))
         identifier = catalog.identifier(name) if is_enabled and catalog else None
@@ -102,7 +108,9 @@ class TableCommitter:
         if recorded is not None and recorded.identifier != identifier:
             await services.run_on_catalog(drop_table, catalog, recorded.identifier, directory)
             await services.run(directory.delete_tables)
-            recorded, self._table, self._manifests = None, None, CommittedManifests(services, self._remote)
+            recorded = None
+            self._table = None
+            self._manifests = CommittedManifests(services, self._remote)
         next_check_ms = started_ms + CHECK_INTERVAL_MS
         if catalog is not None and identifier is not None:
             if recorded is None:  # With this entry, the deletion of the topic finds the table.
@@ -117,7 +125,8 @@ class TableCommitter:
             if outcome.next_expiry_ms is not None:
                 next_check_ms = min(next_check_ms, outcome.next_expiry_ms)
         self._settings, self._versions = inputs
-        self._started_ms, self._next_check_ms = started_ms, next_check_ms
+        self._started_ms = started_ms
+        self._next_check_ms = next_check_ms
 
     async def _update(
         self, directory: RemoteTopic, catalog: CatalogLocation, recorded: TableState, manifests: list[Manifest]

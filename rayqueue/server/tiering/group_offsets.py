@@ -92,7 +92,8 @@ class GroupProgress:
 
     async def restore_all(self, topic_id: bytes, stored: Iterable[GroupOffsets]) -> dict[str, str]:
         """Commits the stored offsets. Returns for each group why it has rejected them, or ""."""
-        loop, outcomes = asyncio.get_running_loop(), {}
+        loop = asyncio.get_running_loop()
+        outcomes = {}
         for group in stored:
             deadline_s = loop.time() + RESTORE_TIMEOUT_S
             while group.group_id not in outcomes:

@@ -89,7 +89,8 @@ def plan_changes(
         end_offset = max((file.end_offset for file in shown_by_partition[partition]), default=0)
         uploads += _find_uploads(partition, manifest, numbers[partition], end_offset, describe)
 
-    available, wanted = {*shown, *uploads}, set(current_files(manifests))
+    available = {*shown, *uploads}
+    wanted = set(current_files(manifests))
     removed = _by_partition(available - wanted, len(manifests))
     merged: list[TableFile] = []
     merge_inputs: list[TableFile] = []

@@ -166,7 +166,8 @@ class IcebergTable:
 
     def _write_snapshots(self, table: Table, manifests: Sequence[Manifest], stored_names: set[str]) -> list[Snapshot]:
         """Writes the Avro files of the snapshots that lead to `manifests`. There are none if the table is current."""
-        current, numbers = table.current_snapshot(), [manifest.sequence for manifest in manifests]
+        current = table.current_snapshot()
+        numbers = [manifest.sequence for manifest in manifests]
         files = _DataFiles(self._topic, manifests, table.schema())
         reusable = None if current is None else self._reusable_manifests(current, stored_names)
         writer = _SnapshotWriter(self._avro, table, reusable or [], files.entries)
@@ -234,17 +235,20 @@ class IcebergTable:
         Each of the others uses only Avro files with its own sequence number, and Avro files of its parent.
         """
         snapshots = {snapshot.snapshot_id: snapshot for snapshot in _own_snapshots(table)}
-        used_sequences, used_locations = set(), set()
+        used_sequences = set()
+        used_locations = set()
         for snapshot in snapshots.values():
             if snapshot.parent_snapshot_id in snapshots:
                 used_sequences.add(snapshot.sequence_number)
             else:
                 used_locations.add(snapshot.manifest_list)
                 used_locations.update(self._avro.locations_of(snapshot))
-        directory, next_sequence = self._metadata_directory(table), table.metadata.next_sequence_number()
+        directory = self._metadata_directory(table)
+        next_sequence = table.metadata.next_sequence_number()
         current = TABLE_VERSION_NAME.fullmatch(table.metadata_location.rpartition("/")[2])
         for name in stored_names:
-            key, is_unused = f"{directory}/{name}", False
+            key = f"{directory}/{name}"
+            is_unused = False
             if match := TABLE_MANIFEST_NAME.fullmatch(intended_name(name)):
                 sequence = int(match["sequence"])
                 is_used = sequence in used_sequences or _location(self._topic, key) in used_locations
@@ -408,7 +412,8 @@ class _SnapshotWriter:
 
     def write(self, change: Change, numbers: Sequence[int]) -> None:
         """Writes the next snapshot. Its summary gets the given numbers of manifests."""
-        removed, io = set(change.removed), self._reader.io
+        removed = set(change.removed)
+        io = self._reader.io
         reused: list[avro.ManifestFile] = []
         rewritten: list[avro.ManifestEntry] = []
         for old in self._manifests:
@@ -439,10 +444,12 @@ class _SnapshotWriter:
         self, entries: Iterable[avro.ManifestEntry], removed: set[TableFile]
     ) -> tuple[list[avro.ManifestEntry], list[avro.ManifestEntry]]:
         """Returns the entries of the previous snapshot that this one keeps, and those that it deletes."""
-        kept, deleted = [], []
+        kept = []
+        deleted = []
         for entry in entries:
             if _to_table_file(entry.data_file) in removed:
-                entry.status, entry.snapshot_id = avro.ManifestEntryStatus.DELETED, self._snapshot_id
+                entry.status = avro.ManifestEntryStatus.DELETED
+                entry.snapshot_id = self._snapshot_id
                 deleted.append(entry)
             else:
                 entry.status = avro.ManifestEntryStatus.EXISTING
@@ -461,7 +468,9 @@ class _SnapshotWriter:
         ]
 
     def _write_manifests(self, entries: Sequence[avro.ManifestEntry]) -> list[avro.ManifestFile]:
-        spec, schema, manifests = self._table.specs()[0], self._table.schema(), []
+        spec = self._table.specs()[0]
+        schema = self._table.schema()
+        manifests = []
         for first in range(0, len(entries), FILES_PER_AVRO_MANIFEST):
             output = self._reader.io.new_output(self._new_location("manifest"))
             with avro.write_manifest(2, spec, schema, output, self._snapshot_id, "deflate") as writer:
@@ -487,7 +496,8 @@ def _summary(change: Change, files: Sequence[TableFile], numbers: Sequence[int])
 
 
 def _to_table_file(entry: avro.DataFile) -> TableFile:
-    partition_id, offset_id = system_field_id("partition"), system_field_id("offset")
+    partition_id = system_field_id("partition")
+    offset_id = system_field_id("offset")
     return TableFile(
         partition=int.from_bytes(entry.lower_bounds[partition_id], "little"),
         start_offset=int.from_bytes(entry.lower_bounds[offset_id], "little"),
@@ -549,7 +559,8 @@ def _check_not_older(content: TableContent, table: Table) -> None:
 
 def _update_schema(table: Table, log_schema: LogSchema) -> None:
     """Commits the columns. The catalog chooses the id of a schema, so a snapshot can use it only afterwards."""
-    fields, version = pyarrow_to_schema(file_layout(log_schema).schema).fields, str(log_schema.version)
+    fields = pyarrow_to_schema(file_layout(log_schema).schema).fields
+    version = str(log_schema.version)
     updates: list[update.TableUpdate] = []
     if table.schema().fields != fields:
         schema = Schema(*fields, schema_id=max(table.schemas()) + 1)
@@ -569,7 +580,8 @@ def _commit(table: Table, updates: Sequence[update.TableUpdate]) -> None:
         update.AssertRefSnapshotId(ref=MAIN_BRANCH, snapshot_id=metadata.current_snapshot_id),
     )
     response = table.catalog.commit_table(table, requirements, tuple(updates))
-    table.metadata, table.metadata_location = response.metadata, response.metadata_location
+    table.metadata = response.metadata
+    table.metadata_location = response.metadata_location
 
 
 def _referenced_snapshots(table: Table) -> set[int]:
@@ -580,7 +592,9 @@ def _referenced_snapshots(table: Table) -> set[int]:
 def _expiry_times(table: Table, retention_ms: int) -> dict[int, int]:
     """Returns the time at which each snapshot expires, by its id. One with a branch or a tag never does."""
     snapshots = sorted(table.snapshots(), key=lambda snapshot: snapshot.sequence_number or 0)
-    referenced, times, replaced_ms = _referenced_snapshots(table), {}, 0
+    referenced = _referenced_snapshots(table)
+    times = {}
+    replaced_ms = 0
     for snapshot, successor in pairwise(snapshots):
         # A reader needs all snapshots after its position, even if their committers' clocks were behind.
         replaced_ms = max(replaced_ms, successor.timestamp_ms)

@@ -232,7 +232,8 @@ class RemoteLogManager:
 
     async def _delete_late_objects(self, remote: RemoteLogRecord, table: tuple[str, str] | None) -> None:
         # Only an explicit deletion removes files. Metadata that merely lacks the topic may be from a backup.
-        state, directory = self._metadata.state, RemoteTopic.open(remote.uri)
+        state = self._metadata.state
+        directory = RemoteTopic.open(remote.uri)
         is_recorded = remote.topic_id in state.deleted or remote.uri in state.remote_deletions
         if is_recorded or await self.run(directory.descriptors.newest) is None:
             await self._delete_objects(directory, remote.generation, table)
@@ -250,7 +251,9 @@ class RemoteLogManager:
                     uploaders[status.topic_id, status.partition] = uploader
                     if response.is_disk_low and status.pending_bytes:
                         pause_problem = pause_problem or self._describe_pause(status.topic_id)
-        self._uploaders, self._outdated_topics, self._pause_problem = uploaders, outdated_topics, pause_problem
+        self._uploaders = uploaders
+        self._outdated_topics = outdated_topics
+        self._pause_problem = pause_problem
         return list(uploaders)
 
     async def _describe_uploads(self) -> list[rpc.DescribeUploadsResponse]:
@@ -279,20 +282,23 @@ class RemoteLogManager:
     def _find_topic(self, status: rpc.UploadStatus) -> tuple[Topic, RemoteLogRecord] | None:
         """Returns the topic of a partition, or None if the metadata does not agree with its leader yet."""
         state = self._metadata.state
-        topic, remote = state.topics_by_id.get(status.topic_id), state.remote_logs.get(status.topic_id)
+        topic = state.topics_by_id.get(status.topic_id)
+        remote = state.remote_logs.get(status.topic_id)
         if topic is None or remote is None or remote.is_read_only or status.partition >= len(topic.partitions):
             return None
         return (topic, remote) if topic.partitions[status.partition].leader_epoch == status.leader_epoch else None
 
     def _upload_state(self, topic: Topic, status: rpc.UploadStatus, is_urgent: bool) -> UploadState:
-        state, pointer = self._metadata.state, topic.remote_pointer(status.partition)
+        state = self._metadata.state
+        pointer = topic.remote_pointer(status.partition)
         return UploadState(state.topic_config(topic), pointer, first_descriptor(state, topic), status, is_urgent)
 
     def _schedule_upload(self, status: rpc.UploadStatus, is_disk_low: bool) -> PartitionUploader | None:
         """Returns the uploader of a partition, or None if it cannot have one yet."""
         if (found := self._find_topic(status)) is None:
             return None
-        key, (topic, remote) = (status.topic_id, status.partition), found
+        key = (status.topic_id, status.partition)
+        topic, remote = found
         uploader = self._uploaders.get(key)
         if uploader is None or (uploader.topic.uri, uploader.leader_epoch) != (remote.uri, status.leader_epoch):
             try:
@@ -361,12 +367,14 @@ class RemoteLogManager:
     # Read-only topics
 
     def _schedule_refreshes(self) -> list[Hashable]:
-        state, now_s = self._metadata.state, self._process.loop.time()
+        state = self._metadata.state
+        now_s = self._process.loop.time()
         previous, self._next_refreshes_s = self._next_refreshes_s, {}
         for remote in state.remote_logs.values():
             is_outdated = remote.topic_id in self._outdated_topics
             if isinstance(remote, ReadOnlyRemoteLogRecord) and (is_outdated or self._leads_first_partition(remote)):
-                topic, next_s = state.topics_by_id[remote.topic_id], previous.get(remote, now_s)
+                topic = state.topics_by_id[remote.topic_id]
+                next_s = previous.get(remote, now_s)
                 if is_outdated or now_s >= next_s or remote in self._failures:
                     next_s = now_s + state.topic_config(topic).remote_upload_interval_ms / 1000
                     job = partial(self._restorer.refresh, topic, remote)
@@ -416,7 +424,8 @@ class RemoteLogManager:
     # Iceberg tables
 
     def _schedule_tables(self) -> list[Hashable]:
-        state, committers = self._metadata.state, {}
+        state = self._metadata.state
+        committers = {}
         for topic_id, remote in state.remote_logs.items():
             topic = state.topics_by_id[topic_id]
             # The job for the descriptor checks first that the cluster owns the directory, and reports if it does not.

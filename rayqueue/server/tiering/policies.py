@@ -28,7 +28,8 @@ def count_expired(files: Sequence[DataFile], config: TopicConfig, end_offset: in
     """
     if not config.deleted:
         return 0
-    later_bytes, limits = sum(file.size for file in files), config.total_retention
+    later_bytes = sum(file.size for file in files)
+    limits = config.total_retention
     for count, file in enumerate(files):
         later_bytes -= file.size
         if not limits.exceeded(later_bytes, end_offset - file.end_offset, now_ms - _newest_ms(file)):
@@ -58,7 +59,8 @@ def _can_merge(files: Sequence[DataFile], config: TopicConfig) -> bool:
         return False
     if sum(file.arrow_bytes for file in files) > MAX_MERGED_BYTES:
         return False
-    size, offsets = sum(file.size for file in files), last.end_offset - first.start_offset
+    size = sum(file.size for file in files)
+    offsets = last.end_offset - first.start_offset
     amounts = size, offsets, _newest_ms(last) - _newest_ms(first)
     return not (config.deleted and config.total_retention.exceeded(*(_FILES_PER_RETENTION_LIMIT * n for n in amounts)))
 

@@ -114,11 +114,13 @@ class DescriptorPublisher:
 
     async def publish(self, topic: Topic, remote: RemoteLogRecord) -> None:
         """Appends a descriptor if the topic or the progress of its groups has changed."""
-        loop, publication = self._process.loop, self._publications.get(remote) or _Publication()
+        loop = self._process.loop
+        publication = self._publications.get(remote) or _Publication()
         publication.next_search_s = loop.time() + NEW_GROUP_INTERVAL_S
         if not self._is_due(topic, publication) and not await self._has_new_group(topic, publication):
             return
-        directory, described = RemoteTopic.open(remote.uri), first_descriptor(self._metadata.state, topic)
+        directory = RemoteTopic.open(remote.uri)
+        described = first_descriptor(self._metadata.state, topic)
         interval_s = self._metadata.state.topic_config(topic).remote_upload_interval_ms / 1000
         stored = await self._run(directory.check_owner, remote.generation, described)
         if stored.has_pending_groups:
@@ -134,7 +136,8 @@ class DescriptorPublisher:
             await self._append(directory, wanted)
         if (pending := publication.offsets.pending) is not None and UNKNOWN_END in pending.ends.values():
             interval_s = min(interval_s, NEW_GROUP_INTERVAL_S)  # Only another checkpoint finds that end.
-        publication.described, publication.due_s = described, loop.time() + interval_s
+        publication.described = described
+        publication.due_s = loop.time() + interval_s
         publication.group_ids = frozenset(group.group_id for group in groups)
 
     async def _has_new_group(self, topic: Topic, publication: _Publication) -> bool:
@@ -149,7 +152,8 @@ class DescriptorPublisher:
         self, topic: Topic, remote: RemoteLogRecord, current: Groups, is_all_uploaded: bool
     ) -> TopicDescriptor:
         """Appends and returns the descriptor of a shutdown. Its number makes any write that is under way fail."""
-        directory, described = RemoteTopic.open(remote.uri), first_descriptor(self._metadata.state, topic)
+        directory = RemoteTopic.open(remote.uri)
+        described = first_descriptor(self._metadata.state, topic)
         stored = await self._run(directory.check_owner, remote.generation, described)
         await self._subjects.upload(topic, remote, described)
         if stored.has_pending_groups:  # The restore may not have committed all of them.
@@ -217,7 +221,9 @@ class DescriptorPublisher:
 
     def offset_delays(self) -> dict[str, float]:
         """Returns for each topic how long its offsets have been waiting for uploads, in seconds."""
-        state, now_s, delays = self._metadata.state, self._process.loop.time(), {}
+        state = self._metadata.state
+        now_s = self._process.loop.time()
+        delays = {}
         for remote, publication in self._publications.items():
             pending = publication.offsets.pending
             if (name := state.topic_name(remote.topic_id)) is not None:
@@ -226,7 +232,8 @@ class DescriptorPublisher:
 
     def problem(self) -> str:
         """Describes offsets that stay old because the uploads of a partition are paused or stalled, or returns ""."""
-        state, now_s = self._metadata.state, self._process.loop.time()
+        state = self._metadata.state
+        now_s = self._process.loop.time()
         for remote, publication in self._publications.items():
             pending = publication.offsets.pending
             if pending is None or (awaited := pending.awaited_partition(state)) is None:

@@ -76,7 +76,8 @@ def describe_stored(topic: RemoteTopic) -> TopicDescriptor:
         UnknownTopicOrPartition: The directory has no topic.
         CorruptRemoteObject: The directory has records, but no descriptor.
     """
-    descriptor, numbers = topic.descriptors.newest(), topic.stored_partitions()
+    descriptor = topic.descriptors.newest()
+    numbers = topic.stored_partitions()
     if descriptor is None and any(topic.stored_files(number) for number in numbers):
         raise CorruptRemoteObject(
             f"The objects in {topic.uri}/topic are missing. Restore them from a backup of the store."
@@ -303,7 +304,8 @@ def _restored_offsets(group: GroupOffsets, manifests: Sequence[Manifest], is_exa
     After a clean shutdown, an offset below the start stays, because the group really has missed those records.
     Otherwise the stored offset is only old.
     """
-    offsets, metadata = {}, {}
+    offsets = {}
+    metadata = {}
     mark = max(map(pipeline_mark, group.metadata.values()), default="")  # It keeps the offsets from expiring.
     for number, manifest in enumerate(manifests):
         stored = group.offsets.get(number)

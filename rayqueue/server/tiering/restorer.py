@@ -144,7 +144,8 @@ class TopicRestorer:
         next_producer_id: int = 0,
         validate_only: bool = False,
     ) -> None:
-        factor, overrides = request.replication_factor, restore.overrides_for(self._metadata.state, descriptor)
+        factor = request.replication_factor
+        overrides = restore.overrides_for(self._metadata.state, descriptor)
         if factor == -1:
             factor = max(1, min(descriptor.replication_factor, len(self._metadata.state.brokers_in_service())))
         if int(overrides.get(MIN_INSYNC_REPLICAS, 0)) > factor:
@@ -173,7 +174,8 @@ class TopicRestorer:
     async def _finish(self, topic_id: bytes, descriptor: TopicDescriptor | None) -> rpc.RestoreTopicResponse:
         """Commits the offsets of the groups. Without a descriptor, it reads the stored one."""
         state = self._metadata.state
-        topic, remote = state.topics_by_id.get(topic_id), state.remote_logs.get(topic_id)
+        topic = state.topics_by_id.get(topic_id)
+        remote = state.remote_logs.get(topic_id)
         if topic is None or remote is None:
             raise BrokerNotAvailable("The broker has not learned of the restored topic yet.")
         pointers = [topic.remote_pointer(number) for number in range(len(topic.partitions))]
@@ -243,7 +245,8 @@ class TopicRestorer:
                     f"{error} Delete the topic, and restore it in a new cluster or with schemas=False (--no-schemas)."
                 ) from error
             self._restored_subjects[topic.topic_id] = stored
-        schema, pointers = restore.newest_schema(descriptor, manifests), list(map(pointer_to, manifests))
+        schema = restore.newest_schema(descriptor, manifests)
+        pointers = list(map(pointer_to, manifests))
         has_new_files = any(is_successor(new, topic.remote_pointer(number)) for number, new in enumerate(pointers))
         if has_new_files or schema.version > topic.schema.version or len(pointers) > len(topic.partitions):
             await self._change(rpc.REFRESH_TOPIC, rpc.RefreshTopicRequest(topic.topic_id, schema, pointers))

@@ -94,7 +94,8 @@ class ShutdownUploader:
 
     async def run_round(self, is_last: bool) -> list[MissingUpload]:
         """Returns what the store lacks. It also writes the marks, unless it is worth waiting for another round."""
-        state, task = self._metadata.state, asyncio.current_task()
+        state = self._metadata.state
+        task = asyncio.current_task()
         assert task is not None
         self._rounds.add(task)
         task.add_done_callback(self._rounds.discard)
@@ -114,7 +115,8 @@ class ShutdownUploader:
         await self._prepare(0.0, rejects_commits=False)
 
     async def _prepare(self, duration_s: float, rejects_commits: bool) -> _Round:
-        state, request = self._metadata.state, rpc.PrepareShutdownRequest(round(duration_s * 1000), rejects_commits)
+        state = self._metadata.state
+        request = rpc.PrepareShutdownRequest(round(duration_s * 1000), rejects_commits)
         # The ends are final only if they are read after the last transaction has finished.
         coordinators = await self._call_all(state.group_actors.values(), request)
         replicas = await self._call_all(state.replica_actors.values(), request)
@@ -148,7 +150,8 @@ class ShutdownUploader:
         return missing
 
     def _check_partition(self, topic: Topic, partition: PartitionRecord, reports: _Round) -> MissingUpload | None:
-        state, number = self._metadata.state, partition.partition
+        state = self._metadata.state
+        number = partition.partition
         end = reports.ends.get((topic.topic_id, number))
         if end is None or end.leader_epoch < partition.leader_epoch:
             leader = state.leader_actor(partition)

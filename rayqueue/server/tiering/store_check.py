@@ -141,7 +141,8 @@ def check_on_broker(request: CheckStoreRequest) -> None:
         if not RemoteTopic.open(request.uri).descriptors.sequences():
             raise invisible
         return
-    store, key = open_store(request.uri), _new_key()
+    store = open_store(request.uri)
+    key = _new_key()
     try:
         store.read(request.key)
     except ObjectMissing:

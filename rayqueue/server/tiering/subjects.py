@@ -61,7 +61,8 @@ class SubjectUploader:
         """Stores the schemas of a topic if they have changed. `descriptor` is that for a new directory."""
         stored = self._stored.setdefault(remote, _Stored())
         async with stored.lock:
-            registry, index = self._metadata.state.registry, self._metadata.index
+            registry = self._metadata.state.registry
+            index = self._metadata.index
             if (revision := registry.revision) is stored.revision:
                 return
             extract = registry.extract(topic.name, with_shared=not topic.typed)
@@ -75,7 +76,9 @@ class SubjectUploader:
                     next_id=next_id,
                 )
                 await self._run(_append, RemoteTopic.open(remote.uri), entry, descriptor)
-            stored.revision, stored.extract, stored.next_id = revision, extract, next_id
+            stored.revision = revision
+            stored.extract = extract
+            stored.next_id = next_id
 
     def forget_other_topics(self) -> None:
         """Releases what is kept for the topics that are no longer tiered."""
@@ -146,4 +149,5 @@ def split(extract: RegistryExtract) -> Iterator[RegistryExtract]:
                 {one.schema_id: extract.schemas[one.schema_id] for one in versions},
                 {subject: extract.compatibility[subject] for subject in sorted(subjects)},
             )
-            versions, size = [], 0
+            versions = []
+            size = 0

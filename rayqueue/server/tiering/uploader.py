@@ -114,7 +114,8 @@ class PartitionUploader:
         self.generation = generation
         self.leader_epoch = status.leader_epoch
         self._services = services
-        self._topic_id, self._partition = status.topic_id, status.partition
+        self._topic_id = status.topic_id
+        self._partition = status.partition
         self._journal = topic.manifests(status.partition)
         self._schemas = SchemaHistory()
         self._manifest: Manifest | None = None  # The committed manifest, or None if it must be loaded.
@@ -134,7 +135,8 @@ class PartitionUploader:
         """Returns whether `step` should run. The caller must call this regularly, because it notices new records."""
         now_ms = self._services.wall_ms()
         if state.config != self._config:
-            self._config, self._may_merge = state.config, True
+            self._config = state.config
+            self._may_merge = True
         if abs(now_ms - self._loaded_ms) >= RELOAD_INTERVAL_MS:
             self._manifest = None
         manifest = self._manifest
@@ -186,7 +188,8 @@ class PartitionUploader:
     # The manifests
 
     async def _load(self, state: UploadState) -> Manifest:
-        run, committed = self._services.run, state.pointer.sequence
+        run = self._services.run
+        committed = state.pointer.sequence
         await run(self.topic.check_owner, self.generation, state.descriptor)
         try:
             newest = await run(self._journal.newest) or Manifest()
@@ -208,7 +211,8 @@ class PartitionUploader:
                 except CorruptRemoteObject as error:
                     raise self._lost_manifest_error(state) from error
         self._checked_ms = self._services.wall_ms()
-        self._next_sequence, self._loaded_ms = newest.sequence + 1, self._services.wall_ms()
+        self._next_sequence = newest.sequence + 1
+        self._loaded_ms = self._services.wall_ms()
         await run(self._journal.prune, manifest.sequence)
         await self._collect_garbage(manifest)
         self._has_orphans |= manifest is not newest
@@ -277,12 +281,14 @@ class PartitionUploader:
             return False
         except LostManifest as error:
             logger.warning("Rebuilding a manifest: %s", error)
-        run, pointer = self._services.run, state.pointer
+        run = self._services.run
+        pointer = state.pointer
         self._next_sequence = max(pointer.sequence, *await run(self._journal.sequences), 0) + 1
         recovery = FileRecovery(self.topic, self._partition, self._schemas, self._services.wall_ms())
         manifest = await run(recovery.replace_committed, pointer, self._next_sequence)
         while manifest.end_offset < pointer.end_offset:
-            end, local_start = manifest.end_offset, state.status.local_start_offset
+            end = manifest.end_offset
+            local_start = state.status.local_start_offset
             if end >= local_start:
                 # The Iceberg table may have shown the lost records, so later ones must not share their file.
                 manifest = await self._upload(manifest, state, limit=pointer.end_offset)
@@ -302,7 +308,8 @@ class PartitionUploader:
 
     def _start_offset(self, manifest: Manifest, state: UploadState) -> int:
         """Returns the offset below which a client or retention has deleted the records."""
-        status, start = state.status, max(manifest.start_offset, state.pointer.start_offset)
+        status = state.status
+        start = max(manifest.start_offset, state.pointer.start_offset)
         if status.local_start_offset > manifest.end_offset:
             # The records in between were deleted before the topic was tiered, or during a pause after all earlier ones.
             return max(start, status.local_start_offset)
@@ -347,7 +354,8 @@ class PartitionUploader:
         return self._replace_files(remaining, [file for file in manifest.files if file.end_offset <= start], [])
 
     def _replace_files(self, manifest: Manifest, old: Sequence[DataFile], new: Sequence[DataFile]) -> Manifest:
-        names, now_ms = {file.name for file in old}, self._services.wall_ms()
+        names = {file.name for file in old}
+        now_ms = self._services.wall_ms()
         files = [*(file for file in manifest.files if file.name not in names), *new]
         retired = [RetiredFile(name=file.name, retired_ms=now_ms, sequence=self._next_sequence) for file in old]
         return replace(
@@ -359,7 +367,8 @@ class PartitionUploader:
     # Uploads
 
     def _is_upload_due(self, manifest: Manifest, state: UploadState) -> bool:
-        config, status = state.config, state.status
+        config = state.config
+        status = state.status
         if config.remote_log_copy_disable or status.last_stable_offset <= manifest.end_offset:
             return False
         local_limit = config.local_retention.bytes
@@ -373,9 +382,11 @@ class PartitionUploader:
 
     async def _upload(self, manifest: Manifest, state: UploadState, limit: int = sys.maxsize) -> Manifest:
         """Writes one file with the next records below the offset `limit`."""
-        services, started_ms = self._services, self._services.wall_ms()
+        services = self._services
+        started_ms = self._services.wall_ms()
         writer: FileWriter | None = None
-        offset, end = manifest.end_offset, min(limit, state.status.last_stable_offset)
+        offset = manifest.end_offset
+        end = min(limit, state.status.last_stable_offset)
         while offset < end and (writer is None or writer.arrow_bytes < UPLOAD_BYTES):
             request = rpc.ReadForUploadRequest(self._topic_id, self._partition, self.leader_epoch, offset, READ_BYTES)
             found = await services.read(request)
@@ -385,7 +396,8 @@ class PartitionUploader:
             extended = await services.run(self._extend, writer, batches, offset, min(limit, found.next_offset))
             if extended is None:
                 break
-            writer, offset = extended, extended.end_offset
+            writer = extended
+            offset = extended.end_offset
         if writer is None:
             return manifest
         file = await self._write(writer, started_ms)

@@ -73,8 +73,10 @@ from rayqueue.server.transactions.records import (
     TransactionMetadata,
 )
 
-EMPTY, ONGOING = TransactionState.EMPTY, TransactionState.ONGOING
-PREPARE_COMMIT, PREPARE_ABORT = TransactionState.PREPARE_COMMIT, TransactionState.PREPARE_ABORT
+EMPTY = TransactionState.EMPTY
+ONGOING = TransactionState.ONGOING
+PREPARE_COMMIT = TransactionState.PREPARE_COMMIT
+PREPARE_ABORT = TransactionState.PREPARE_ABORT
 COMPLETED = {PREPARE_COMMIT: TransactionState.COMPLETE_COMMIT, PREPARE_ABORT: TransactionState.COMPLETE_ABORT}
 
 # The highest epoch that a producer gets. The one above it is left for the markers that fence the producer.
@@ -169,7 +171,8 @@ class TransactionCoordinatorShard(CoordinatorShard):
 
     def overdue_transactions(self, wall_ms: int) -> list[OverdueTransaction]:
         """Returns the transactions that are open beyond the longest timeout. Any thread may call it."""
-        overdue, limit_ms = [], self._config.max_timeout_ms
+        overdue = []
+        limit_ms = self._config.max_timeout_ms
         for name in list(self.participants) if self.is_loaded else ():
             transaction = self.transactions.get(name)
             if transaction is None or transaction.state is not ONGOING:
@@ -182,7 +185,9 @@ class TransactionCoordinatorShard(CoordinatorShard):
     # Loading
 
     def _reset(self) -> None:
-        self.transactions, self.participants, self._former_producer_ids = {}, {}, {}
+        self.transactions = {}
+        self.participants = {}
+        self._former_producer_ids = {}
         for requests in self._waiting.values():
             for request in requests:
                 self._abandon(request.call)
@@ -297,7 +302,9 @@ class TransactionCoordinatorShard(CoordinatorShard):
     # Initializing
 
     def _initialize(self, request: InitTransactionsRequest, new_id: int) -> ProducerIdAndEpoch:
-        name, current, timeout_ms = request.transactional_id, request.current, request.timeout_ms
+        name = request.transactional_id
+        current = request.current
+        timeout_ms = request.timeout_ms
         if not 0 < len(name) <= MAX_TRANSACTIONAL_ID_CHARACTERS:
             raise ProtocolError(f"A transactional id must have 1 to {MAX_TRANSACTIONAL_ID_CHARACTERS} characters.")
         if not 0 < timeout_ms <= self._config.max_timeout_ms:
@@ -335,7 +342,8 @@ class TransactionCoordinatorShard(CoordinatorShard):
     # Writing
 
     def _add(self, request: AddToTransactionRequest) -> AddToTransactionResponse:
-        name, producer = request.transactional_id, request.producer
+        name = request.transactional_id
+        producer = request.producer
         known = self.participants.get(name, {}).get(producer.producer_id)
         if known is not None and known.is_writer:
             if self.transactions[name].state is not ONGOING or producer.producer_epoch != known.producer_epoch:
@@ -380,7 +388,8 @@ class TransactionCoordinatorShard(CoordinatorShard):
 
     def _begin(self, name: str) -> None:
         """Starts a transaction unless one is ongoing. The caller must add a participant in the same step."""
-        transaction, now_ms = self.transactions[name], self._wall_ms
+        transaction = self.transactions[name]
+        now_ms = self._wall_ms
         if transaction.state is not ONGOING:
             number = (transaction.number + 1) % TRANSACTION_NUMBER_MODULUS
             self._update(name, state=ONGOING, number=number, outcome=None, started_ms=now_ms, updated_ms=now_ms)
@@ -397,7 +406,8 @@ class TransactionCoordinatorShard(CoordinatorShard):
     # Ending
 
     def _end(self, request: EndTransactionRequest, new_id: int | None) -> ProducerIdAndEpoch:
-        name, producer = request.transactional_id, request.producer
+        name = request.transactional_id
+        producer = request.producer
         transaction = self.transactions.get(name)
         if transaction is None or transaction.outcome is None or transaction.outcome.producer != producer:
             self._decide_as_requested(request, new_id)
@@ -423,7 +433,8 @@ class TransactionCoordinatorShard(CoordinatorShard):
         return outcome.successor
 
     def _decide_as_requested(self, request: EndTransactionRequest, new_id: int | None) -> None:
-        name, producer = request.transactional_id, request.producer
+        name = request.transactional_id
+        producer = request.producer
         transaction = self._checked(name, producer)
         self._check_not_ending(name)
         # With version 2, a producer aborts whenever it cannot know whether one of its writes has started a transaction.
@@ -467,7 +478,8 @@ class TransactionCoordinatorShard(CoordinatorShard):
 
     def _send_markers(self, name: str) -> None:
         transaction = self.transactions[name]
-        committed, markers = set(transaction.committed), []
+        committed = set(transaction.committed)
+        markers = []
         for producer_id, participants in self.participants[name].items():
             epoch = participants.producer_epoch + (transaction.bumps_epoch or participants.is_writer)
             marker = Marker(producer_id, epoch, transaction.number, producer_id in committed)
@@ -560,7 +572,8 @@ class TransactionCoordinatorShard(CoordinatorShard):
         return TransactionListing(name, transaction.producer.producer_id, transaction.state, started_ms)
 
     def _describe(self, name: str) -> DescribeTransactionResponse:
-        listing, transaction = self._listing(name), self.transactions[name]
+        listing = self._listing(name)
+        transaction = self.transactions[name]
         participants = self.participants.get(name, {}).values()
         return DescribeTransactionResponse(
             transactional_id=name,

@@ -73,10 +73,13 @@ class MarkerSender:
 
         Every participant is tried before any is tried again, so one that is unavailable does not block the others.
         """
-        name, failures, retry_log = effect.transactional_id, 0, RetryLog(log)
+        name = effect.transactional_id
+        failures = 0
+        retry_log = RetryLog(log)
         rounds = [(markers, list(_targets(markers))) for markers in _rounds(effect.markers)]
         while rounds and is_wanted():
-            unfinished, errors = [], list[RayQueueError]()
+            unfinished = []
+            errors = list[RayQueueError]()
             for markers, targets in rounds:
                 index = max(one.participants.metadata_index for one in markers)
                 if remaining := await self._attempt(targets, index, errors):
@@ -90,7 +93,9 @@ class MarkerSender:
 
     async def _attempt(self, targets: list[Target], metadata_index: int, errors: list[RayQueueError]) -> list[Target]:
         """Sends each marker once. Returns those that have failed, and adds their errors to `errors`."""
-        state, calls, failed = self._metadata.state, list[Any](), list[Target]()
+        state = self._metadata.state
+        calls = list[Any]()
+        failed = list[Target]()
         by_leader: dict[str, tuple[ReplicaActorRecord, list[PartitionMarker]]] = {}
         for target in targets:
             if isinstance(target, WriteGroupMarkerRequest):
@@ -146,7 +151,8 @@ def _rounds(markers: list[PendingMarker]) -> Iterator[list[PendingMarker]]:
         size += max(1, len(pending.participants.partitions) + len(pending.participants.groups))
         if size >= TARGETS_PER_ROUND:
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
     if group:
         yield group
 

@@ -21,7 +21,8 @@ MARKER_TIMEOUT_MS = 10_000
 def describe_open_transaction(partition: Partition, producer_id: int) -> OpenTransaction:
     """Describes the transaction that a producer has open in a partition."""
     producers = partition.unified_log.producers
-    transaction, entry = producers.transactions.open[producer_id], producers.entries[producer_id]
+    transaction = producers.transactions.open[producer_id]
+    entry = producers.entries[producer_id]
     return OpenTransaction(
         partition=GroupPartition(*partition.key),
         leader_epoch=partition.leader_epoch,
@@ -58,7 +59,8 @@ class LeaderTransactions:
         return current is not None and current.first_offset == transaction.first_offset
 
     async def abort(self, transactions: list[OpenTransaction]) -> list[OpenTransaction]:
-        still_open, markers = list(filter(self.is_open, transactions)), []
+        still_open = list(filter(self.is_open, transactions))
+        markers = []
         for transaction in still_open:
             marker = Marker(transaction.producer_id, transaction.producer_epoch, NO_TRANSACTION, is_commit=False)
             markers.append(PartitionMarker(transaction.partition.topic_id, transaction.partition.partition, marker))

@@ -112,7 +112,8 @@ class TransactionService:
 
     def _check_may_add(self, request: AddToTransactionRequest, machine: TransactionCoordinatorShard) -> None:
         """During a shutdown, only an ongoing transaction that has written to a tiered topic may write to one."""
-        tiered, name = self._state.remote_logs, request.transactional_id
+        tiered = self._state.remote_logs
+        name = request.transactional_id
         if not any(partition.topic_id in tiered for partition in request.partitions):
             return
         if not self._tiered_topics(machine, name) or machine.transactions[name].state is not TransactionState.ONGOING:
