@@ -176,7 +176,7 @@ class Actor(ABC, Generic[Options]):
         self.disk_probe = DiskProbe()
         self._loop_delay = Histogram()
         self._started_ms = wall_ms()
-        self._stored_level = FIRST_LEVEL  # No release is too old for this level, so it needs no file.
+        self._stored_level = FIRST_LEVEL  # The state has this level before any record has been replayed.
         self._status: tuple[str, BaseException | None] = ("starting", None)
         self._delayed_warning: asyncio.TimerHandle | None = None
         self._applied_state: ClusterState | None = None

@@ -251,7 +251,7 @@ class AdminClient:
             SchemaConflict: The schema registry uses one of the topic's ids or versions for another schema.
             RemoteStorageError: The store cannot be reached. You can repeat the call.
             CorruptRemoteObject: An object of the topic is missing or corrupt. Nothing was changed.
-            UnsupportedVersion: A newer release has written the topic, or `read_only` needs a higher feature level.
+            UnsupportedVersion: A newer release has written the topic.
         """
         return self._run(AdminCore.restore_topic, name, uri, replication_factor, schemas, force, read_only)
 
@@ -291,7 +291,6 @@ class AdminClient:
             ConfigError: The topic is not tiered.
             RemoteStorageError: The broker cannot reach the store.
             CorruptRemoteObject: A manifest is missing or corrupt.
-            UnsupportedVersion: The cluster runs release 0.2.
         """
         return self._run(AdminCore.list_remote_files, name)
 
@@ -789,7 +788,6 @@ class AdminClient:
             TransactionalIdNotFound: No producer has used the id, or it has expired.
             InvalidTransactionState: The id has no open transaction, or its outcome has already been decided. Or the
                 partition or the group has no hanging transaction.
-            UnsupportedVersion: `partition` or `group` was given, and the cluster runs release 0.2.
         """
         self._run(AdminCore.abort_transaction, transactional_id, partition, group)
 
@@ -820,7 +818,7 @@ class AdminClient:
         Raises:
             StageNotFound: There is no such stage.
             ConfigError: `concurrency` is invalid, or the stage is not running.
-            UnsupportedVersion: Release 0.2 runs the stage, or the cluster's upgrade from it was not finalized.
+            UnsupportedVersion: The cluster has only the stage's offsets, for example after a restore.
         """
         self._run(AdminCore.scale_stage, name, concurrency)
 
@@ -838,7 +836,7 @@ class AdminClient:
             StageNotFound: There is no such stage.
             GroupNotEmpty: The stage was deployed again during the call.
             RequestTimeout: The stage was still stopping long after `timeout`. The request remains stored.
-            UnsupportedVersion: Release 0.2 runs the stage, or the cluster's upgrade from it was not finalized.
+            UnsupportedVersion: The cluster has only the stage's offsets, for example after a restore.
         """
         return self._run(AdminCore.stop_stage, name, timeout)
 

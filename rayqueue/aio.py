@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, NoReturn, ParamSpec
 
 import pyarrow as pa
 
-from rayqueue._internal.renamed import renamed_argument
 from rayqueue.client.admin.core import AdminCore, admin_settings, hash_password
 from rayqueue.client.admin.descriptions import (
     ClusterDescription,
@@ -629,7 +628,6 @@ class Consumer:
         """Yields records from the current position, until the consumer is closed or has reached its `stop_at`."""
         return _Iteration(self, self._core.fetcher.take_message, self._stop_at)
 
-    @renamed_argument("format", "batch_format")
     def iter_batches(
         self,
         batch_format: BatchFormat = "pyarrow",

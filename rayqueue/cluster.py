@@ -551,6 +551,7 @@ def recover_quorum(
     Raises:
         ConfigError: The quorum needs no recovery, or the data directory contains no cluster.
         StorageError: No readable metadata has survived.
+        UnsupportedVersion: This release does not support the cluster's feature level. Nothing was changed.
         ClusterNotRunning: Ray is not running.
     """
     named_actors.check_cluster_name(name)

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, overload
 import pyarrow as pa
 
 from rayqueue._internal.interrupts import is_in_signal_handler
-from rayqueue._internal.renamed import renamed_argument
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
@@ -306,7 +305,6 @@ class Consumer:
         def __aiter__(self) -> NoReturn:
             raise TypeError("rayqueue.Consumer blocks. Use rayqueue.aio.Consumer with `async for`.")
 
-    @renamed_argument("format", "batch_format")
     def iter_batches(
         self,
         batch_format: BatchFormat = "pyarrow",

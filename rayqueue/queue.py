@@ -46,7 +46,6 @@ class Queue:
     Raises:
         ConfigError: An argument or a setting is invalid.
         InvalidTopic: The name is invalid, or belongs to a topic that is not a queue.
-        UnsupportedVersion: `time_limit` needs a cluster whose upgrade to 0.3 is finalized.
         ClusterNotRunning: No cluster is running. Call `rayqueue.start()` first.
         BrokerNotAvailable: No broker has responded within `request.timeout.ms`.
     """
@@ -136,7 +135,6 @@ class Queue:
             RecordTooLarge: The item exceeds 64 MiB.
             DeliveryTimeout: The cluster became unavailable, and the item may or may not have been added.
             ConfigError: The delay is invalid.
-            UnsupportedVersion: A delay needs a cluster whose upgrade to 0.3 is finalized.
             ValueError: The timeout is negative.
         """
         run(self._handle.put([resolve(item)], block, timeout, delay))
@@ -236,9 +234,6 @@ class Queue:
         """Permanently removes the waiting and the delayed items, and returns their number.
 
         Running tasks and dead letters remain. If a failover interrupts the call, the number can be too low.
-
-        Raises:
-            UnsupportedVersion: The queue's leader runs release 0.2.
         """
         return run(self._handle.purge())
 

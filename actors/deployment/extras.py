@@ -1,7 +1,4 @@
-"""Finds the nodes that lack an extra which the schemas or the topics of a cluster need.
-
-It uses only what release 0.2 reports as well, so it can check a cluster before its upgrade.
-"""
+"""Finds the nodes that lack an extra which the schemas or the topics of a cluster need."""
 
 from __future__ import annotations
 

@@ -14,7 +14,6 @@ from rayqueue.cli.cluster import show_progress
 from rayqueue.cli.options import (
     ConnectionOptions,
     confirm,
-    confirm_unless_scripted,
     connection_options,
     json_option,
     name_option,
@@ -106,7 +105,7 @@ def remove(broker_id: int, throttle: int | None, cancel: bool, yes: bool, cluste
         rayqueue broker remove 2 --cancel
     """
     if not (yes or cancel):
-        confirm_unless_scripted(f"Remove broker {broker_id} from the cluster?")
+        confirm(f"Remove broker {broker_id} from the cluster?")
     note = f"The removal continues. To stop it, run 'rayqueue broker remove {broker_id} --cancel'."
     with show_progress():
         from rayqueue import cluster as api

@@ -258,7 +258,7 @@ def _check_release(status: ClusterStatus, through_ray: bool) -> Check:
     if through_ray and len(status.releases) == 1 and status.releases != [rayqueue.__version__]:
         advice = (
             f"This machine has rayqueue {rayqueue.__version__}. If it has replaced the cluster's release, run "
-            "'rayqueue upgrade' now. Until then, the schema registry can fail, because its files have been replaced."
+            "'rayqueue upgrade' now. Until then, a process can fail to import a module that has been replaced."
         )
     return Check("release", WARN if advice else OK, status.release_summary, advice)
 

@@ -12,7 +12,7 @@ from rayqueue.cli.dead_letters import list_dead_letters, resend
 from rayqueue.cli.offsets import parse_position
 from rayqueue.cli.options import (
     ConnectionOptions,
-    confirm_unless_scripted,
+    confirm,
     connection_options,
     json_option,
     parse_setting,
@@ -239,7 +239,7 @@ def seek(
             if not topics:
                 raise click.UsageError(f"Group {group!r} has no committed offsets. Name a topic with --topic.")
         if not (yes or dry_run):
-            confirm_unless_scripted(f"Replace the committed offsets of group {group}?")
+            confirm(f"Replace the committed offsets of group {group}?")
         changes = admin.reset_group_offsets(group, to, dry_run, topics or None)
     if as_json:
         output.write_json([change.to_dict() for change in changes])
@@ -277,7 +277,7 @@ def delete(group: str, topics: tuple[str, ...], yes: bool, as_json: bool, connec
     with connection.admin() as admin:
         if not yes:
             selection = f"the offsets for {', '.join(topics)} of " if topics else ""
-            confirm_unless_scripted(f"Permanently delete {selection}group {group}?")
+            confirm(f"Permanently delete {selection}group {group}?")
         if topics:
             partitions = [(topic, p.partition) for topic in topics for p in admin.describe_topic(topic).partitions]
             admin.delete_group_offsets(group, partitions)

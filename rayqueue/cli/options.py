@@ -349,22 +349,6 @@ def confirm(question: str) -> None:
         raise click.Abort
 
 
-def confirm_unless_scripted(question: str) -> None:
-    """Like `confirm`, for a command that did not ask in release 0.2. Without a terminal, it warns and continues.
-
-    It must not read the input of a script, which can be a pipe that stays open, or the list of names for a loop.
-    """
-    if is_interactive():
-        confirm(question)
-    else:
-        output.info("Warning: Pass --yes. From rayqueue 0.4 on, this command does not continue without confirmation.")
-
-
-def is_interactive() -> bool:
-    """Return whether a person can see a question and answer it."""
-    return sys.stdin.isatty() and sys.stderr.isatty()
-
-
 def examples(*lines: str) -> str:
     """Return a help epilog that lists example commands without wrapping them."""
     return "\b\nExamples:\n" + "\n".join(f"  {line}" for line in lines)

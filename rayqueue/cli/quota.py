@@ -7,7 +7,7 @@ import click
 from rayqueue.cli import output
 from rayqueue.cli.options import (
     ConnectionOptions,
-    confirm_unless_scripted,
+    confirm,
     connection_options,
     json_option,
     parse_rate,
@@ -99,7 +99,7 @@ def delete_quota(user: str | None, client_id: str | None, yes: bool, connection:
         if not any((quota.user, quota.client_id) == (user, client_id) for quota in admin.list_quotas()):
             raise click.ClickException("No quota has this user and client id. Run 'rayqueue quota list' to see them.")
         if not yes:
-            confirm_unless_scripted("Delete the quota?")
+            confirm("Delete the quota?")
         admin.delete_quota(user=user, client_id=client_id)
     output.info("Deleted the quota.")
 

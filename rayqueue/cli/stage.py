@@ -213,8 +213,8 @@ def stop(name: str, timeout: float, as_json: bool, connection: ConnectionOptions
     The next deployment continues where this one has stopped. A stage that has failed or is not running also becomes
     stopped, so that 'rayqueue status' no longer reports it.
 
-    The command stops a named stage through Ray if release 0.2 has deployed it, or if the upgrade from that release is
-    not finalized. It also does so if the cluster is unreachable, unless you pass --bootstrap-servers or --name.
+    If the cluster is unreachable, the command stops a named stage through Ray, unless you pass --bootstrap-servers or
+    --name.
 
     Examples:
 
@@ -236,29 +236,18 @@ def stop(name: str, timeout: float, as_json: bool, connection: ConnectionOptions
         output.write(f"Stopped stage {name}. It has processed {output.count_text(stopped.records_in, 'record')}.")
 
 
-def _stop(admin: AdminClient, name: str, timeout_s: float) -> StageDescription | StageStatus:
+def _stop(admin: AdminClient, name: str, timeout_s: float) -> StageDescription:
     try:
         return admin.stop_stage(name, timeout_s)
-    except UnsupportedVersion:  # The cluster stores only the offsets of this stage.
+    except UnsupportedVersion:  # The cluster has only the offsets of this stage, for example after a restore.
         stage = admin.describe_stage(name)
-    way_out = f"Deploy it again with map_topic, or run 'rayqueue stage delete {shlex.quote(name)}'."
-    if stage.name and (status := _stop_through_ray(stage.name, timeout_s, stage.group_id)):
-        if stage.state == "failed":
-            output.info(f"Warning: The status still reports the failure of this stage. {way_out}")
-        return status
-    if stage.state == "stopped":
+        if stage.state != "stopped":
+            raise
         return stage
-    if stage.state == "failed":
-        advice = way_out
-    elif stage.name:
-        advice = "Run the command on a node of its Ray cluster."
-    else:
-        advice = "Call stop() on its handle, or end the process that has started it."
-    raise UnsupportedVersion(f"Cannot stop the stage {name!r}, because the cluster stores only its offsets. {advice}")
 
 
-def _stop_through_ray(name: str, timeout_s: float, group_id: str | None = None) -> StageStatus | None:
-    """Stop a named stage through its supervisor. Return None if Ray has no such stage, or it has another group."""
+def _stop_through_ray(name: str, timeout_s: float) -> StageStatus | None:
+    """Stop a named stage through its supervisor. Return None if Ray has no such stage."""
     if RAY.problem():
         return None
     output.reserve_stdout()
@@ -267,8 +256,7 @@ def _stop_through_ray(name: str, timeout_s: float, group_id: str | None = None) 
 
     try:
         with ray_session.attached():
-            stage = rayqueue.get_stage(name)
-            return stage.stop(timeout_s) if group_id is None or stage.status().group_id == group_id else None
+            return rayqueue.get_stage(name).stop(timeout_s)
     except (ClusterNotRunning, StageNotFound):
         return None
 

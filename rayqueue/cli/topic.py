@@ -16,7 +16,6 @@ from rayqueue.cli.options import (
     ConnectionOptions,
     config_option,
     confirm,
-    confirm_unless_scripted,
     connection_options,
     json_option,
     parse_setting,
@@ -615,7 +614,7 @@ def elect_leaders(
             numbers = partitions or [p.partition for p in admin.describe_topic(name).partitions]
             selected = [(name, number) for number in numbers]
         if unclean and not yes:
-            confirm_unless_scripted(f"Elect leaders of {name} that may lack acknowledged records?")
+            confirm(f"Elect leaders of {name} that may lack acknowledged records?")
         moved = admin.elect_leaders(selected, unclean)
     if as_json:
         output.write_json({"moved": moved})

@@ -7,7 +7,7 @@ import sys
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, confirm_unless_scripted, connection_options, json_option, yes_option
+from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
 
 _STANDARD_INPUT_HELP = "Read the password from the first line of standard input, instead of asking for it."
 
@@ -98,7 +98,7 @@ def delete_user(user: str, yes: bool, connection: ConnectionOptions) -> None:
     with connection.admin() as admin:
         acls = admin.list_acls(user=user)
         if not yes:
-            confirm_unless_scripted(f"Permanently delete user {user}?")
+            confirm(f"Permanently delete user {user}?")
         admin.delete_user(user)
     output.info(f"Deleted user {user!r}.")
     if acls:

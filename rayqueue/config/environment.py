@@ -34,7 +34,7 @@ def with_environment(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def without_environment(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns settings that find the cluster through Ray unless they name one, as all settings of release 0.2 did."""
+    """Returns settings that find the cluster through Ray unless they name one, whatever the environment contains."""
     return dict(settings) if _names_cluster(_attributes(settings)) else {"bootstrap_servers": "auto", **settings}
 
 

@@ -85,7 +85,7 @@ class UserSessions:
             raise wrong_credentials() from None
         async with admin:
             await admin.list_topics()  # This needs no permission.
-        # In a cluster without a token, a broker of release 0.2 accepts an unknown name as the superuser.
+        # Only a stored user gets a session, because the records of that user are what ends it.
         if user not in context.state.users:
             raise wrong_credentials()
 

@@ -38,7 +38,6 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue._internal.renamed import renamed_argument
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns, null_error
 from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS, BatchFormat, parse_batch_format
@@ -76,7 +75,6 @@ _MAX_SHARDS_PER_RANK = 16
 _CLOSE_TIMEOUT_S = 5.0
 
 
-@renamed_argument("format", "batch_format")
 def train_iterator(
     source: str | TopicRange,
     batch_size: int = 256,

@@ -62,7 +62,7 @@ CODEC_ATTRIBUTES = {
 # The batch was put into a queue with a delay. min_timestamp holds the time, by the leader's clock, at which it ends.
 DELAYED_BATCH = 1 << 14
 # The leader sets this bit for the dead letters that a broker has written. Every replica lets them use a part of its
-# disk's reserve. Release 0.2 ignores the bit.
+# disk's reserve.
 DEAD_LETTER_BATCH = 1 << 15
 
 MAX_BATCH_OFFSETS = 1 << 31  # The stored header has a 32-bit distance between the first and the last offset.

@@ -21,7 +21,7 @@ from rayqueue.protocol.controller import (
     DrainReason,
     TokenSource,
 )
-from rayqueue.protocol.features import FIRST_LEVEL, LEVEL_OF_0_3, THIS_RELEASE, Release
+from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
 from rayqueue.schema_registry.subjects import CompatibilityPolicy, StoredSchema, SubjectSettings, SubjectVersion
 from rayqueue.security.acls import Acl
 from rayqueue.security.quotas import QuotaEntity, QuotaType
@@ -296,7 +296,7 @@ class SubjectSettingsRecord(BaseRecord, frozen=True, tag=53):
 class SubjectPolicyRecord(BaseRecord, frozen=True, tag=55):
     """Sets or removes the `compatibilityPolicy` of a subject, or the default one."""
 
-    required_level: ClassVar[int] = LEVEL_OF_0_3
+    required_level: ClassVar[int] = 2
 
     subject: str
     policy: CompatibilityPolicy | None
@@ -337,7 +337,7 @@ class ReadOnlyRemoteLogRecord(RemoteLogRecord, frozen=True, tag=35):
     has_schemas: bool
 
     is_read_only: ClassVar[bool] = True
-    required_level: ClassVar[int] = LEVEL_OF_0_3
+    required_level: ClassVar[int] = 2
 
 
 class RemotePointerRecord(BaseRecord, frozen=True, tag=33):

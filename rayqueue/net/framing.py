@@ -129,7 +129,7 @@ def negotiate_version(api: Api[Any, Any], handshake: HandshakeResponse) -> int:
         older, newer = (f"the {role}", "this process") if highest < api.min_version else ("this process", f"the {role}")
         raise UnsupportedVersion(
             f"The rayqueue release of {older} is too old for that of {newer}, so they have no common version of the "
-            f"{api.name} request. Use the same or a neighbouring release, from 0.2 on."
+            f"{api.name} request. Use the same or a neighbouring release."
         )
     return version
 

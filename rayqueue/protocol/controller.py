@@ -13,7 +13,7 @@ import msgspec
 from rayqueue.format.schema.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
 
@@ -127,7 +127,7 @@ class TopicInfo(ApiMessage):
         iceberg_table: The namespace and the name of that table, joined by a dot.
         is_read_only: Whether the topic shows the files of another cluster.
         queue_format: The value of `queue.format`, or "" if it has not been set. `configs` and `overrides` omit that
-            setting, because a client of release 0.2 rejects a name that it does not know.
+            setting.
     """
 
     name: str
@@ -139,8 +139,8 @@ class TopicInfo(ApiMessage):
     remote_uri: str = ""
     iceberg_catalog: str = ""
     iceberg_table: str = ""
-    is_read_only: Annotated[bool, Since(2, ignorable=True)] = False
-    queue_format: Annotated[str, Since(2, ignorable=True)] = ""
+    is_read_only: bool = False
+    queue_format: str = ""
 
     @property
     def typed(self) -> bool:
@@ -183,7 +183,7 @@ class MetadataResponse(ApiMessage):
     coordinator_epoch: int
     topics: list[TopicInfo]
     forbidden: list[str] = []
-    feature_level: Annotated[int, Since(2, ignorable=True)] = FIRST_LEVEL
+    feature_level: int = FIRST_LEVEL
 
 
 class ChangeResponse(ApiMessage):
@@ -310,7 +310,7 @@ class GroupConfigResponse(ChangeResponse):
     """The settings that have been set for a group, and the cluster's defaults that apply to it, by dotted name."""
 
     overrides: dict[str, str]
-    defaults: Annotated[dict[str, str], Since(2, ignorable=True)] = {}
+    defaults: dict[str, str] = {}
 
 
 MAX_QUEUE_ITEM_BYTES = 64 << 20
@@ -330,10 +330,10 @@ class OpenQueueRequest(ApiMessage):
     group_configs: Annotated[dict[Name, Name], _AT_MOST_100] = {}
     timeout_ms: int = 30_000
     user: Name = ""
-    initial_format: Annotated[Name, Since(2, ignorable=True)] = ""
+    initial_format: Name = ""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles the fields of release 0.2, for an unopened `QueueHandle`. It adds the format when it opens."""
+        """Pickles a fixed set of fields, which every release can load. `QueueHandle` adds the format when it opens."""
         return type(self), (self.name, self.topic_configs, self.group_configs, self.timeout_ms, self.user)
 
 

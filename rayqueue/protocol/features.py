@@ -4,10 +4,8 @@ A release supports a range of levels. The cluster's level is in its metadata log
 higher level, so every release that supports the cluster's level can read everything. A new cluster starts at the
 highest level of its release, and an operator raises the level after an upgrade. The level never falls.
 
-    level   first release   what it adds
-    1       0.2             everything in that release
-    2       0.3             read-only topics; delays, time limits and formats of queues; sources of dead letters;
-                            the entries of stages; the compatibility policies of subjects
+This release needs level 2, which release 0.3 has added. A metadata log can still begin at level 1, and everything that
+was written at that level stays readable.
 """
 
 from __future__ import annotations
@@ -17,7 +15,8 @@ from rayqueue.errors import UnsupportedVersion
 from rayqueue.protocol.versions import FrozenApiMessage
 
 FIRST_LEVEL = 1
-LEVEL_OF_0_3 = 2
+# The release that can raise a cluster to the lowest level of this one.
+PREVIOUS_RELEASE = "0.3"
 
 
 class Release(FrozenApiMessage, frozen=True):
@@ -42,8 +41,11 @@ class Release(FrozenApiMessage, frozen=True):
         if level < self.min_level:
             raise UnsupportedVersion(
                 f"The cluster has feature level {level}, but rayqueue {self.version} needs at least level "
-                f"{self.min_level}. Upgrade to each release in between, and run 'rayqueue upgrade --finalize' with it."
+                f"{self.min_level}. Its data was not changed. Install rayqueue {PREVIOUS_RELEASE} on all nodes. Run "
+                "'rayqueue start' with the same --name and --data-dir if the cluster is stopped, or 'rayqueue upgrade' "
+                "if it is running. Run 'rayqueue upgrade --finalize', and deploy each stage again. Then install this "
+                "release, and run 'rayqueue upgrade'."
             )
 
 
-THIS_RELEASE = Release(__version__, min_level=1, max_level=2)
+THIS_RELEASE = Release(__version__, min_level=2, max_level=2)

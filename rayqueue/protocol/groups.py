@@ -7,12 +7,11 @@ leads the partition serves the group. An `error` field holds an error code, whic
 from __future__ import annotations
 
 import re
-from typing import Annotated
 
 from rayqueue.format.codec import partition_of
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.stages import DescribedStage
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 # Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
 JOIN_EPOCH = 0  # The member joins or rejoins, and owns no partitions.
@@ -147,7 +146,7 @@ class GroupHeartbeatRequest(ApiMessage):
     owned: LongList[GroupPartition] | None = None
     subscriptions: LongList[SubscribedExpression] = []
     ray_process: RayProcess = RayProcess()
-    problem: Annotated[Name, Since(2, ignorable=True)] = ""
+    problem: Name = ""
 
 
 class GroupHeartbeatResponse(ApiMessage):
@@ -336,7 +335,7 @@ class MemberDescription(ApiMessage):
     classic_metadata: bytes = b""
     classic_assignment: bytes = b""
     ray_process: RayProcess = RayProcess()
-    problem: Annotated[str, Since(2, ignorable=True)] = ""
+    problem: str = ""
 
 
 class DescribeGroupResponse(ApiMessage):
@@ -365,7 +364,7 @@ class DescribeGroupResponse(ApiMessage):
     group_type: str = CONSUMER_GROUP
     protocol_type: str = "consumer"
     assignment_epoch: int = 0
-    stage: Annotated[DescribedStage | None, Since(2, ignorable=True)] = None
+    stage: DescribedStage | None = None
 
 
 class DeleteGroupRequest(ApiMessage):
@@ -373,12 +372,12 @@ class DeleteGroupRequest(ApiMessage):
 
     Attributes:
         partitions: The partitions whose offsets to delete, or None to delete the whole group.
-        keeps_settings: Whether the settings of a share group remain, as in Kafka. Release 0.2 always deletes them.
+        keeps_settings: Whether the settings of a share group remain, as in Kafka.
     """
 
     group_id: Name
     partitions: LongList[GroupPartition] | None = None
-    keeps_settings: Annotated[bool, Since(2, ignorable=True)] = False
+    keeps_settings: bool = False
 
 
 FIND_GROUP_COORDINATOR = Api(10_300, "FindGroupCoordinator", FindGroupCoordinatorRequest, GroupCoordinatorAddress)

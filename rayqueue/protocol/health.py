@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import FIRST_LEVEL, Release
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.transactions import OpenTransaction, OverdueTransaction
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 
 class Process(FrozenApiMessage, frozen=True):
@@ -143,10 +141,10 @@ class ProcessReport(ApiMessage):
     codec: str = ""
     external_port: int = 0
     external: tuple[str, int] | None = None
-    hanging_transactions: Annotated[list[OpenTransaction], Since(2, ignorable=True)] = []
-    overdue_transactions: Annotated[list[OverdueTransaction], Since(2, ignorable=True)] = []
-    share_problems: Annotated[list[ShareProblem], Since(2, ignorable=True)] = []
-    queues: Annotated[list[QueueReport], Since(2, ignorable=True)] = []
+    hanging_transactions: list[OpenTransaction] = []
+    overdue_transactions: list[OverdueTransaction] = []
+    share_problems: list[ShareProblem] = []
+    queues: list[QueueReport] = []
 
 
 class ControllerReport(ApiMessage):

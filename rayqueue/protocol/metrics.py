@@ -9,7 +9,6 @@ family in `console/prometheus.py` reads it from there.
 from __future__ import annotations
 
 from bisect import bisect_left
-from typing import Annotated
 
 import msgspec
 
@@ -19,7 +18,7 @@ from rayqueue.protocol.health import ProcessHealth
 from rayqueue.protocol.replica import LogDescription
 from rayqueue.protocol.share import ShareGroupState
 from rayqueue.protocol.transactions import DescribeTransactionResponse
-from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage
 
 # The inclusive upper bounds of the buckets of every histogram, in seconds.
 BUCKETS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
@@ -127,7 +126,7 @@ class ProcessMetrics(ApiMessage):
     transaction_shards: dict[int, list[DescribeTransactionResponse]] = {}
     audit_events: dict[str, int] = {}
     throttled_s: dict[str, float] = {}
-    named: Annotated[dict[str, dict[tuple[str, ...], float | Histogram]], Since(2, ignorable=True)] = {}
+    named: dict[str, dict[tuple[str, ...], float | Histogram]] = {}
 
 
 # The names in `ProcessMetrics.named`.

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from rayqueue.protocol.api import Api, Empty, Name
 from rayqueue.protocol.controller import ChangeResponse
-from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage
 from rayqueue.schema_registry.schemas import SchemaType
 from rayqueue.schema_registry.subjects import (
     Compatibility,
@@ -44,7 +42,7 @@ class SubjectInfo(ApiMessage):
     latest_version: int
     latest_id: int
     version_count: int
-    policy: Annotated[CompatibilityPolicy, Since(2, ignorable=True)] = CompatibilityPolicy.STRICT
+    policy: CompatibilityPolicy = CompatibilityPolicy.STRICT
 
 
 class ListSubjectsResponse(ApiMessage):
@@ -113,14 +111,14 @@ class SetCompatibilityRequest(ApiMessage):
 
     Attributes:
         sets_level: Whether `compatibility` applies. Otherwise the level stays as it is.
-        sets_policy: Whether `policy` applies. A controller of release 0.2 has no policy that None could remove.
+        sets_policy: Whether `policy` applies. Otherwise the policy stays as it is.
     """
 
     subject: str
     compatibility: Compatibility | None
-    policy: Annotated[CompatibilityPolicy | None, Since(2)] = None
-    sets_level: Annotated[bool, Since(2)] = True
-    sets_policy: Annotated[bool, Since(2, ignorable=True)] = False
+    policy: CompatibilityPolicy | None = None
+    sets_level: bool = True
+    sets_policy: bool = False
 
 
 class SetModeRequest(ApiMessage):

@@ -12,7 +12,7 @@ import msgspec
 
 from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage
 
 # Group coordinators use the producer ids from here on. The leader treats them like any others.
 GROUP_PRODUCER_BASE = 1 << 62
@@ -60,7 +60,7 @@ class ProduceBatch(ApiMessage, gc=False):
         transactional_id: The id of the transaction that the batch belongs to, or "".
         adds_partition: Whether the producer uses version 2 of the transaction protocol (KIP-890). The batch then adds
             its partition to the transaction, and each transaction starts with the sequence number 0.
-        delay_ms: The time after the append at which a queue may deliver the records. It needs feature level 2.
+        delay_ms: The time after the append at which a queue may deliver the records.
     """
 
     topic_id: TopicId
@@ -80,7 +80,7 @@ class ProduceBatch(ApiMessage, gc=False):
     is_pipelined: bool = False
     transactional_id: Name = ""
     adds_partition: bool = False
-    delay_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_DELAY_MS), Since(2)] = 0
+    delay_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_DELAY_MS)] = 0
 
 
 class ProduceRequest(ApiMessage, gc=False):
@@ -168,7 +168,7 @@ class FetchPartition(ApiMessage):
     mapped: bool
     end: int = -1
     read_committed: bool = False
-    last_epoch: Annotated[int, Since(2, ignorable=True)] = -1
+    last_epoch: int = -1
 
 
 class MappedReads(ApiMessage):
@@ -341,7 +341,7 @@ class ReplicatePart(ApiMessage, gc=False):
     divergence: Divergence | None = None
     error: int = 0
     message: str = ""
-    finished: Annotated[Sequence[tuple[int, int]] | None, Since(2, ignorable=True)] = None
+    finished: Sequence[tuple[int, int]] | None = None
 
 
 class ReplicateResponse(ApiMessage, gc=False):

@@ -22,7 +22,7 @@ from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.features import FIRST_LEVEL
 from rayqueue.protocol.groups import AssignedTopic, GroupPartition, RayProcess
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 MAX_MEMBER_ID_BYTES = 64  # The id is stored with every lock.
 MAX_ERROR_CHARACTERS = 1_000
@@ -76,7 +76,7 @@ class Acknowledgement(FrozenApiMessage, frozen=True, gc=False):
     type: AcknowledgeType
     delivery_count: Count = 0
     error: ErrorText = ""
-    delay_ms: Annotated[int, msgspec.Meta(ge=RETRY_DELAY, le=MAX_DELAY_MS), Since(2)] = RETRY_DELAY
+    delay_ms: Annotated[int, msgspec.Meta(ge=RETRY_DELAY, le=MAX_DELAY_MS)] = RETRY_DELAY
 
 
 class HeldRecords(ApiMessage):
@@ -141,7 +141,7 @@ class ShareFetchResponse(ApiMessage, gc=False):
         throttle_ms: The time after which the member's quota allows a fetch, or 0. If it is positive, the leader has
             ignored the request.
         time_limit_ms: The time after which these deliveries fail even if their locks are renewed, or -1.
-        feature_level: The level of the cluster, which decides whether an acknowledgement can have a delay.
+        feature_level: The level of the cluster. A client of release 0.3 checks it before it sends a delay.
     """
 
     parts: list[SharePart]
@@ -149,8 +149,8 @@ class ShareFetchResponse(ApiMessage, gc=False):
     has_records: bool
     lock_duration_ms: int
     throttle_ms: int = 0
-    time_limit_ms: Annotated[int, Since(2, ignorable=True)] = -1
-    feature_level: Annotated[int, Since(2, ignorable=True)] = FIRST_LEVEL
+    time_limit_ms: int = -1
+    feature_level: int = FIRST_LEVEL
 
 
 class CancelShareFetchRequest(ApiMessage):
@@ -206,7 +206,7 @@ class QueueSizeRequest(ApiMessage):
     topic_id: TopicId
     room: Count = 0
     max_wait_ms: Count = 0
-    until_empty: Annotated[bool, Since(2, ignorable=True)] = False
+    until_empty: bool = False
 
 
 class QueueSizeResponse(ApiMessage):
@@ -222,7 +222,7 @@ class QueueSizeResponse(ApiMessage):
     size: int
     max_size: int
     in_flight: int
-    delayed: Annotated[int, Since(2, ignorable=True)] = 0
+    delayed: int = 0
 
 
 class PurgeQueueRequest(ApiMessage):
@@ -238,7 +238,7 @@ class PurgeQueueResponse(ApiMessage):
 
 
 QUEUE_SIZE = Api(10_123, "QueueSize", QueueSizeRequest, QueueSizeResponse)
-PURGE_QUEUE = Api(10_124, "PurgeQueue", PurgeQueueRequest, PurgeQueueResponse, min_version=2)
+PURGE_QUEUE = Api(10_124, "PurgeQueue", PurgeQueueRequest, PurgeQueueResponse)
 
 
 # The stored state
@@ -353,7 +353,7 @@ class SharePartitionSummary(ApiMessage):
         dead_count: The number of records that the group has given up.
         leader_epoch: The epoch of the last leader that has loaded the state, or -1.
         delayed: The part of `available` that waits for the end of a delay.
-        oldest_due_offset: Like `start_offset`, but without the delayed records. It is -1 in release 0.2.
+        oldest_due_offset: Like `start_offset`, but without the delayed records.
     """
 
     partition: GroupPartition
@@ -363,8 +363,8 @@ class SharePartitionSummary(ApiMessage):
     in_flight: int
     dead_count: int
     leader_epoch: int
-    delayed: Annotated[int, Since(2, ignorable=True)] = 0
-    oldest_due_offset: Annotated[int, Since(2, ignorable=True)] = -1
+    delayed: int = 0
+    oldest_due_offset: int = -1
 
     def waiting(self, log_start: int, end: int) -> int:
         """Returns the number of offsets below `end` that wait for a delivery, including those that will be skipped."""

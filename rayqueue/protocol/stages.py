@@ -2,7 +2,7 @@
 
 The entry exists from the first deployment of a stage until its group is deleted. Users write what the stage should do.
 The supervisor reads that every second, and writes what the stage does. Neither side needs to reach the other through
-Ray. The entry needs feature level 2, and the progress of the stage is in its offsets at every level.
+Ray. The progress of the stage is in its offsets.
 """
 
 from __future__ import annotations
@@ -101,11 +101,9 @@ class DescribedStage(FrozenApiMessage, frozen=True):
 class UpdateStageRequest(ApiMessage):
     """Applies the changes that are present, in the order of the fields. Repeating a request has no further effect.
 
-    The error is `UnsupportedVersion` below feature level 2.
-
     Attributes:
         deployment: Creates the stage, or replaces its deployment. The error is `ConfigError` for another source.
-        only_if_missing: Whether to ignore `deployment` if the group has a stage.
+        only_if_missing: Whether to ignore `deployment` if the group has a stage. Only release 0.3 sets it.
         deployment_id: The deployment that `report`, `busy_actors` and `stop_timeout_ms` are meant for. They are ignored
             if another deployment has replaced it.
         report: The supervisor's periodic report.
@@ -133,4 +131,4 @@ class UpdateStageResponse(ApiMessage):
     entry: StageEntry | None
 
 
-UPDATE_STAGE = Api(10_307, "UpdateStage", UpdateStageRequest, UpdateStageResponse, min_version=2)
+UPDATE_STAGE = Api(10_307, "UpdateStage", UpdateStageRequest, UpdateStageResponse)

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from rayqueue.errors import InvalidTopic
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.protocol.api import Api, Empty, Name, TopicId
 from rayqueue.protocol.controller import ChangeResponse, RemotePointer, TopicsResponse
-from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage
 
 
 def read_only_error(topic: str, action: str) -> InvalidTopic:
@@ -50,7 +48,7 @@ class DescribeUploadsResponse(ApiMessage):
 
     partitions: list[UploadStatus]
     is_disk_low: bool
-    outdated_topics: Annotated[list[bytes], Since(2, ignorable=True)] = []
+    outdated_topics: list[bytes] = []
 
 
 class ReadForUploadRequest(ApiMessage):
@@ -122,9 +120,7 @@ class PrepareShutdownResponse(ApiMessage):
     failures: list[UploadFailure] = []
 
 
-PREPARE_SHUTDOWN = Api(
-    10_602, "PrepareShutdown", PrepareShutdownRequest, PrepareShutdownResponse, members_only=True, min_version=2
-)
+PREPARE_SHUTDOWN = Api(10_602, "PrepareShutdown", PrepareShutdownRequest, PrepareShutdownResponse, members_only=True)
 
 
 class MissingUpload(ApiMessage):
@@ -181,8 +177,7 @@ class AttachTopicRequest(ApiMessage):
         replication_factor: The number of replicas, or -1 for the default.
         generation: The generation in which this cluster owns the files, or 0 for a read-only topic.
         validate_only: Whether to check only that the topic can be created.
-        next_producer_id: The producer ids below this one may appear in the files. A controller of release 0.2 does not
-            reserve them.
+        next_producer_id: The producer ids below this one may appear in the files.
         is_read_only: Whether another cluster keeps the files.
         has_schemas: For a read-only topic, whether the owner's later schemas are added to the schema registry.
     """
@@ -196,9 +191,9 @@ class AttachTopicRequest(ApiMessage):
     generation: int
     partitions: list[RestoredPointer]
     validate_only: bool = False
-    next_producer_id: Annotated[int, Since(2, ignorable=True)] = 0
-    is_read_only: Annotated[bool, Since(2)] = False
-    has_schemas: Annotated[bool, Since(2, ignorable=True)] = True
+    next_producer_id: int = 0
+    is_read_only: bool = False
+    has_schemas: bool = True
 
 
 class RefreshTopicRequest(ApiMessage):
@@ -220,7 +215,7 @@ FINISH_REMOTE_DELETION = Api(
     10_611, "FinishRemoteDeletion", FinishRemoteDeletionRequest, ChangeResponse, members_only=True
 )
 ATTACH_TOPIC = Api(10_612, "AttachTopic", AttachTopicRequest, TopicsResponse, members_only=True)
-REFRESH_TOPIC = Api(10_613, "RefreshTopic", RefreshTopicRequest, ChangeResponse, members_only=True, min_version=2)
+REFRESH_TOPIC = Api(10_613, "RefreshTopic", RefreshTopicRequest, ChangeResponse, members_only=True)
 
 # To a broker
 
@@ -234,7 +229,7 @@ class CheckStoreRequest(ApiMessage):
 
     uri: str
     key: str
-    is_read_only: Annotated[bool, Since(2)] = False
+    is_read_only: bool = False
 
 
 class CheckCatalogRequest(ApiMessage):
@@ -260,7 +255,7 @@ class RestoreTopicRequest(ApiMessage):
         topic_id: 16 random bytes, which make a retry idempotent.
         replication_factor: The number of replicas, or -1 to keep the topic's as far as there are enough brokers.
         schemas: Whether to add its schemas to the schema registry.
-        force: Whether to take the files from an owner that may still be running. A broker of release 0.2 always does.
+        force: Whether to take the files from an owner that may still be running.
         read_only: Whether to leave the files to their owner.
     """
 
@@ -269,8 +264,8 @@ class RestoreTopicRequest(ApiMessage):
     topic_id: TopicId
     replication_factor: int = -1
     schemas: bool = True
-    force: Annotated[bool, Since(2, ignorable=True)] = False
-    read_only: Annotated[bool, Since(2)] = False
+    force: bool = False
+    read_only: bool = False
 
 
 class RestoreTopicResponse(ChangeResponse):
@@ -290,8 +285,8 @@ class RestoreTopicResponse(ChangeResponse):
     pointers: list[RemotePointer]
     groups: dict[str, str]
     subjects: list[str] = []
-    is_exact: Annotated[bool, Since(2, ignorable=True)] = False
-    expired_offsets: Annotated[dict[str, int], Since(2, ignorable=True)] = {}
+    is_exact: bool = False
+    expired_offsets: dict[str, int] = {}
 
 
 class ListStoredTopicsRequest(ApiMessage):
@@ -355,6 +350,6 @@ class ListRemoteFilesResponse(ApiMessage):
 CHECK_STORE = Api(10_620, "CheckStore", CheckStoreRequest, Empty, members_only=True)
 RESTORE_TOPIC = Api(10_621, "RestoreTopic", RestoreTopicRequest, RestoreTopicResponse)
 CHECK_CATALOG = Api(10_622, "CheckCatalog", CheckCatalogRequest, Empty, members_only=True)
-LIST_STORED_TOPICS = Api(10_623, "ListStoredTopics", ListStoredTopicsRequest, ListStoredTopicsResponse, min_version=2)
-REBUILD_MANIFESTS = Api(10_624, "RebuildManifests", RebuildManifestsRequest, RebuildManifestsResponse, min_version=2)
-LIST_REMOTE_FILES = Api(10_632, "ListRemoteFiles", ListRemoteFilesRequest, ListRemoteFilesResponse, min_version=2)
+LIST_STORED_TOPICS = Api(10_623, "ListStoredTopics", ListStoredTopicsRequest, ListStoredTopicsResponse)
+REBUILD_MANIFESTS = Api(10_624, "RebuildManifests", RebuildManifestsRequest, RebuildManifestsResponse)
+LIST_REMOTE_FILES = Api(10_632, "ListRemoteFiles", ListRemoteFilesRequest, ListRemoteFilesResponse)

@@ -349,18 +349,12 @@ class OverdueTransaction(FrozenApiMessage, frozen=True):
 
 
 CHECK_TRANSACTIONS = Api(
-    10_413,
-    "CheckTransactions",
-    CheckTransactionsRequest,
-    CheckTransactionsResponse,
-    members_only=True,
-    forwarded=True,
-    min_version=2,
+    10_413, "CheckTransactions", CheckTransactionsRequest, CheckTransactionsResponse, members_only=True, forwarded=True
 )
 # A replica actor handles these two for the partitions that it leads, and a group coordinator for its groups. Each asks
 # the transaction coordinators first, and fails if one of them is unavailable.
-LIST_HANGING = Api(10_423, "ListHangingTransactions", Empty, HangingTransactions, min_version=2)
-ABORT_HANGING = Api(10_424, "AbortHangingTransactions", AbortHangingRequest, HangingTransactions, min_version=2)
+LIST_HANGING = Api(10_423, "ListHangingTransactions", Empty, HangingTransactions)
+ABORT_HANGING = Api(10_424, "AbortHangingTransactions", AbortHangingRequest, HangingTransactions)
 
 
 def has_ended(number: int, last_ended: int) -> bool:

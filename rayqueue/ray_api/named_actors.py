@@ -22,7 +22,6 @@ from rayqueue.errors import (
     ConfigError,
     RayQueueError,
     RequestTimeout,
-    UnsupportedVersion,
 )
 from rayqueue.ray_api import private
 from rayqueue.ray_api.ray_client import on_cluster
@@ -155,11 +154,6 @@ def find_all(cluster: str, role: str) -> dict[str, Any]:
 
 def invoke(handle: Any, method: str, *args: Any) -> Any:
     """Starts a call of an actor's method, and returns the reference to its result."""
-    if not hasattr(handle, "invoke"):
-        raise UnsupportedVersion(
-            "The running cluster has rayqueue 0.1, which this release can neither use nor upgrade. Manage it with 0.1. "
-            "To copy its topics, start this release with another --name and --data-dir, and see docs/upgrades.md."
-        )
     return handle.invoke.remote(method, *args)
 
 

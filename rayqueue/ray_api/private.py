@@ -211,14 +211,6 @@ def store_value(key: bytes, value: bytes) -> Callable[[bytes], bytes | None] | N
     return _internal_kv_get
 
 
-@_if_missing(False, "A stage of release 0.2 can return if it is deleted while Ray restarts its supervisor.")
-def has_value(key: bytes) -> bool:
-    """Returns whether a value exists."""
-    from ray.experimental.internal_kv import _internal_kv_exists
-
-    return bool(_internal_kv_exists(key))
-
-
 @_if_missing(None, "The large arguments of a stage stay in Ray's memory after the stage has ended.")
 def delete_value(key: bytes) -> None:
     """Deletes a value if it exists."""

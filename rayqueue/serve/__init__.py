@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import pkgutil
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -27,11 +26,12 @@ from rayqueue.client.queue.core import RESPONSE_MARGIN_S
 from rayqueue.client.queue.handle import QueueHandle, item_count
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.config.clients import AdminConfig
-from rayqueue.config.environment import BOOTSTRAP_VARIABLE, with_environment, without_environment
+from rayqueue.config.environment import BOOTSTRAP_VARIABLE, with_environment
 from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT
 from rayqueue.config.names import check_topic_name
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, RequestTimeout, SerializationError
 from rayqueue.queue import Queue
+from rayqueue.serve.backlog import BacklogMonitor
 from rayqueue.serve.health import add_health_check
 from rayqueue.serve.messages import ArgumentFormat, TaskId, TaskMessage
 from rayqueue.serve.resend import FailedTaskSender
@@ -95,7 +95,6 @@ class QueueAdapterConfig:
     def __post_init__(self) -> None:
         if self.format not in ("json", "pickle"):
             raise ConfigError(f"format must be 'json' or 'pickle', not {self.format!r}.")
-        # Serve pickles this object, and a replica of release 0.2 expects numbers.
         for name, minimum in {"result_ttl": 0.001, "retry_delay": 0, "lock_timeout": 0.1}.items():
             if getattr(self, name) is not None:
                 object.__setattr__(self, name, _seconds(getattr(self, name), name, minimum))
@@ -110,11 +109,6 @@ class QueueAdapterConfig:
             settings = with_environment(settings)
         object.__setattr__(self, "settings", settings)
         AdminConfig.parse(self.settings)
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        if "bootstrap_servers" not in state:  # Release 0.2 has pickled the object, and it ignored the environment.
-            state = state | {"settings": without_environment(state["settings"])}
-        self.__dict__.update(state)
 
 
 class QueueAdapter(TaskProcessorAdapter):
@@ -249,7 +243,6 @@ class QueueAdapter(TaskProcessorAdapter):
             SerializationError: The format cannot represent an argument.
             RecordTooLarge: The task exceeds 64 MiB. A pickle takes a third more space than its own size.
             DeliveryTimeout: The cluster became unavailable, and the task may or may not have been added.
-            UnsupportedVersion: A delay needs a cluster whose upgrade to 0.3 is finalized.
         """
         delay = options.pop("delay" if "delay" in options else "countdown", None)
         if options:
@@ -477,9 +470,7 @@ class BacklogAutoscalingPolicy:
 
     def __init__(self, queue_name: str, poll_interval: Duration = 1.0, **settings: Any) -> None:
         check_topic_name(queue_name)
-        # Serve pickles the code of this class. After going back, the previous release must find what it refers to.
-        monitor_class = pkgutil.resolve_name("rayqueue.client.serve.backlog:BacklogMonitor")
-        self._monitor = monitor_class(queue_name, poll_interval, settings)
+        self._monitor = BacklogMonitor(queue_name, poll_interval, settings)
 
     def __call__(self, context: AutoscalingContext) -> tuple[int, dict[str, Any]]:
         """Returns the desired number of replicas, and a state with the `backlog`, which is `None` if it is unknown."""

@@ -128,24 +128,13 @@ def read_json(path: Path, value_type: type[T]) -> T | None:
     try:
         fields = msgspec.json.decode(data)
         if isinstance(fields, dict) and fields.get("version", FORMAT_VERSION) != FORMAT_VERSION:
-            raise _unsupported_format(path, fields["version"])
+            raise UnsupportedVersion(
+                f"{path} has format version {fields['version']}, but rayqueue {THIS_RELEASE.version} needs version "
+                f"{FORMAT_VERSION}. Nothing was changed. Install the rayqueue release that wrote it."
+            )
         return msgspec.json.decode(data, type=value_type)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise StorageError(f"{path} is corrupt ({error}). Restore it from a backup.") from error
-
-
-def _unsupported_format(path: Path, version: object) -> UnsupportedVersion:
-    problem = (
-        f"{path} has format version {version}, but rayqueue {THIS_RELEASE.version} needs version {FORMAT_VERSION}."
-    )
-    if version != 1:
-        return UnsupportedVersion(f"{problem} Nothing was changed. Install the rayqueue release that wrote it.")
-    return UnsupportedVersion(
-        f"{problem} Nothing was changed. The directory is from rayqueue 0.1. To copy its topics, run it with 0.1 in a "
-        "separate environment, and start this release with another --name and --data-dir. Create each topic there, and "
-        "run: OLD_ENV/bin/rayqueue topic consume TOPIC -e --json -b OLD_ADDRESS | rayqueue topic produce TOPIC "
-        "--input-format json -b NEW_ADDRESS"
-    )
 
 
 def write_json(path: Path, value: msgspec.Struct) -> None:

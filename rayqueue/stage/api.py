@@ -246,9 +246,7 @@ class Stage:
     The end of a `with` block stops the stage, unless another deployment has replaced the one of this handle.
     """
 
-    _identity: StageIdentity | None = None  # A pickle of release 0.2 lacks it.
-
-    def __init__(self, supervisor: Any, identity: StageIdentity | None = None) -> None:
+    def __init__(self, supervisor: Any, identity: StageIdentity) -> None:
         self._supervisor = supervisor
         self._identity = identity
         self._final_status: StageStatus | None = None
@@ -267,7 +265,7 @@ class Stage:
                 if status.state not in ("stopping", "stopped"):  # Only the cluster knows whether it is being replaced.
                     return status
         with closing(self._connect()) as client:
-            return status_from(client.describe(self._stage.group_id))
+            return status_from(client.describe(self._identity.group_id))
 
     def wait(self, timeout: Duration | None = None, *, until_caught_up: bool = False) -> StageStatus:
         """Waits until the stage has been stopped or replaced, and returns its status. Ctrl-C ends only the wait.
@@ -307,10 +305,9 @@ class Stage:
         Raises:
             ConfigError: `concurrency` is invalid, or the stage is not running.
             StageNotFound: The stage has been deleted.
-            UnsupportedVersion: Release 0.2 runs the stage, or the cluster's upgrade from it was not finalized.
         """
         with closing(self._connect()) as client:
-            client.scale(self._stage.group_id, concurrency)
+            client.scale(self._identity.group_id, concurrency)
 
     def stop(self, timeout: Duration = STOP_TIMEOUT_S) -> StageStatus:
         """Commits the current batches, ends the stage's actors, and returns the final status.
@@ -331,7 +328,7 @@ class Stage:
                 self._final_status = supervisor.stop(timeout_ms / 1000)
         if self._final_status is None:
             with closing(self._connect()) as client:
-                stage = client.describe(self._stage.group_id)
+                stage = client.describe(self._identity.group_id)
                 if stage.state not in FINAL_STATES:
                     stage = client.stop(stage.group_id, timeout_ms)
             self._final_status = status_from(stage)
@@ -347,40 +344,33 @@ class Stage:
             with suppress(StageNotFound):
                 supervisor.stop(STOP_TIMEOUT_S)
         with closing(self._connect()) as client:
-            client.delete(self._stage.group_id)
+            client.delete(self._identity.group_id)
         self._final_status = None
         self._release()
 
-    @property
-    def _stage(self) -> StageIdentity:
-        if self._identity is None:
-            self._identity = Supervisor(self._supervisor).identity()
-        return self._identity
-
     def _connect(self) -> StageClient:
-        return StageClient(self._stage.connection)
+        return StageClient(self._identity.connection)
 
     def _current_supervisor(self) -> Supervisor | None:
         """Returns the supervisor that has the stage's name now, unless the name has passed to another stage."""
-        stage = self._stage
+        stage = self._identity
         supervisor = Supervisor.find(stage.actor_name) if ray.is_initialized() else None
         if supervisor is None or supervisor.actor == self._supervisor:
             return supervisor
         with suppress(StageNotFound, StageFailed):
             other = supervisor.identity()
-            if other.group_id == stage.group_id and stage.cluster_id in (other.cluster_id, ""):
+            if other.group_id == stage.group_id and other.cluster_id == stage.cluster_id:
                 return supervisor
         return None
 
     def _is_replaced(self, status: StageStatus) -> bool:
         supervisor = self._current_supervisor()
         if supervisor is None:
-            return status.name != self._stage.name
+            return status.name != self._identity.name
         return bool(supervisor.actor != self._supervisor)
 
     def _release(self) -> None:
-        if self._identity is not None:
-            _running.pop(self._identity.deployment_id, None)
+        _running.pop(self._identity.deployment_id, None)
 
     def __enter__(self) -> Stage:
         return self

@@ -68,10 +68,10 @@ class StageClient:
             self._driver.run(self._admin.delete_described_stage(stage))
 
 
-def deployment_of(spec: StageSpec, deployment_id: str) -> Deployment:
+def deployment_of(spec: StageSpec) -> Deployment:
     """Returns the part of a spec that the cluster stores."""
     topics = spec.source, spec.target, spec.dead_letter_topic or ""
-    return Deployment(deployment_id, spec.name, *topics, spec.min_workers, spec.max_workers)
+    return Deployment(spec.deployment_id, spec.name, *topics, spec.min_workers, spec.max_workers)
 
 
 def stage_report(state: str, reason: str, error: str, pending_workers: int = 0, restarts: int = 0) -> StageReport:

@@ -33,7 +33,6 @@ from rayqueue.errors import (
     StageNotFound,
     TopicAlreadyExists,
     UnknownTopicOrPartition,
-    UnsupportedVersion,
 )
 from rayqueue.health.stages import INACTIVE_STATES, StageDescription
 from rayqueue.protocol.controller import TopicInfo
@@ -51,14 +50,14 @@ log = logging.getLogger("rayqueue.stage")
 
 NAMESPACE = "rayqueue-stages"
 POLL_INTERVAL_S = 0.2
-# Ray kills an actor in the background, so its old process can still respond for a while.
+# A supervisor that does not respond within this time is killed when its stage is stopped or replaced.
 KILL_TIMEOUT_S = 30.0
 # A deployment logs what it is waiting for after it has sent this many reports.
 SLOW_START_REPORTS = 3
 
 
 class StageIdentity(NamedTuple):
-    """The stage that a supervisor runs. A supervisor of release 0.2 has "" as its last two fields."""
+    """The stage that a supervisor runs."""
 
     name: str
     group_id: str
@@ -118,31 +117,13 @@ class Supervisor:
 
     def _call(self, method: str, *arguments: Any, timeout: float | None = None) -> Any:
         try:
-            return self._call_with_restart(method, arguments, timeout)
+            return ray.get(getattr(self.actor, method).remote(*arguments), timeout=timeout)
         except ray.exceptions.RuntimeEnvSetupError as error:
             raise StageFailed(f"Failed to install the runtime_env of the stage: {last_line(error)}\n{error}") from error
         except ray.exceptions.RayActorError as error:
             if error.actor_init_failed:
                 raise StageFailed(f"Failed to start the stage: {last_line(error)}\n{error}") from error
             raise StageNotFound("The stage has been stopped, or the process that started it has exited.") from error
-
-    def _call_with_restart(self, method: str, arguments: tuple[Any, ...], timeout: float | None) -> Any:
-        """Calls the supervisor, and restarts it once with the installed release if it fails to import a module.
-
-        A supervisor of release 0.2 imports modules in its first call, and an upgrade may have removed them by then.
-        """
-        deadline_s = None
-        while True:
-            try:
-                return ray.get(getattr(self.actor, method).remote(*arguments), timeout=timeout)
-            except ImportError as error:
-                if deadline_s is None:
-                    log.warning("Restarting the stage, because an upgrade has replaced the files of its release.")
-                    ray.kill(self.actor, no_restart=False)
-                    deadline_s = time.monotonic() + KILL_TIMEOUT_S
-                elif time.monotonic() >= deadline_s:
-                    raise StageFailed(f"The stage cannot import its code. Install rayqueue again. {error}") from error
-            time.sleep(POLL_INTERVAL_S)
 
 
 def deploy(spec: StageSpec) -> tuple[StageIdentity, Supervisor | None]:
@@ -158,7 +139,7 @@ def deploy(spec: StageSpec) -> tuple[StageIdentity, Supervisor | None]:
         size = stored_spec.check_portable(spec)
         spec, previous = _find_previous(spec, client)
         old_letters = _prepare_dead_letter_topic(spec, metadata, connection)
-        spec = _store(spec, client, [] if previous else old_letters)
+        _store(spec, client, [] if previous else old_letters)
         try:
             with _reporting_start(spec, client):
                 return StageIdentity.of(spec), _replace_supervisor(spec, size, client, previous)
@@ -252,7 +233,7 @@ def _group_of(supervisor: Supervisor | None, cluster_id: str) -> str:
         identity = supervisor.identity(KILL_TIMEOUT_S)
     except (StageNotFound, StageFailed, ray.exceptions.GetTimeoutError):
         return ""
-    return identity.group_id if identity.cluster_id in (cluster_id, "") else ""
+    return identity.group_id if identity.cluster_id == cluster_id else ""
 
 
 def _check_source(spec: StageSpec, stage: StageDescription) -> None:
@@ -267,7 +248,7 @@ def _check_replaceable(spec: StageSpec, supervisor: Supervisor) -> None:
     """Raises `ConfigError` if a supervisor with the stage's name runs another stage. Ray's names span all clusters."""
     with suppress(StageNotFound, StageFailed, ray.exceptions.GetTimeoutError):
         other = supervisor.identity(KILL_TIMEOUT_S)
-        is_same_cluster = other.cluster_id in (spec.cluster_id, "")
+        is_same_cluster = other.cluster_id == spec.cluster_id
         if (is_same_cluster and other.group_id == spec.group_id) or supervisor.status().state in INACTIVE_STATES:
             return
         owner = f"the group {other.group_id!r}" if is_same_cluster else "another rayqueue cluster"
@@ -279,22 +260,16 @@ def _check_replaceable(spec: StageSpec, supervisor: Supervisor) -> None:
 # Replacing
 
 
-def _store(spec: StageSpec, client: StageClient, old_letters: list[LetterRange]) -> StageSpec:
-    """Makes the deployment the stage's current one, if the cluster's feature level allows that."""
-    deployment = deployment_of(spec, spec.deployment_id)
-    try:
-        previous = client.update(UpdateStageRequest(spec.group_id))
-    except UnsupportedVersion:
-        return spec
+def _store(spec: StageSpec, client: StageClient, old_letters: list[LetterRange]) -> None:
+    """Makes the deployment the stage's current one."""
+    deployment = deployment_of(spec)
+    previous = client.update(UpdateStageRequest(spec.group_id))
     client.update(UpdateStageRequest(spec.group_id, deployment, letters=old_letters if previous is None else []))
     if previous is not None:
         stored_spec.forget(previous.deployment.deployment_id)
-    return replace(spec, has_entry=True)
 
 
 def _is_current(spec: StageSpec, client: StageClient) -> bool:
-    if not spec.has_entry:
-        return True
     entry = client.update(UpdateStageRequest(spec.group_id))
     return entry is not None and entry.deployment.deployment_id == spec.deployment_id
 
@@ -379,8 +354,6 @@ def _create_supervisor(spec: StageSpec, size: int) -> Supervisor | None:
 
 
 def _report(spec: StageSpec, client: StageClient, report: StageReport) -> None:
-    if not spec.has_entry:
-        return
     try:
         client.update(
             UpdateStageRequest(spec.group_id, deployment_id=spec.deployment_id, report=report), CLUSTER_TIMEOUT_S

@@ -93,27 +93,23 @@ class CrashTracker:
 
     def __init__(self) -> None:
         self._suspicious_until_s = -math.inf
-        self._announced: dict[int, tuple[int, Sequence[int]]] = {}  # The partition and the offsets, by slot.
-        self._deaths: Counter[tuple[int, int]] = Counter()  # By partition and offset.
+        self._announced: dict[int, Sequence[int]] = {}  # The ids of the records, by slot.
+        self._deaths: Counter[int] = Counter()  # By the id of the record.
 
     def is_suspicious(self, now_s: float) -> bool:
         """Returns whether the workers must announce their batches."""
         return now_s < self._suspicious_until_s
 
-    def announce(self, slot: int, partition: int, offsets: Sequence[int]) -> int:
-        """Records what a worker is processing, and returns the highest number of deaths among those records.
-
-        A worker of release 0.2 passes a partition and offsets. A later one passes 0 and the ids of the records.
-        """
-        self._announced[slot] = partition, offsets
-        return max((self._deaths[partition, offset] for offset in offsets), default=0) if self._deaths else 0
+    def announce(self, slot: int, record_ids: Sequence[int]) -> int:
+        """Records what a worker is processing, and returns the highest number of deaths among those records."""
+        self._announced[slot] = record_ids
+        return max((self._deaths[record_id] for record_id in record_ids), default=0) if self._deaths else 0
 
     def worker_died(self, now_s: float, slot: int) -> None:
         """Blames the records that a worker has announced last."""
         if len(self._deaths) > MAX_SUSPECTS:
             self._deaths.clear()
-        partition, offsets = self._announced.pop(slot, (0, ()))
-        self._deaths.update((partition, offset) for offset in offsets)
+        self._deaths.update(self._announced.pop(slot, ()))
         self._suspicious_until_s = now_s + SUSPICION_S
 
 

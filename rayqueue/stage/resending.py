@@ -26,7 +26,7 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.consumer import Consumer, InternalConsumer
 from rayqueue.data.reader import RangeReader
 from rayqueue.dead_letters import as_records, read_letters
-from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch, UndecodableValue, UnsupportedVersion
+from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch, UndecodableValue
 from rayqueue.format.log.projection import projection
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.kafka.json_records import JsonCodec
@@ -68,16 +68,13 @@ class Resender:
         self._stored_position: ResendPosition | None = None
 
     def store(self, committed: ResendPosition | None) -> StageEntry | None:
-        """Copies the committed position into the stage's entry, and returns the entry if the stage has one."""
+        """Copies the committed position into the stage's entry, and returns the entry unless it has been deleted."""
         finished = []
         if committed is not None and committed != self._stored_position:
             topic_id, partition, offset = committed
             finished.append(LetterRange(bytes.fromhex(topic_id), partition, offset, offset))
         request = UpdateStageRequest(self._spec.group_id, letters=finished)
-        try:
-            entry = self._member.driver.run(self._admin.update_stage(request))
-        except UnsupportedVersion:
-            return None  # The stage gets its entry when the cluster's upgrade is finalized.
+        entry = self._member.driver.run(self._admin.update_stage(request))
         self._stored_position = committed
         return entry
 

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from rayqueue.config.environment import without_environment
 from rayqueue.data.topic_range import OnMissing
 
 
@@ -21,9 +20,9 @@ class StageSpec:
         consumer_settings: Further settings of each worker's consumer.
         producer_settings: Further settings of each worker's producer.
         actor_options: The options of each worker's actor.
-        deployment_id: A random string that identifies the call of `map_topic`. It is "" in release 0.2.
+        deployment_id: A random string that identifies the call of `map_topic`.
         cluster_id: The id of the rayqueue cluster.
-        has_entry: Whether the group coordinator has stored the deployment, which needs feature level 2.
+        has_entry: Whether the group coordinator has stored the deployment. Only the actors of release 0.3 read it.
         source_id: The id of the source at the time of the deployment.
         schema_version: The version of its schema at that time, or None if it is untyped.
         decoded_schema: The serialized columns that `value_format` gave at that time, or None if there were none.
@@ -52,7 +51,6 @@ class StageSpec:
     consumer_settings: Mapping[str, Any] = field(default_factory=dict)
     producer_settings: Mapping[str, Any] = field(default_factory=dict)
     actor_options: Mapping[str, Any] = field(default_factory=dict)
-    # A pickle of release 0.2 lacks the following fields, so each default must be a class attribute.
     batch_timeout: float | None = None
     retry_exceptions: tuple[type, ...] = (ConnectionError, TimeoutError)
     max_consecutive_failures: int | None = 100
@@ -60,14 +58,10 @@ class StageSpec:
     keep_key_and_headers: bool = False
     deployment_id: str = ""
     cluster_id: str = ""
-    has_entry: bool = False
+    has_entry: bool = True
     source_id: bytes = b""
     schema_version: int | None = None
     decoded_schema: bytes | None = None
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Keeps a stage of release 0.2 with its cluster, even if its actors have inherited `RAYQUEUE_BOOTSTRAP`."""
-        vars(self).update(state, connection=without_environment(state["connection"]))
 
     @property
     def label(self) -> str:

@@ -22,7 +22,6 @@ from rayqueue.ray_api import private
 from rayqueue.stage.spec import StageSpec
 
 MAX_INLINE_BYTES = 64 << 10  # Ray's limit for an argument is 100 KiB.
-_ENTRY_SUFFIX = b":has-entry"
 
 
 class _TrialPickler(cloudpickle.CloudPickler):
@@ -93,19 +92,9 @@ def as_argument(spec: StageSpec, size: int) -> object:
     return spec if read_value is None else _Call(pickle.loads, _Call(read_value, key))
 
 
-def remember_entry(deployment_id: str) -> None:
-    """Records that a deployment has got an entry, although its spec was made without one."""
-    private.store_value(_key(deployment_id) + _ENTRY_SUFFIX, b"1")
-
-
-def has_had_entry(deployment_id: str) -> bool:
-    return private.has_value(_key(deployment_id) + _ENTRY_SUFFIX)
-
-
 def forget(deployment_id: str) -> None:
     """Deletes the spec of a deployment whose supervisor will not start again."""
     private.delete_value(_key(deployment_id))
-    private.delete_value(_key(deployment_id) + _ENTRY_SUFFIX)
 
 
 def _key(deployment_id: str) -> bytes:

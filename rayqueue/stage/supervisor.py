@@ -12,7 +12,6 @@ import asyncio
 import logging
 import math
 import time
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -26,17 +25,17 @@ from rayqueue._internal.backoff import doubled
 from rayqueue._internal.error_text import last_line, summary, with_traceback
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.clients import ConsumerConfig
-from rayqueue.errors import ProducerFenced, RayQueueError, StageFailed, UnsupportedVersion
+from rayqueue.errors import ProducerFenced, RayQueueError, StageFailed
 from rayqueue.health.stages import StageDescription, StageState
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.stages import FINAL_STATES, StageEntry, StageReport, UpdateStageRequest
 from rayqueue.ray_api import private
 from rayqueue.stage import stored_spec
-from rayqueue.stage.cluster_client import StageClient, deployment_of, stage_report
+from rayqueue.stage.cluster_client import StageClient, stage_report
 from rayqueue.stage.policies import Autoscaler, CrashTracker, FailureStreak, choose_slots
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus, status_from
-from rayqueue.stage.worker import StageWorker, WorkerReport, WorkerState
+from rayqueue.stage.worker import StageWorker, WorkerState
 
 log = logging.getLogger("rayqueue.stage")
 
@@ -49,9 +48,6 @@ MIN_RESTART_DELAY_S = 0.1
 MAX_RESTART_DELAY_S = 30.0
 # After a failure of the stage, the other workers have this time to finish their batches.
 FAILURE_GRACE_S = 30.0
-# A late request of its dead predecessor can fence a worker once. If the stage has no entry, a second time within this
-# interval shows that a newer stage has the same group.
-TAKEOVER_S = 600.0
 # Ray normally starts a worker within this time. A worker that stays ready and idle this long has not died on a record.
 STARTUP_S = 15.0
 
@@ -74,26 +70,25 @@ class StageWorkerActor:
             return type(error)(str(error))
         return None
 
-    def report(self, announces_batches: bool) -> WorkerReport:
-        """Returns the attributes of a `WorkerState`, in a class that a supervisor of release 0.2 can unpickle."""
+    def report(self, announces_batches: bool) -> SimpleNamespace:
+        """Returns the attributes of a `WorkerState`, in a class that a supervisor of any release can unpickle."""
         self._worker.announces_batches = announces_batches
-        report: Any = SimpleNamespace(**vars(self._worker.report()))
-        return report  # type: ignore[no-any-return]
+        return SimpleNamespace(**vars(self._worker.report()))
 
     def stop(self) -> None:
         self._worker.stop()
 
 
-def _announce(supervisor: Any, slot: int, partition: int, offsets: Sequence[int]) -> int:
-    deaths: int = ray.get(supervisor.announce.remote(slot, partition, offsets))
+def _announce(supervisor: Any, slot: int, record_ids: Sequence[int]) -> int:
+    deaths: int = ray.get(supervisor.announce.remote(slot, 0, record_ids))
     return deaths
 
 
 def _add_failure(supervisor: Any, successes: int, record_id: int) -> int:
     actor_id = ray.get_runtime_context().get_actor_id()
 
-    def add(actor: Any) -> int:  # It is pickled by value, so a supervisor of release 0.2 can run it too.
-        return actor.failures.add(actor_id, successes, record_id) if hasattr(actor, "failures") else 0
+    def add(actor: Any) -> int:  # The supervisor's class cannot get a method for this.
+        return actor.failures.add(actor_id, successes, record_id)
 
     length: int = ray.get(supervisor.__ray_call__.remote(add))
     return length
@@ -147,23 +142,16 @@ class _EntryFollower:
     """Sends the supervisor's reports to the group coordinator, and receives the stage's entry.
 
     Attributes:
-        deployment_id: The id of the supervisor's deployment. For one of release 0.2, it is the id of the actor.
-        entry: The entry in the last response, or None.
-        has_entry: Whether the stage has had an entry, so that a missing one means that it was deleted.
+        entry: The entry in the last response. It is None before the first one, and for a deleted stage.
         has_responded: Whether the cluster has responded since the supervisor started.
         problem: Why it has not, or "".
     """
 
     def __init__(self, spec: StageSpec) -> None:
-        context = ray.get_runtime_context()
-        self.deployment_id = spec.deployment_id or context.get_actor_id() or ""
         self.entry: StageEntry | None = None
-        self.has_entry = spec.has_entry or stored_spec.has_had_entry(self.deployment_id)
         self.has_responded = False
         self.problem = ""
         self._spec = spec
-        with warnings.catch_warnings(action="ignore"):  # Ray's property uses another one that Ray has deprecated.
-            self._is_restarted = context.was_current_actor_reconstructed
         self._client: StageClient | None = None
         self._connecting = asyncio.Lock()
 
@@ -171,8 +159,8 @@ class _EntryFollower:
     def is_replaced(self) -> bool:
         """Whether the stage has been deployed again or deleted."""
         if self.entry is None:
-            return self.has_entry and self.has_responded
-        return self.entry.deployment.deployment_id != self.deployment_id
+            return self.has_responded
+        return self.entry.deployment.deployment_id != self._spec.deployment_id
 
     @property
     def own_entry(self) -> StageEntry | None:
@@ -191,30 +179,19 @@ class _EntryFollower:
         return 0.0 if self.entry.report.state == "stopped" else None
 
     async def send(self, report: StageReport, busy_actors: list[str]) -> bool:
-        """Returns whether the cluster has responded. A deployment that has no entry yet stores itself.
-
-        That is one from a client of release 0.2, or one that was running when the cluster's upgrade was finalized.
-        Only the first request of a new supervisor may replace an entry, because a later deployment may own it.
-        """
+        """Returns whether the cluster has responded."""
         request = UpdateStageRequest(
             self._spec.group_id,
-            deployment=None if self.has_entry else deployment_of(self._spec, self.deployment_id),
-            only_if_missing=self.has_responded or self._is_restarted,
-            deployment_id=self.deployment_id,
+            deployment_id=self._spec.deployment_id,
             report=report,
             busy_actors=busy_actors[:MAX_SHORT_LIST],
         )
         try:
             self.entry = await asyncio.to_thread((await self._connect()).update, request, CLUSTER_TIMEOUT_S)
-        except UnsupportedVersion as error:
-            log.debug("The cluster cannot store the stage %r yet: %s", self._spec.label, error)
         except RayQueueError as error:
             log.debug("Failed to send the report of the stage %r: %s", self._spec.label, error)
             self.problem = "" if self.has_responded else f"It cannot register with the cluster: {summary(error)}."
             return False
-        if self.entry is not None and not self.has_entry:
-            self.has_entry = True
-            stored_spec.remember_entry(self.deployment_id)
         self.has_responded = True
         self.problem = ""
         return True
@@ -308,11 +285,12 @@ class StageSupervisor:
         return await self.status()
 
     async def announce(self, slot: int, partition: int, offsets: Sequence[int]) -> int:
+        """Calls `CrashTracker.announce`. In this published signature, `offsets` are record ids and `partition` is 0."""
         if (worker := self._workers.get(slot)) is not None:
             worker.is_ready = True
             if worker.silent_since_s is not None:
                 worker.silent_since_s = time.monotonic()
-        return self._crashes.announce(slot, partition, offsets)
+        return self._crashes.announce(slot, offsets)
 
     # Supervising
 
@@ -367,7 +345,7 @@ class StageSupervisor:
         if timeout_s is not None and worker.call_s() > timeout_s and not worker.kill_reason:
             worker.kill_reason = f"A call has exceeded batch_timeout={timeout_s:g}, so its worker was replaced."
             if worker.report is not None and worker.report.overdue_records:
-                self._crashes.announce(slot, 0, worker.report.overdue_records)
+                self._crashes.announce(slot, worker.report.overdue_records)
             ray.kill(worker.actor)
 
     def _slot_ended(self, slot: int, task: asyncio.Task[None]) -> None:
@@ -379,11 +357,9 @@ class StageSupervisor:
         """Runs a worker until it has stopped, and replaces it whenever it dies."""
         actor_class: Any = ray.remote(StageWorkerActor).options(**self._spec.actor_options, max_concurrency=3)
         failures = 0
-        fenced_at_s = -math.inf
         while self._is_wanted(slot):
             is_suspicious = self._crashes.is_suspicious(time.monotonic())
-            spec = replace(self._spec, has_entry=self._cluster.has_entry)
-            actor = actor_class.remote(spec, slot, ray.get_runtime_context().current_actor, is_suspicious)
+            actor = actor_class.remote(self._spec, slot, ray.get_runtime_context().current_actor, is_suspicious)
             worker = self._workers[slot] = _Worker(actor, private.actor_id_of(actor))
             self._changed.set()
             delay_s = 0.0
@@ -393,9 +369,6 @@ class StageSupervisor:
                     return
                 if isinstance(failure, StageFailed):
                     return self._fail(str(failure))
-                if not self._cluster.has_entry and time.monotonic() - fenced_at_s < TAKEOVER_S:
-                    return self._fail(f"Another stage has taken over the group {self._spec.group_id!r}.")
-                fenced_at_s = time.monotonic()
                 delay_s = 2 * CHECK_INTERVAL_S  # The next entry shows whether the stage has been replaced.
             except _DEATHS as error:
                 if isinstance(error, ray.exceptions.RayActorError) and error.actor_init_failed:
@@ -457,7 +430,7 @@ class StageSupervisor:
                 self._begin_stop(timeout_s)
                 has_ended = is_sent and report.state in FINAL_STATES and self._supervising.done()
                 if has_ended and time.monotonic() >= self._may_exit_s:
-                    stored_spec.forget(cluster.deployment_id)
+                    stored_spec.forget(self._spec.deployment_id)
                     ray.kill(ray.get_runtime_context().current_actor)
             if not self._autoscaler.is_fixed and self._stop_deadline_s is None:
                 await self._read_progress()

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, fields
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.error_text import summary, with_traceback
@@ -61,8 +61,6 @@ MAX_POLL_S = 0.25  # A waiting worker notices a request to stop after this time.
 MIN_RECOVERY_DELAY_S = 0.05
 # A worker commits before `commit_interval` has passed if it holds this much output.
 MAX_PENDING_BYTES = 16 << 20
-# A failed worker waits this long for a partition, with whose offset it stores the reason.
-ASSIGNMENT_TIMEOUT_S = 10.0
 # A loop that wakes up this late has been blocked by a call that holds the GIL.
 BLOCKED_LOOP_S = 1.0
 RESEND_CHECK_INTERVAL_S = 1.0
@@ -73,17 +71,9 @@ REBALANCE_CHECK_INTERVAL_S = 1.0
 _OWNERSHIP_ERRORS = (PartitionNotOwned, StaleMemberEpoch, UnknownMember)
 
 # Reports the records of the running calls, and returns how many workers have died on one. See `CrashTracker.announce`.
-Announce = Callable[[int, Sequence[int]], int]
+Announce = Callable[[Sequence[int]], int]
 # Receives the number of successful calls and the id of a failed record. See `FailureStreak.add`.
 CountFailure = Callable[[int, int], int]
-
-
-class WorkerReport(NamedTuple):
-    """The state of a worker of release 0.2. The fields are the first ones of `WorkerState`."""
-
-    is_ready: bool = False
-    idle_s: float = 0.0
-    ready_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -255,10 +245,6 @@ class StageWorker:
                     self._retry(self._subscribe)
                     self._ready_at_s = time.monotonic()
                     self._process_until_stopped()
-                except Exception as error:
-                    if not isinstance(error, _Stopped | ProducerFenced | CommitOutcomeUnknown):
-                        self._store_failure(error)
-                    raise
                 finally:
                     self._needs_rewind = True  # Closing revokes the partitions, which must not commit anything else.
         except _Stopped:
@@ -287,7 +273,7 @@ class StageWorker:
             create_layout=self._input.create_layout,
             # `auto_offset_reset` applies only to partitions without a committed offset.
             out_of_range_reset="none" if spec.on_missing == "error" else "earliest",
-            is_supervised=spec.has_entry,
+            is_supervised=True,
         )
         self._consumer = self._retry(partial(InternalConsumer, options, config))
         clients.enter_context(self._consumer)
@@ -400,7 +386,7 @@ class StageWorker:
             # The first announcement shows that a worker is ready, even if the call then holds the GIL.
             if self.announces_batches or not self._has_called:
                 record_ids = [number for each in (*schedule.running, call) for number in each.batch.record_ids()]
-                if not schedule.admit(call, self._announce(0, record_ids)):
+                if not schedule.admit(call, self._announce(record_ids)):
                     continue
             if self._counts and (call.deaths or time.monotonic() < self._commits_before_calls_until_s):
                 self._commit()
@@ -540,26 +526,6 @@ class StageWorker:
             self._commit(errors={failure.batch.progress_partition: failure.reason})
         except RayQueueError as error:
             log.warning("The stage %r failed to commit its last results: %s", self._spec.label, error)
-
-    def _store_failure(self, error: Exception) -> None:
-        """Stores why a stage without an entry cannot continue in its group, where monitoring finds it."""
-        if self._spec.has_entry or isinstance(error, _DeploymentFailed):
-            return
-        cause = error.__cause__ if isinstance(error, StageFailed) else error
-        consumer = self._consumer
-        deadline_s = time.monotonic() + ASSIGNMENT_TIMEOUT_S
-        self._needs_rewind = True
-        try:
-            if self._ready_at_s is None:
-                consumer.subscribe(self._spec.source)
-            while not consumer.assignment() and time.monotonic() < deadline_s:
-                consumer.consume_arrow(1, MAX_POLL_S)
-            self._rewind()
-            for partition in consumer.assignment()[:1]:
-                consumer.position(partition)
-                self._commit(errors={partition.partition: f"The stage cannot continue: {error_text(cause)}"})
-        except (RayQueueError, _Stopped) as other:
-            log.warning("Failed to store the error of the stage %r in its group: %s", self._spec.label, other)
 
     # Resent dead letters
 

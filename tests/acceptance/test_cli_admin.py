@@ -96,7 +96,7 @@ def test_lag_includes_partitions_without_a_commit(cli, env):
     topic = group = env.topic(3)
     for partition, count in enumerate([3, 2, 2]):
         env.fill(topic, count, partition)
-    cli("group", "seek", group, f"{topic}:0=1")
+    cli("group", "seek", group, "--yes", f"{topic}:0=1")
     described = cli.json("group", "describe", group)
     assert [(o["committed"], o["lag"]) for o in described["offsets"]] == [(1, 2), (None, 2), (None, 2)]
     assert described["lag"] == env.admin.describe_group(group).lag == 6
@@ -114,22 +114,22 @@ def test_group_seek_and_delete(cli, env):
     def committed():
         return [offset.committed for offset in env.admin.describe_group(group).offsets]
 
-    cli("group", "seek", group, f"{topic}:0=1")
+    cli("group", "seek", group, "--yes", f"{topic}:0=1")
     assert [change["after"] for change in cli.json("group", "seek", group, "--to", "end", "--dry-run")] == [3, 4]
     assert committed() == [1, None]
-    cli("group", "seek", group, "--to", "@-1h")
+    cli("group", "seek", group, "--yes", "--to", "@-1h")
     assert committed() == [2, 0]
-    cli("group", "seek", group, f"{topic}:0=9", status=FAILURE)
-    cli("group", "seek", group, status=USAGE_ERROR)
+    cli("group", "seek", group, "--yes", f"{topic}:0=9", status=FAILURE)
+    cli("group", "seek", group, "--yes", status=USAGE_ERROR)
 
     with env.consumer(topic, group_id=group) as consumer:
         assert consumer.poll(TIMEOUT) is not None
         assert env.admin.describe_group(group).members[0].member_id in cli("group", "describe", group).stdout
-        cli("group", "seek", group, "--to", "start", status=FAILURE)
-        cli("group", "delete", group, status=FAILURE)
-    cli("group", "delete", group, "--topic", topic)
+        cli("group", "seek", group, "--yes", "--to", "start", status=FAILURE)
+        cli("group", "delete", group, "--yes", status=FAILURE)
+    cli("group", "delete", group, "--yes", "--topic", topic)
     assert committed() == []
-    cli("group", "delete", group)
+    cli("group", "delete", group, "--yes")
     cli("group", "describe", group, status=FAILURE)
 
 

@@ -67,17 +67,13 @@ def first_batch_of_train_iterator(env, topic, **options):
 @pytest.mark.parametrize(
     "first_batch", [first_batch_of_consumer, first_batch_of_asyncio_consumer, first_batch_of_train_iterator]
 )
-def test_batch_format_has_the_values_of_ray_data_and_accepts_the_former_names(env, numbers_topic, first_batch):
+def test_batch_format_has_the_values_of_ray_data(env, numbers_topic, first_batch):
     types = {"pyarrow": "Table", None: "Table", "pandas": "DataFrame", "numpy": "dict", "default": "dict"}
     for batch_format, type_name in types.items():
         batch = first_batch(env, numbers_topic, batch_format=batch_format)
         assert (type(batch).__name__, np.asarray(batch["n"]).tolist()) == (type_name, [1, 2, 3])
-    for options, type_name in [({"format": "pandas"}, "DataFrame"), ({"batch_format": "arrow"}, "Table")]:
-        with pytest.warns(DeprecationWarning, match="rayqueue 0.4") as caught:
-            assert type(first_batch(env, numbers_topic, **options)).__name__ == type_name
-        assert [warning.filename for warning in caught] == [__file__]
     with pytest.raises(ConfigError):
-        first_batch(env, numbers_topic, format="pandas", batch_format="pandas")
+        first_batch(env, numbers_topic, batch_format="arrow")
 
 
 # Addresses and the environment
@@ -318,15 +314,7 @@ def has_group(env, group):
     return group in [summary.group for summary in env.admin.list_groups()]
 
 
-def test_script_of_release_0_2_runs_without_a_terminal(env, idle_group, numbers_topic):
-    cli = Cli(env.servers)
-    cli("topic", "delete", numbers_topic, status=USAGE_ERROR)
-    assert "--yes" in cli("group", "delete", idle_group, input="the next group of a loop\n").stderr
-    assert not has_group(env, idle_group)
-
-
-def test_commands_ask_at_a_terminal(env, idle_group, numbers_topic, monkeypatch):
-    monkeypatch.setattr("rayqueue.cli.options.is_interactive", lambda: True)
+def test_commands_do_not_continue_without_confirmation(env, idle_group, numbers_topic):
     cli, user = Cli(env.servers), unique_name("user")
     env.admin.create_user(user, "a password")
     env.admin.set_quota({"producer_byte_rate": 1000}, user=user)
@@ -338,6 +326,7 @@ def test_commands_ask_at_a_terminal(env, idle_group, numbers_topic, monkeypatch)
         ("quota", "delete", "--user", user),
         ("user", "delete", user),
     ]:
+        cli(*arguments, status=USAGE_ERROR)
         cli(*arguments, input="n\n", status=FAILURE)
         assert "--yes" not in cli(*arguments, "--yes").stderr
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -64,6 +65,29 @@ def test_start_rejects_the_directory(unsupported):
         rayqueue.start("unsupported", data_dir=unsupported)
     with pytest.raises(errors.ClusterNotRunning):
         rayqueue.status("unsupported")
+
+
+@pytest.fixture
+def at_level_1(tmp_path):
+    """Yields a directory that release 0.2 has written, and checks afterwards that it is unchanged."""
+    data_dir = shutil.copytree(Path(__file__).parents[1] / "formats" / "data-0.2" / "cluster", tmp_path / "data")
+    before = contents(data_dir)
+    yield data_dir
+    assert contents(data_dir) == before
+
+
+def test_directory_at_level_1_is_rejected_with_the_steps_to_upgrade_it(at_level_1):
+    with pytest.raises(errors.UnsupportedVersion, match="rayqueue upgrade --finalize"):
+        InProcessCluster(at_level_1).start()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_connection")
+def test_directory_at_level_1_is_rejected_on_ray(at_level_1):
+    with pytest.raises(errors.UnsupportedVersion, match="rayqueue upgrade --finalize"):
+        rayqueue.start("level-1", data_dir=at_level_1)
+    with pytest.raises(errors.ClusterNotRunning):
+        rayqueue.status("level-1")
 
 
 def test_status_shows_the_release_and_the_level(env: Env):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import inspect
 import subprocess
 import sys
@@ -43,14 +42,6 @@ def test_special_offsets_have_kafkas_values():
 
 def test_all_errors_share_a_base_class():
     assert all(issubclass(getattr(rayqueue.errors, name), rayqueue.RayQueueError) for name in dir(rayqueue.errors))
-
-
-@pytest.mark.parametrize(
-    ("module", "name"),
-    [("rayqueue.registry.schemas", "ResolvedSchema"), ("rayqueue.server.coordination.recovery", "QuorumRecovery")],
-)
-def test_path_in_the_reference_of_release_0_2_can_be_imported(module, name):
-    assert getattr(importlib.import_module(module), name).__name__ == name
 
 
 def test_clients_with_an_address_import_neither_the_server_nor_the_actors(shared_cluster):

@@ -51,7 +51,7 @@ def test_cluster_moves_completely_to_a_new_broker(tmp_path):
         assert [broker.broker_id for broker in wait_until_healthy(cluster).brokers] == [1]
         with idle:
             assert sum(partition.end_offset for partition in idle.describe_topic(topic).partitions) == 200
-        cli("broker", "remove", 7, status=FAILURE)
+        cli("broker", "remove", 7, "--yes", status=FAILURE)
         cluster.cancel_broker_removal(0)
         wait_for_status(cluster, lambda status: [one.state for one in status.brokers] == ["running"] * 2, "broker 0")
         cluster.remove_broker(0)

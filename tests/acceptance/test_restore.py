@@ -232,7 +232,7 @@ def test_restore_needs_consent_unless_the_owner_has_shut_down(start_tiered, stor
     check_refused()
     old.fill(topic, 5, start=5)
     wait_until_only_remote(old, topic)
-    mark.write_bytes(content)  # Release 0.2 does not delete the mark.
+    mark.write_bytes(content)  # The mark has been left behind.
     check_refused()
 
     old.cluster.stop()

@@ -496,10 +496,3 @@ def test_policy_follows_the_backlog_and_keeps_the_replicas_during_an_outage(sing
     assert decide(policy, replicas=7)[0] == 7
     single.cluster.start_broker(0)
     wait_for_backlog(4)
-
-
-def test_config_that_release_0_2_has_pickled_ignores_the_environment(monkeypatch):
-    config = QueueAdapterConfig()
-    del vars(config)["bootstrap_servers"]
-    monkeypatch.setenv("RAYQUEUE_BOOTSTRAP", "localhost:1")
-    assert pickle.loads(pickle.dumps(config)).settings == {"bootstrap_servers": "auto"}

@@ -87,7 +87,7 @@ def test_kafka_configs(cluster: Cluster, topic: str) -> None:
     configs("--alter", "--delete-config", "retention.ms")
     description = cluster.admin.describe_topic(topic)
     assert (description.overrides, description.configs["segment.bytes"]) == (["segment.bytes"], "2097152")
-    # The native description omits this setting, which the clients of release 0.2 do not know.
+    # The native description omits this setting.
     assert described("--all") == description.configs | {"queue.format": "pickle"}
 
     invalid = command(cluster, CONFIGS, "--topic", topic, "--alter", "--add-config", "retention.ms=soon")

@@ -19,9 +19,9 @@ from rayqueue.protocol.versions import NEWEST_VERSION
 
 ROOT = Path(__file__).parents[2]
 
-PREVIOUS_RELEASE = "0.2.0"
-PREVIOUS_COMMIT = "51dbdccb83092ee3fa95df06ae415a3461bdead2"
-PREVIOUS_LEVEL = 1
+PREVIOUS_RELEASE = "0.3.0"
+PREVIOUS_COMMIT = "41a1ea4b9cd19a897bb62dbe9cf6d80ef23c7d10"
+PREVIOUS_LEVEL = 2
 
 NEXT_RELEASE = "999.0.0"
 NEXT_LEVEL = THIS_RELEASE.max_level + 1

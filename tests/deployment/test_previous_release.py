@@ -252,8 +252,6 @@ def test_cluster_of_the_previous_release_is_upgraded_under_load_and_can_go_back(
         workload.start()
         workload.start_stage(old_application, OLD_STAGE)
         assert wait_for_result(OLD_STAGE).release == old.version
-        # The first status makes the supervisor load the rest of its code. Another test omits this call.
-        old_application.call("stage_status", OLD_STAGE)
         old_supervisor = supervisor_of(OLD_STAGE, installation)
         assert old_supervisor.release == old.version
 

@@ -41,11 +41,22 @@ with (
         producer.produce("rides", {"day": datetime.date(2026, 1, 1 + number), "fare": float(number)}).result(60)
         wait_until(lambda: records() == number + 1, 60)
 """
+# Makes the program write entries like those of release 0.2, which have statistics only for the system columns.
+WITHOUT_STATISTICS = """
+import dataclasses
+from rayqueue.server.tiering import iceberg_table
+from rayqueue.server.tiering.iceberg_statistics import file_statistics
+
+iceberg_table._lacks_statistics = lambda entry: False
+iceberg_table.file_statistics = lambda file, footer, field_ids: dataclasses.replace(
+    file_statistics(file, None, field_ids), nan_value_counts=None
+)
+"""
 
 
 def test_releases_continue_each_others_table(tmp_path: Path):
     old = previous_release(tmp_path / "old")
-    old.python("-c", PROGRAM, tmp_path, 0, 1)
+    old.python("-c", WITHOUT_STATISTICS + PROGRAM, tmp_path, 0, 1)
     catalog = load_catalog("rayqueue", uri=f"sqlite:///{tmp_path}/store/_iceberg.db")
     reader = IncrementalReader(catalog.load_table("rayqueue.rides"))
 
@@ -54,7 +65,7 @@ def test_releases_continue_each_others_table(tmp_path: Path):
 
     assert count_files("day = '2026-01-02'") == 2
     subprocess.run([sys.executable, "-c", PROGRAM, tmp_path, "2", "3"], check=True)
-    assert (count_files("day = '2026-01-02'"), count_files("fare < 1.0"), count_files("fare > 0.5")) == (1, 1, 4)
+    assert (count_files("day = '2026-01-02'"), count_files("fare < 1.0"), count_files("fare > 0.5")) == (1, 1, 3)
     old.python("-c", PROGRAM, tmp_path, 4)
     subprocess.run([sys.executable, "-c", PROGRAM, tmp_path, *map(str, range(5, 10))], check=True)
     assert reader.read(8) == list(range(2, 10))

@@ -82,7 +82,6 @@ from rayqueue.stage import deployment as stage_deployment
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
 from rayqueue.stage.supervisor import StageSupervisor, StageWorkerActor
-from rayqueue.stage.worker import WorkerReport
 from tests.formats import describe
 from tests.formats.describe import Layouts, encoding
 
@@ -301,7 +300,7 @@ def _cluster_on_ray() -> Layouts:
 
 def _stages_on_ray() -> Layouts:
     yield from _constants("names of stages", stage_deployment, "NAMESPACE")
-    for kind in (StageSpec, StageStatus, WorkerReport):
+    for kind in (StageSpec, StageStatus):
         yield from describe.plain_pickle(kind)
     # Ray pickles a subclass of an actor's class, which refers to every method by name, even to the private ones. It
     # loads that pickle to restart the actor, and in each process that looks the actor up.

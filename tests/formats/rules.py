@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from rayqueue.protocol.api import Api
+from rayqueue.protocol.api import HANDSHAKE, Api
 from tests.formats.describe import FIELD, OPTIONAL, stable_path
 
 DIRECTORY = Path(__file__).parent
@@ -29,7 +29,14 @@ DIGESTS = {
 }
 # No process serves both of these RPCs, and release 0.2.0 has published their key.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
+# Only processes of release 0.2 needed these layouts. A layout of stored data never belongs here.
+RETIRED = {
+    "pickle rayqueue.stage.worker:WorkerReport",
+    "method rayqueue.stage.supervisor:StageWorkerActor.report",  # Its published signature names that class.
+}
 
+_RPC_MESSAGE = re.compile(r"(?:request|response) \d+ \w+, version (\d+)")
+_DEFAULT = re.compile(r" = [^,)]+")
 # The path of a class or a function, as `pkgutil.resolve_name` accepts it.
 _PATH = re.compile(r"\b(?:rayqueue|tests)[\w.]*:[\w.]+")
 
@@ -95,18 +102,31 @@ def unpublished(releases: Sequence[PublishedRelease], layouts: Mapping[str, str]
 
 def violations(releases: Sequence[PublishedRelease], layouts: Mapping[str, str]) -> list[Violation]:
     """Returns the layouts that break a promise of a release."""
+    previous_rpc_version = max((release.rpc_version for release in releases), default=0)
     found = []
     added = unpublished(releases, layouts)
     for release in releases:
         for name, text in release.layouts.items():
-            if name not in layouts:
-                found.append(Violation(name, Rule.REMOVED))
-            elif layouts[name] != text:
-                found.append(Violation(name, Rule.CHANGED))
+            if rule := _rule_broken_by_change(name, text, layouts.get(name), previous_rpc_version):
+                found.append(Violation(name, rule))
         for name, text in added.items():
             if rule := _rule_broken_by_addition(release, name, text):
                 found.append(Violation(name, rule))
     return list(dict.fromkeys(found))
+
+
+def _rule_broken_by_change(name: str, published: str, current: str | None, previous_rpc_version: int) -> Rule | None:
+    if current == published or name in RETIRED:
+        return None
+    # Only neighbouring releases exchange messages, so the versions before that of the previous release can go.
+    if message := _RPC_MESSAGE.fullmatch(name):
+        version = int(message[1])
+        if current is None and HANDSHAKE.max_version < version < previous_rpc_version:
+            return None
+        # Without those versions, every message has all fields, and their defaults are no longer a part of it.
+        if current == _DEFAULT.sub("", published):
+            return None
+    return Rule.REMOVED if current is None else Rule.CHANGED
 
 
 def _rule_broken_by_addition(release: PublishedRelease, name: str, text: str) -> Rule | None:
@@ -137,7 +157,8 @@ def is_final(version: str) -> bool:
 
 def published_paths(releases: Sequence[PublishedRelease]) -> set[str]:
     """Returns the paths of the classes and functions that the pickles or the reference of any release can name."""
-    return {path for release in releases for name in release.layouts for path in _PATH.findall(name)}
+    names = {name for release in releases for name in release.layouts} - RETIRED
+    return {path for name in names for path in _PATH.findall(name)}
 
 
 def broken_paths(paths: Iterable[str]) -> list[str]:

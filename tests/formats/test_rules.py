@@ -30,8 +30,8 @@ Pairs = Iterable[tuple[str, str]]
 NAME = ("name", str)
 
 
-def broken_rules(published: Pairs, current: Pairs) -> set[Rule]:
-    release = PublishedRelease("1.0.0", feature_level=1, rpc_version=1, layouts=dict(published))
+def broken_rules(published: Pairs, current: Pairs, rpc_version: int = 1) -> set[Rule]:
+    release = PublishedRelease("1.0.0", feature_level=1, rpc_version=rpc_version, layouts=dict(published))
     return {violation.rule for violation in rules.violations([release], dict(current))}
 
 
@@ -66,6 +66,15 @@ def request(*fields: Any) -> Pairs:
 )
 def test_message_changes_only_by_a_field_with_a_new_version(fields, expected):
     assert broken_rules(request(NAME, ("size", int))[:1], request(*fields)) == expected
+
+
+def test_only_the_versions_before_that_of_the_previous_release_can_be_removed():
+    published = request(NAME, ("priority", Annotated[int, Since(2)], 0))
+    unmarked = request(NAME, ("priority", int, 0))
+    assert broken_rules(published, unmarked[1:], rpc_version=2) == set()
+    assert broken_rules(published, unmarked, rpc_version=2) == {Rule.CHANGED}
+    assert broken_rules(published, request(NAME)[1:], rpc_version=2) == {Rule.CHANGED}
+    assert broken_rules(published, [], rpc_version=2) == {Rule.REMOVED}
 
 
 def test_default_that_an_older_peer_relies_on_is_frozen():

@@ -23,14 +23,20 @@ import pytest
 
 import rayqueue
 import rayqueue.aio
+from rayqueue._internal.files import OsFiles
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.data.stream import RangeConsumer, Trigger
 from rayqueue.errors import StorageError, TopicAuthorizationFailed
 from rayqueue.format.tiered.store import open_store
+from rayqueue.metadata.records import ClusterRecord, encode_batch
 from rayqueue.serve.messages import ArgumentFormat, TaskId, decode_message
 from rayqueue.serve.result_store import ResultStore, TaskStatus
 from rayqueue.server.controller.drains import RemoveBroker
+from rayqueue.server.controller.recovery import replay_log
 from rayqueue.server.controller.settings import StartSettings
+from rayqueue.server.raft.log import RaftLog
+from rayqueue.server.raft.messages import Append, Entry
+from rayqueue.server.raft.storage import RaftStorage, read_state
 from rayqueue.stage.worker import StageWorker
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
@@ -61,9 +67,21 @@ def sample(request: pytest.FixtureRequest) -> Path:
     return request.param
 
 
+def finalize_level_2(data_dir: Path) -> None:
+    """Appends the record that `rayqueue upgrade --finalize` of release 0.3 writes. All other data stays as it is."""
+    path = data_dir / "coordinator-0" / "metadata"
+    log = RaftLog(read_state(OsFiles(), path))
+    state = replay_log(log).state
+    payload = encode_batch([ClusterRecord(state.cluster_id, state.created_ms, feature_level=2)])
+    with closing(RaftStorage(OsFiles(), path)) as storage:
+        storage.write([Append(0, (Entry(log.end + 1, log.last_epoch, payload=payload),))])
+
+
 def open_sample(sample: Path, directory: Path, *omitted: str) -> Iterator[Env]:
     """Starts a cluster on a copy of the sample. The bucket in its metadata is redirected to the copy of the store."""
     shutil.copytree(sample, directory, ignore=shutil.ignore_patterns(*omitted))
+    if sample == SAMPLE_0_2:
+        finalize_level_2(directory / "cluster")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(obstore.store, "from_url", lambda *_, **__: obstore.store.LocalStore(directory / "store"))
         with InProcessCluster(directory / "cluster") as cluster, closing(Env(cluster)) as env:
@@ -164,7 +182,7 @@ class ContentOfEverySample:
     def test_stage_resumes_from_its_pickle_without_repeating_a_record(self, env):
         stage = env.admin.describe_stage("copier")
         assert (stage.source, stage.target, stage.records_in, stage.records_out) == ("numbers", "copies", 4, 4)
-        spec = dataclasses.replace(load(self.sample, "stage-spec"), connection={"bootstrap_servers": env.servers})
+        spec = dataclasses.replace(load(SAMPLE_0_3, "stage-spec"), connection={"bootstrap_servers": env.servers})
         worker = StageWorker(spec, 0, lambda *_: 0)
         with ThreadPoolExecutor(1) as executor:
             running = executor.submit(worker.run)
@@ -207,27 +225,6 @@ class ContentOfEverySample:
 
 class TestRelease02(ContentOfEverySample):
     sample = SAMPLE_0_2
-
-    def test_queue_rejects_delays_and_time_limits_until_the_upgrade_is_finalized(self, env):
-        with pytest.raises(rayqueue.errors.UnsupportedVersion):
-            rayqueue.Queue(name="limited", time_limit=60, bootstrap_servers=env.servers)
-        queue = rayqueue.Queue(bootstrap_servers=env.servers)
-        with pytest.raises(rayqueue.errors.UnsupportedVersion):
-            queue.put("item", delay=60)
-        queue.put_nowait_batch(["item", "purged"])
-        with queue.receive(timeout=TIMEOUT) as task, pytest.raises(rayqueue.errors.UnsupportedVersion):
-            task.release(delay=60)
-        assert queue.purge() == 1
-        queue.join(TIMEOUT)
-        queue.shutdown()
-
-    def test_new_queue_has_no_stored_format_before_the_upgrade_is_finalized(self, env):
-        queue = rayqueue.Queue(format="json", bootstrap_servers=env.servers)
-        queue.put([1])
-        assert (queue.get(), env.admin.describe_topic_config(queue.name)["queue.format"].is_default) == ([1], True)
-        with pytest.raises(rayqueue.errors.UnsupportedVersion):
-            env.admin.create_queue(queue.name, exist_ok=True, format="json")
-        queue.delete()
 
 
 class TestRelease03(ContentOfEverySample):
@@ -286,6 +283,7 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
+@pytest.mark.parametrize("sample", [SAMPLE_0_3], ids=lambda path: path.name)
 def test_descriptions_from_ray_can_be_loaded(sample):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
     overview = load(sample, "overview")
@@ -294,7 +292,7 @@ def test_descriptions_from_ray_can_be_loaded(sample):
     members = overview.brokers[0], overview.replica_actors[0], overview.coordinators[0]
     assert [type(member).__name__ for member in members] == ["BrokerRecord", "ReplicaActorRecord", "CoordinatorRecord"]
     assert overview.quorum.membership.voters[0].coordinator_id == 0
-    assert (overview.controller.feature_level, overview.placement.problems) == (1 if sample == SAMPLE_0_2 else 2, [])
+    assert (overview.controller.feature_level, overview.placement.problems) == (2, [])
     (rides,) = [topic for topic in overview.metadata.topics if topic.name == "rides"]
     changes = {type(change).__name__ for change in rides.schema.updates[0].changes}
     assert changes >= {"AddField", "DropField", "RenameField", "WidenField"}
@@ -306,6 +304,7 @@ def test_descriptions_from_ray_can_be_loaded(sample):
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
+@pytest.mark.parametrize("sample", [SAMPLE_0_3], ids=lambda path: path.name)
 def test_arguments_from_ray_can_be_loaded(sample):
     options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))
@@ -314,4 +313,7 @@ def test_arguments_from_ray_can_be_loaded(sample):
     (node,) = load(sample, "nodes")
     assert (node.address, node.labels, type(node.error)) == ("192.0.2.1", {"zone": "a"}, StorageError)
     assert load(sample, "requests") == [StartSettings.parse({"retention.ms": 5})[0], RemoveBroker(3)]
+
+
+def test_message_in_an_item_of_a_queue_can_be_loaded(sample):
     assert contents([load(sample, "message")]) == RECORDS["plain"][:1]

@@ -103,7 +103,7 @@ def test_selector_places_brokers_across_zones_and_respects_reboots_and_removals(
     assert broker_addresses(after) == broker_addresses(before)
     assert replicas(after, "events") == replicas(before, "events")
 
-    cluster.head.run("rayqueue", "broker", "remove", broker_id(after, removed))
+    cluster.head.run("rayqueue", "broker", "remove", "--yes", broker_id(after, removed))
     cluster.wait_until_healthy([kept, rebooted, third], voters=3)
     assert_replicas_span_all_zones()
 

@@ -188,8 +188,8 @@ def test_quotas_are_managed_with_kafkas_apis_and_the_command_line(env: SecureEnv
     (quota,) = (one for one in cli.json("quota", "list") if one["client_id"] == client_id)
     assert (quota["user"], quota["producer_byte_rate"], quota["consumer_byte_rate"]) == ("*", 1024, 1 << 20)
     assert client_id in cli("quota", "list").stdout
-    cli("quota", "delete", *names)
-    cli("quota", "delete", *names, status=1)
+    cli("quota", "delete", "--yes", *names)
+    cli("quota", "delete", "--yes", *names, status=1)
 
 
 @pytest.mark.parametrize("limits", [{"producer_byte_rate": 0}, {"request_percentage": "all"}, {"speed": 1}])

@@ -190,7 +190,7 @@ def test_command_line(env: SecureEnv):
 
     root("acl", "delete", "--user", name, "--operation", "write", "--yes")
     own("topic", "produce", topic, input="two\n", status=1)
-    root("user", "delete", name)
+    root("user", "delete", "--yes", name)
     own("topic", "list", status=1)
 
 

@@ -159,7 +159,6 @@ from rayqueue.protocol.controller import (
     TopicInfo,
     TopicSpec,
 )
-from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.protocol.groups import (
     DELETE_GROUP,
     DESCRIBE_GROUP,
@@ -842,7 +841,7 @@ class AdminCore:
             return queues.DeadLetterSources(set(named.split(",")), set(), set(topics))
         read_ids = {summary.partition.topic_id for summary in await self._share_progress(group)}
         read = {name for name, topic in topics.items() if topic.topic_id in read_ids}
-        if metadata.feature_level < LEVEL_OF_0_3:  # The sources cannot be named, and the letters may have no mark.
+        if metadata.feature_level < 2:  # The sources cannot be named, and the letters may have no mark.
             return queues.DeadLetterSources(read, set(), set(topics))
         return queues.DeadLetterSources(set(), read, set(topics))
 

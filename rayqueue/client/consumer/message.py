@@ -207,7 +207,7 @@ def offsets_by_batch(messages: Iterable[Message]) -> Iterator[tuple[Message, lis
 def _restore(topic_id: bytes, delivery_count: int | None, *content: Any) -> Message:
     topic, partition, offset, timestamp, timestamp_type, key, value, headers, leader_epoch, *rest = content
     rescued_value, rescued_error, *types = rest
-    value_type, schema_id = types or (None, None)  # A message of release 0.2 has neither.
+    value_type, schema_id = types or (None, None)  # A pickle that release 0.2 put into a queue has neither.
     single_record = SimpleNamespace(
         layout=SimpleNamespace(topic=topic, topic_id=topic_id),
         partition=partition,

@@ -9,7 +9,6 @@ from typing import Any, Literal
 import pyarrow as pa
 
 from rayqueue._internal.dependencies import PANDAS
-from rayqueue._internal.renamed import warn_of_former_name
 from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns
 from rayqueue.client.conversion.tables import to_dataframe
 from rayqueue.errors import ConfigError
@@ -33,9 +32,6 @@ def parse_batch_format(batch_format: Any, further_formats: Sequence[str] = ()) -
         return "pyarrow"
     if batch_format == "default":
         return "numpy"
-    if batch_format == "arrow":
-        warn_of_former_name("The batch format 'arrow'", "'pyarrow'")
-        return "pyarrow"
     if batch_format not in formats:
         raise ConfigError(f"batch_format must be one of {', '.join(map(repr, formats))}, not {batch_format!r}.")
     if batch_format == "pandas":

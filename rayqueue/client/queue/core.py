@@ -312,7 +312,6 @@ class QueueCore:
                     f"The queue {self.name!r} still has {response.size - response.delayed} waiting items, "
                     f"{response.delayed} delayed ones and {response.in_flight} in flight."
                 )
-            await self._scheduler.sleep(min(POLL_INTERVAL_S, deadline - now()))  # A leader of 0.2 does not wait.
 
     async def _wait_until_empty(self, deadline: float) -> QueueSizeResponse:
         remaining = max(0.0, deadline - self._scheduler.now())

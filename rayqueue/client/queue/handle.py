@@ -45,11 +45,9 @@ from rayqueue.errors import (
     QueueFull,
     RayQueueError,
     SerializationError,
-    UnsupportedVersion,
 )
 from rayqueue.protocol.controller import OpenQueueRequest
 from rayqueue.protocol.dead_letters import Headers, error_report, error_text, read_error
-from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.protocol.share import (
     RETRY_DELAY,
     Acknowledgement,
@@ -134,7 +132,7 @@ class QueueHandle:
         max_size: The queue's limit when it was opened, or 0 if it has none.
     """
 
-    # Whether opening the queue replaces `format_name`. A pickle of release 0.2 lacks the attribute.
+    # Whether opening the queue replaces `format_name`. A handle that release 0.2 put into a queue lacks it.
     _awaits_format = False
 
     def __init__(
@@ -368,7 +366,6 @@ class Task:
         self.timestamp = message.timestamp
         self.headers = message.headers
         self._session = session
-        self._feature_level = request.feature_level
         self._deadline = None if request.time_limit_ms < 0 else time.monotonic() + request.time_limit_ms / 1000
         returned = self._acknowledgement(AcknowledgeType.RETURN, None)
         self._finalizer = weakref.finalize(self, _finish_in_background, session, Completion(returned))
@@ -414,7 +411,6 @@ class Task:
         Raises:
             InvalidRecordState: The task already has an outcome, or its delivery has failed and another one has started.
             ConfigError: The delay is invalid. The task keeps its lock.
-            UnsupportedVersion: A delay needs a cluster whose upgrade to 0.3 is finalized. The task keeps its lock.
         """
         run(self._finish(AcknowledgeType.RELEASE, error, self._delay_ms(delay)))
 
@@ -483,13 +479,7 @@ class Task:
     def _delay_ms(self, delay: Duration | None) -> int:
         if delay is None:
             return RETRY_DELAY
-        delay_ms = duration_ms(delay, "delay", MAX_DELAY_MS)
-        if self._feature_level < LEVEL_OF_0_3:
-            raise UnsupportedVersion(
-                f"A delay needs a cluster with feature level {LEVEL_OF_0_3}. Upgrade the cluster to release 0.3, and "
-                "run 'rayqueue upgrade --finalize'."
-            )
-        return delay_ms
+        return duration_ms(delay, "delay", MAX_DELAY_MS)
 
     def _finish(
         self, kind: AcknowledgeType, error: str | BaseException | None = None, delay_ms: int = RETRY_DELAY

@@ -27,7 +27,6 @@ from rayqueue.client.share.leaders import LeaderClient, deleted_error, no_leader
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.features import FIRST_LEVEL
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import (
     CANCEL_SHARE_FETCH,
@@ -77,7 +76,6 @@ class Demand:
         acquired: The records, which all belong to one topic.
         values: The same records with decoded values, or None if `value.format` does not apply.
         time_limit_ms: The time for which the member may process the records, or -1 if there is no limit.
-        feature_level: The level of the cluster when the records were acquired.
         direct_request: The request of a direct call, until it has acquired records or `fetch` continues with it.
     """
 
@@ -88,7 +86,6 @@ class Demand:
     acquired: list[AcquiredBatches] = field(default_factory=list)
     values: list[DecodedBatches] | None = None
     time_limit_ms: int = -1
-    feature_level: int = FIRST_LEVEL
     direct_request: _Request | None = None
 
 
@@ -426,7 +423,6 @@ class ShareFetcher:
                 request.connection.on_close(partial(self._connection_closed, request.connection))
             if request.demand is not None:
                 request.demand.time_limit_ms = response.time_limit_ms
-                request.demand.feature_level = response.feature_level
         if request.message.max_records and any(error.retriable for error in errors.values()):
             self._scheduler.call_soon(self._start_reporting)
         for partition in partitions:

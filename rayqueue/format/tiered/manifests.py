@@ -187,7 +187,7 @@ class TopicDescriptor(_Stored, frozen=True):
 class ShutdownMark(_Stored, frozen=True):
     """Records that the owner has shut down after it had stored all records and offsets of the topic.
 
-    The owner deletes the mark when it starts again. Release 0.2 does not, so a mark counts only while the descriptor
+    The owner deletes the mark when it starts again. A mark that was left behind counts only while the descriptor
     and the manifests are still the ones that it describes.
 
     Attributes:

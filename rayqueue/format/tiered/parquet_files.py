@@ -5,7 +5,7 @@ record: one for the footer, which it keeps, and one for the row group. The manif
 page has its own.
 
 The metadata also has the number of NaNs in each float column, which Parquet's statistics lack. It is optional, because
-release 0.2 neither writes nor reads it.
+the files of release 0.2 lack it.
 
 pyarrow's modules for Parquet and for computations are imported on first use, because most processes never open a file.
 The servers use files only on worker threads, so the import does not block an event loop.

@@ -25,6 +25,7 @@ from rayqueue.metadata.records import decode_record, encode_batch, split_batch
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.controller import MetadataRequest
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.server.controller import controller as ctl
 from rayqueue.server.controller.controller import Call, Controller, LogMessage, Publish
 from rayqueue.server.controller.planner import UNRESPONSIVE_MS, VOTERS_MAX, voters_wanted
@@ -291,6 +292,9 @@ class CoordinatorNode:
                 )
 
     def _activate(self, epoch: int) -> None:
+        # Only a leader knows that its log is complete. A follower may not have received a higher level yet.
+        if self.image.state.cluster_id:
+            THIS_RELEASE.check_level(self.image.state.feature_level)
         image = MetadataImage.load(self.image.dump())
         self.controller = Controller(self._context, image, epoch, self._address, self._now_ms, self._idle_ms())
         self._controller_changed = True

@@ -24,7 +24,6 @@ from rayqueue.protocol.controller import (
     OpenQueueRequest,
     TopicSpec,
 )
-from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.server.controller import topics
 from rayqueue.server.controller.result import ControllerResult
 from rayqueue.server.controller.topics import ControllerContext, TopicCreator
@@ -125,7 +124,7 @@ def open_queue(state: ClusterState, request: OpenQueueRequest, context: Controll
         records += _altered_topic(state, name, request.topic_configs, context)
     else:
         topic_settings = dict(request.topic_configs)
-        if request.initial_format and state.feature_level >= LEVEL_OF_0_3:
+        if request.initial_format:
             topic_settings.setdefault(QUEUE_FORMAT, request.initial_format)
         creator.add(_queue_spec(state, name, topic_settings, MAX_QUEUE_ITEM_BYTES + _RECORD_MARGIN_BYTES))
         group_settings = {**_new_group_settings(dead_letter_name), **group_settings}

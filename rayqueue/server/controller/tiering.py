@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rayqueue.errors import FencedLeaderEpoch, TopicAlreadyExists, UnsupportedVersion
+from rayqueue.errors import FencedLeaderEpoch, TopicAlreadyExists
 from rayqueue.metadata.records import (
     NO_LEADER,
     PartitionRecord,
@@ -61,11 +61,6 @@ def finish_remote_deletion(state: ClusterState, request: FinishRemoteDeletionReq
 
 def check_attachable(state: ClusterState, name: str, uri: str, is_read_only: bool) -> None:
     """Raises a `RayQueueError` if the cluster cannot restore a directory under a name, whatever it contains."""
-    if is_read_only and state.feature_level < ReadOnlyRemoteLogRecord.required_level:
-        raise UnsupportedVersion(
-            f"A read-only restore needs feature level {ReadOnlyRemoteLogRecord.required_level}, but the cluster has "
-            f"level {state.feature_level}. Run 'rayqueue upgrade --finalize' first, or restore into a new cluster."
-        )
     for owned in state.owned_remote_logs():
         if owned.uri == uri and not is_read_only:
             owner = state.topics_by_id[owned.topic_id].name

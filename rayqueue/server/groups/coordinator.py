@@ -35,7 +35,6 @@ from rayqueue.errors import (
     RecordTooLarge,
     StaleMemberEpoch,
     UnknownMember,
-    UnsupportedVersion,
 )
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.groups import (
@@ -129,8 +128,6 @@ class GroupCoordinatorConfig:
         max_metadata_bytes: The maximum size of the metadata of a committed offset.
         max_write_bytes: The maximum size of the records of one request. The log would reject a much larger append,
             and that would unload the shard for all of its groups.
-        expires_share_groups: Whether the cluster's feature level allows the record that starts their retention.
-        stores_stages: Whether it allows the record of a stage.
     """
 
     heartbeat_interval_ms: int = 5_000
@@ -149,8 +146,6 @@ class GroupCoordinatorConfig:
     max_group_size: int = 2**31 - 1
     max_metadata_bytes: int = 4096
     max_write_bytes: int = 5 << 20
-    expires_share_groups: bool = True
-    stores_stages: bool = True
 
 
 # Events in addition to those of the runtime
@@ -580,8 +575,6 @@ class GroupCoordinatorShard(CoordinatorShard):
 
     def _update_stage(self, request: UpdateStageRequest) -> UpdateStageResponse:
         check_id("group id", request.group_id)
-        if not self._config.stores_stages:
-            raise UnsupportedVersion("The cluster stores stages only after 'rayqueue upgrade --finalize'.")
         group = self.state.group_or_empty(request.group_id)
         previous = group.stage
         entry = stages.updated_entry(previous, request, self._wall_ms)
@@ -1137,8 +1130,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             case _:
                 assert key == ("retention",)
                 self._expire_offsets()
-                if self._config.expires_share_groups:
-                    self._expire_share_groups()
+                self._expire_share_groups()
 
     def _rebalance_timed_out(self, member: GroupMember) -> None:
         group_id, member_id = member

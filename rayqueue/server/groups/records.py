@@ -284,7 +284,7 @@ class ClassicAssignment(StoredStruct, tag=VERSION, frozen=True):
 
 
 class StoredStage(StoredStruct, tag=VERSION, frozen=True):
-    """The stage whose progress a group stores. The record needs feature level 2."""
+    """The stage whose progress a group stores."""
 
     entry: StageEntry
 
@@ -296,7 +296,7 @@ class ShareGroupMetadata(StoredStruct, tag=VERSION, frozen=True):
 
 
 class IdleShareGroup(StoredStruct, tag=VERSION + 1, frozen=True):
-    """Replaces the `ShareGroupMetadata` of a group without members until its next epoch. It needs feature level 2.
+    """Replaces the `ShareGroupMetadata` of a group without members until its next epoch.
 
     Attributes:
         since_ms: The wall-clock time at which the coordinator first found the group without members.

@@ -26,13 +26,11 @@ from rayqueue.errors import (
     RayQueueError,
     RecordTooLarge,
     UnknownTopicOrPartition,
-    UnsupportedVersion,
 )
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.metadata.records import GroupConfigRecord, Record, SettingsRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import DeleteTopicsRequest
-from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.protocol.share import (
@@ -458,11 +456,6 @@ class SharePartitionManager:
 
     def check_put(self, batch: ProduceBatch, offset: int) -> None:
         """Raises an error unless a queue accepts a batch. It is the `check_queue_room` of `ReplicaContext`."""
-        if batch.delay_ms and self.feature_level < LEVEL_OF_0_3:  # A leader of release 0.2 would ignore the delay.
-            raise UnsupportedVersion(
-                f"A delay needs feature level {LEVEL_OF_0_3}, but the cluster has level {self.feature_level}. "
-                "Run 'rayqueue upgrade --finalize' first."
-            )
         self.queue(batch.topic_id).check_room(offset, batch.record_count, is_delayed=batch.delay_ms > 0)
 
     def schedule_queue(self, topic_id: bytes) -> None:

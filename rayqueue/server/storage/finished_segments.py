@@ -6,7 +6,7 @@
     after    | 1 running |              gap               | 1 delayed |   gap    | active |
 
 The result is what compaction leaves of records that have all been replaced. Every offset still belongs to a batch with
-its original leader epoch, so recovery, replication, readers and release 0.2 need no further case. Adjacent gaps are
+its original leader epoch, so recovery, replication and readers need no further case. Adjacent gaps are
 merged, so the number of files depends on the unfinished items and not on the traffic.
 
 The headers of each producer's last batches remain. A replica that rebuilds the producer states from the log therefore

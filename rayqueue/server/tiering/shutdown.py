@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rayqueue.config.names import TRANSACTION_STATE_TOPIC
-from rayqueue.errors import RayQueueError, RemoteStorageError, UnsupportedVersion
+from rayqueue.errors import RayQueueError, RemoteStorageError
 from rayqueue.format.tiered.manifests import RemoteTopic, ShutdownMark, check_marker
 from rayqueue.metadata.records import PartitionRecord, RemoteLogRecord
 from rayqueue.metadata.state import Topic
@@ -48,7 +48,6 @@ class _Round:
     """What the processes have reported in one round."""
 
     coordinators: _Responses
-    replicas: _Responses
     transactions: dict[bytes, str] = field(default_factory=dict)
     ends: dict[PartitionKey, rpc.PartitionEnd] = field(default_factory=dict)
     failures: dict[PartitionKey, rpc.UploadFailure] = field(default_factory=dict)
@@ -121,7 +120,7 @@ class ShutdownUploader:
         coordinators = await self._call_all(state.group_actors.values(), request)
         replicas = await self._call_all(state.replica_actors.values(), request)
         brokers = await self._call_all(state.brokers.values(), request)
-        reports = _Round(coordinators, replicas)
+        reports = _Round(coordinators)
         for response in (*coordinators.values(), *replicas.values(), *brokers.values()):
             if not isinstance(response, RayQueueError):
                 reports.add(response)
@@ -154,9 +153,7 @@ class ShutdownUploader:
         number = partition.partition
         end = reports.ends.get((topic.topic_id, number))
         if end is None or end.leader_epoch < partition.leader_epoch:
-            leader = state.leader_actor(partition)
-            response = None if leader is None else reports.replicas.get(leader.incarnation)
-            return _unavailable(topic, number, "Its leader", response)
+            return MissingUpload(topic.name, number, None, "Its leader is not available.")
         offsets = end.end_offset - topic.remote_pointer(number).end_offset
         if offsets <= 0:
             return None
@@ -178,7 +175,7 @@ class ShutdownUploader:
             coordinator = state.group_actors.get(broker_id)
             response = None if coordinator is None else reports.coordinators.get(coordinator.incarnation)
             if not isinstance(response, rpc.PrepareShutdownResponse):
-                return _unavailable(topic, None, "A transaction coordinator", response)
+                return MissingUpload(topic.name, None, None, "A transaction coordinator is not available.")
         return None
 
     # The descriptors and the marks
@@ -232,14 +229,6 @@ class ShutdownUploader:
             if topic.name not in incomplete:
                 return MissingUpload(topic.name, None, None, str(error), is_permanent=not error.retriable)
         return None
-
-
-def _unavailable(
-    topic: Topic, partition: int | None, process: str, response: rpc.PrepareShutdownResponse | RayQueueError | None
-) -> MissingUpload:
-    if isinstance(response, UnsupportedVersion):
-        return MissingUpload(topic.name, partition, None, f"{process} runs an older release of rayqueue.", True)
-    return MissingUpload(topic.name, partition, None, f"{process} is not available.")
 
 
 def _open_transaction(transactional_id: str) -> str:

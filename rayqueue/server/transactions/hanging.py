@@ -113,7 +113,7 @@ class HangingTransactionDetector:
         """Returns what the coordinators know about each transaction. One without an id goes to every shard.
 
         Raises:
-            RayQueueError: A coordinator is unavailable, or runs release 0.2.
+            RayQueueError: A coordinator is unavailable.
         """
         topic = self._metadata.state.topics.get(TRANSACTION_STATE_TOPIC)
         shard_count = len(topic.partitions) if topic else 0

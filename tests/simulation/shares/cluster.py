@@ -27,7 +27,6 @@ from rayqueue.metadata.records import ConfigRecord, GroupConfigRecord, Partition
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import Identity
 from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
-from rayqueue.protocol.features import LEVEL_OF_0_3
 from rayqueue.protocol.share import WRITE_SHARE_STATE, StateBatch
 from rayqueue.server.network.scheduler import FairScheduler
 from rayqueue.server.network.server import Server
@@ -124,7 +123,6 @@ class Cluster:
         self.logs = [TaskLog([self.random.choice(BROKER_IDS[:2])]) for _ in range(partition_count)]
         self.is_queue = is_queue
         self.metadata = ClusterState()
-        self.metadata.feature_level = LEVEL_OF_0_3
         self.metadata.replay(TopicRecord(TOPIC, TOPIC_ID, SchemaDefinition()))
         if is_queue:
             self.metadata.replay(ConfigRecord(TOPIC_ID, "queue.enable", "true"))

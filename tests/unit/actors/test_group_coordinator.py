@@ -138,15 +138,14 @@ def test_settings_configure_the_shards():
         "offsets.retention.minutes": 5,
         "offset.metadata.max.bytes": 6,
     }
-    assert group_coordinator.coordinator_config(BrokerConfig.parse(), 8 << 20, 2) == GroupCoordinatorConfig()
-    assert group_coordinator.coordinator_config(BrokerConfig.parse(settings), 8 << 20, 2) == GroupCoordinatorConfig(
+    assert group_coordinator.coordinator_config(BrokerConfig.parse(), 8 << 20) == GroupCoordinatorConfig()
+    assert group_coordinator.coordinator_config(BrokerConfig.parse(settings), 8 << 20) == GroupCoordinatorConfig(
         max_group_size=3,
         disconnect_grace_ms=40,
         offsets_retention_ms=300_000,
         retention_check_interval_ms=30_000,
         max_metadata_bytes=6,
     )
-    assert not group_coordinator.coordinator_config(BrokerConfig.parse(), 8 << 20, 1).expires_share_groups
 
 
 # Loading and fencing

@@ -15,9 +15,7 @@ from rayqueue.metadata import records as metadata
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.features import THIS_RELEASE, Release
-from rayqueue.protocol.registry import SetCompatibilityRequest
-from rayqueue.schema_registry.subjects import Compatibility, CompatibilityPolicy
-from rayqueue.server.controller import brokers, registry
+from rayqueue.server.controller import brokers
 from rayqueue.server.controller.features import RaiseFeatureLevel, check_records, raise_feature_level
 from rayqueue.server.controller.settings import StartSettings, plan_start
 
@@ -69,15 +67,6 @@ def test_any_process_with_the_old_release_keeps_the_level(process):
 def test_broker_that_may_return_keeps_the_level(records):
     with pytest.raises(UnsupportedVersion):
         finalize(cluster(*PROCESSES, OLD_BROKER, *records).state)
-
-
-def test_only_the_policy_of_a_subject_needs_the_new_level():
-    state = cluster(*PROCESSES).state
-    request = SetCompatibilityRequest("s", Compatibility.FULL, sets_policy=True)
-    check_records(state, registry.set_compatibility(state, request).records)
-    lenient = registry.set_compatibility(state, replace(request, policy=CompatibilityPolicy.LENIENT))
-    with pytest.raises(UnsupportedVersion):
-        check_records(state, lenient.records)
 
 
 def test_removed_broker_and_disabled_console_do_not_keep_the_level():

@@ -11,7 +11,7 @@ from rayqueue.errors import (
     NotController,
     UnsupportedVersion,
 )
-from rayqueue.metadata.records import CoordinatorRecord, ProducerIdsRecord, encode_record
+from rayqueue.metadata.records import ClusterRecord, CoordinatorRecord, ProducerIdsRecord, encode_batch, encode_record
 from rayqueue.metadata.state import SNAPSHOT_VERSION, ClusterState
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.controller import AllocateProducerIds, MetadataRequest, RegisterBroker, RegisterGroupActor
@@ -31,6 +31,7 @@ from rayqueue.server.controller.node import (
     next_membership_change,
 )
 from rayqueue.server.controller.planner import UNRESPONSIVE_MS, voters_wanted
+from rayqueue.server.controller.recovery import recover
 from rayqueue.server.controller.topics import ControllerContext
 from rayqueue.server.raft import messages as raft
 from rayqueue.server.raft.messages import Membership, MembershipAction
@@ -82,6 +83,30 @@ def test_leader_with_unsupported_entry_never_becomes_active(entry: raft.Entry) -
 def test_standby_halts_at_unsupported_entry(entry: raft.Entry) -> None:
     node = start_node(raft.PersistentState(entries=raft.first_entries(Membership((v(1), v(2), v(3))))))
     assert_halted(node, run(node, raft.AppendRequest(v(2), v(1), 1, 1, 1, (entry,), 2, 0)))
+
+
+def level_entry(index: int, level: int) -> raft.Entry:
+    return raft.Entry(index, 1, raft.RECORDS, encode_batch([ClusterRecord("c1", 0, level)]))
+
+
+def test_leader_of_a_cluster_whose_level_is_too_low_never_becomes_active() -> None:
+    node = start_node(raft.PersistentState(entries=[*raft.first_entries(Membership((v(1),))), level_entry(2, 1)]))
+    effects = run(node, Tick())
+    assert isinstance(node.problem, UnsupportedVersion)
+    assert not any(isinstance(effect, Activated) for effect in effects)
+
+
+def test_quorum_whose_level_is_too_low_is_not_recovered() -> None:
+    entries = [*raft.first_entries(Membership((v(1), v(2), v(3)))), level_entry(2, 1)]
+    with pytest.raises(UnsupportedVersion):
+        recover(raft.PersistentState(entries=entries), v(1), brokers=[])
+
+
+def test_standby_catches_up_with_a_log_that_begins_at_a_lower_level() -> None:
+    node = start_node(raft.PersistentState(entries=raft.first_entries(Membership((v(1), v(2), v(3))))))
+    for index, level in ((2, 1), (3, 2)):
+        run(node, raft.AppendRequest(v(2), v(1), 1, index - 1, 1, (level_entry(index, level),), index, 0))
+        assert (node.problem, node.image.state.feature_level) == (None, level)
 
 
 def test_unsupported_snapshot_halts_node() -> None:

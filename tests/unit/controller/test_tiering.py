@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.errors import FencedLeaderEpoch, UnsupportedVersion
+from rayqueue.errors import FencedLeaderEpoch
 from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.metadata.records import (
     PartitionRecord,
@@ -20,7 +20,6 @@ from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import RemotePointer
 from rayqueue.protocol.tiering import CommitRemoteLogRequest, FinishRemoteDeletionRequest, RefreshTopicRequest
 from rayqueue.server.controller.tiering import (
-    check_attachable,
     commit_remote_log,
     finish_remote_deletion,
     refresh_topic,
@@ -72,11 +71,6 @@ def test_snapshot_keeps_the_pointers_and_the_unfinished_deletions(state):
     assert loaded.remote_logs == {TOPIC_ID: RemoteLogRecord(TOPIC_ID, URI, 1)}
     assert loaded.topics["t"].remote_pointer(0) == pointer
     assert loaded.remote_deletions == {"/unfinished": RemoteDeletionRecord("/unfinished", 4)}
-
-
-def test_read_only_topic_needs_feature_level_2(state: ClusterState) -> None:
-    with pytest.raises(UnsupportedVersion):
-        check_attachable(state, "copy", URI, is_read_only=True)
 
 
 def test_read_only_partition_never_moves_back(state: ClusterState) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from rayqueue.errors import ConfigError, GroupNotEmpty, GroupNotFound, UnsupportedVersion
+from rayqueue.errors import ConfigError, GroupNotEmpty, GroupNotFound
 from rayqueue.protocol.groups import DeleteGroupRequest, RayProcess
 from rayqueue.protocol.share import ShareHeartbeatRequest
 from rayqueue.protocol.stages import FINAL_STATES, Deployment, LetterRange, StageEntry, StageReport, UpdateStageRequest
@@ -158,10 +158,3 @@ def test_stage_and_share_group_exclude_each_other(shard: Shard):
     other.call(heartbeat)
     with pytest.raises(GroupNotFound):
         deploy(other, "first")
-
-
-def test_feature_level_1_stores_no_stage():
-    shard = Shard(TOPICS, stores_stages=False)
-    with pytest.raises(UnsupportedVersion):
-        deploy(shard, "first")
-    assert stored_records(shard) == 0

@@ -134,10 +134,3 @@ def test_group_of_a_queue_never_expires():
     shard.step(TopicsChanged({"g": topic("g", [1])._replace(is_queue=True)}))
     shard.advance(3 * RETENTION_MS)
     assert not shard.expired
-
-
-def test_nothing_is_written_or_expired_at_the_first_feature_level():
-    shard = abandoned_group(expires_share_groups=False)
-    written = len(shard.log)
-    shard.advance(3 * RETENTION_MS)
-    assert not shard.expired and len(shard.log) == written

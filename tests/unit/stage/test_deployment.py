@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import pickle
 from unittest.mock import Mock
 
 import pytest
 
-from rayqueue.config.environment import with_environment
 from rayqueue.health.stages import StageDescription
 from rayqueue.stage import deployment
 from rayqueue.stage.spec import StageSpec
@@ -19,9 +17,3 @@ def test_stage_that_appears_between_two_lookups_is_replaced(monkeypatch: pytest.
     client = Mock(**{"find.return_value": None, "find_named.return_value": rival})
     spec, previous = deployment._find_previous(StageSpec(len, "texts", "vectors", group_id="", name="embed"), client)
     assert (spec.group_id, previous) == ("embed", rival)
-
-
-def test_stored_stage_without_an_address_ignores_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    stored = pickle.dumps(StageSpec(len, "texts", "vectors", group_id="embed", connection={}))
-    monkeypatch.setenv("RAYQUEUE_BOOTSTRAP", "another-cluster:9092")
-    assert with_environment(pickle.loads(stored).connection) == {"bootstrap_servers": "auto"}

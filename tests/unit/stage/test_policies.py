@@ -37,9 +37,9 @@ def test_deaths_are_counted_for_the_announced_records() -> None:
     assert not tracker.is_suspicious(0)
     tracker.worker_died(0, slot=0)
     assert tracker.is_suspicious(1) and not tracker.is_suspicious(SUSPICION_S)
-    assert tracker.announce(0, 3, [10, 11]) == 0
+    assert tracker.announce(0, [10, 11]) == 0
     tracker.worker_died(1, slot=0)
-    assert [tracker.announce(1, *batch) for batch in ((3, [11, 12]), (3, [12]), (4, [11]))] == [1, 0, 0]
+    assert [tracker.announce(1, record_ids) for record_ids in ([11, 12], [12])] == [1, 0]
 
 
 def test_new_limits_move_the_target_only_as_far_as_necessary() -> None:

@@ -55,8 +55,8 @@ def new_spec(env: Env, function: Callable[..., Any], count: int = 20, partitions
 
 def with_entry(spec: StageSpec) -> StageSpec:
     with closing(StageClient(spec.connection)) as client:
-        client.update(UpdateStageRequest(spec.group_id, deployment_of(spec, "deployment")))
-    return replace(spec, has_entry=True)
+        client.update(UpdateStageRequest(spec.group_id, deployment_of(spec)))
+    return spec
 
 
 @contextmanager
@@ -140,7 +140,7 @@ def test_failed_records_become_dead_letters(env: Env) -> None:
         return [{"n": "invalid" if n == 17 else n} for n in fail_on(3, 4)(batch)["n"].to_pylist()]
 
     spec = new_spec(env, function, dead_letter_topic=env.topic())
-    with running(spec, deaths=lambda _, offsets: 4 * (10 in offsets)) as run:
+    with running(spec, deaths=lambda record_ids: 4 * (10 in record_ids)) as run:
         assert wait_for_records(env, spec, run, 20) == [n for n in range(20) if n not in (3, 4, 10, 17)]
     letters = env.read(spec.dead_letter_topic)
     assert [letter.value for letter in letters] == [b'{"n":%d}' % number for number in (3, 4, 10, 17)]
@@ -161,7 +161,7 @@ def test_stage_stops_before_a_failed_record_and_resumes_there(env: Env) -> None:
 
 
 @pytest.mark.parametrize("cause", ["constructor", "target"])
-def test_stage_that_cannot_continue_is_described_as_failed(env: Env, cause: str) -> None:
+def test_stage_that_cannot_continue_fails_without_using_up_a_record(env: Env, cause: str) -> None:
     class Broken:
         def __init__(self) -> None:
             raise FileNotFoundError
@@ -170,7 +170,6 @@ def test_stage_that_cannot_continue_is_described_as_failed(env: Env, cause: str)
     changes = {"fn": Broken} if cause == "constructor" else {"target": "missing"}
     with running(StageSpec(**{**vars(spec), **changes})) as run, pytest.raises(errors.StageFailed):
         run.result(TIMEOUT)
-    assert env.admin.describe_stage(spec.group_id).state == "failed"
     with running(spec) as run:
         assert wait_for_records(env, spec, run, 20) == list(range(20))
     assert env.admin.describe_stage(spec.group_id).state == "stopped"
@@ -619,8 +618,7 @@ def test_resent_letters_survive_another_dead_letter_topic_and_a_reset(env: Env, 
     with running(spec) as run:
         wait_for_progress(env, spec, run, 3)
     assert env.admin.resend_dead_letters(spec.group_id).resent == 1
-    # A worker that has started before the upgrade was finalized does not know of the entry.
-    fixed = replace(spec, fn=fail_on(), dead_letter_topic=env.topic() if has_other_topic else None, has_entry=False)
+    fixed = replace(spec, fn=fail_on(), dead_letter_topic=env.topic() if has_other_topic else None)
     with running(fixed) as run:
         assert wait_for_records(env, spec, run, 4) == [0, 2, 1]
     assert not env.admin.describe_stage(spec.group_id).is_resending
