@@ -259,3 +259,23 @@ def test_command_line_sets_a_time_limit_and_purges(env):
     cli("queue", "purge", name, status=USAGE_ERROR)
     assert cli.json("queue", "purge", name, "--yes") == {"name": name, "removed": 3}
     assert cli.json("queue", "purge", f"dlq.{name}", "--yes")["removed"] == 0
+
+
+# Tasks without an outcome
+
+
+@pytest.mark.parametrize("event", ["the queue is deleted", "the cluster stops"])
+def test_dropped_task_that_cannot_be_returned_logs_no_traceback(single, caplog, monkeypatch, event):
+    queue = Queue(name="jobs", bootstrap_servers=single.servers)
+    queue.put("item")
+    task = queue.receive(timeout=TIMEOUT)
+    if event == "the queue is deleted":
+        single.admin.delete_queue("jobs")
+    else:
+        single.cluster.stop()
+    monkeypatch.setattr("rayqueue.client.queue.core.OUTAGE_TIMEOUT_S", 0.1)
+    caplog.clear()
+    with caplog.at_level("INFO", "rayqueue.queue"):
+        del task
+        wait_until(lambda: any(record.exc_info or record.name == "rayqueue.queue" for record in caplog.records))
+    assert [record for record in caplog.records if record.exc_info] == []

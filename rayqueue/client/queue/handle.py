@@ -17,7 +17,6 @@ import time
 import uuid
 import weakref
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
@@ -503,9 +502,13 @@ class Task:
 
 
 def _finish_in_background(session: QueueSession, completion: Completion) -> None:
+    """Sends an outcome for which no caller waits. If it never arrives, the item returns when its lock ends."""
+
     async def finish() -> None:
-        with suppress(InvalidRecordState):  # The lock has ended, which has the same effect.
+        try:
             await session.core.finish(completion)
+        except RayQueueError as error:  # The lock has ended, the queue is deleted, or the cluster is unavailable.
+            log.info("The queue %r has not confirmed the outcome of a task: %s", session.core.name, error)
 
     session.driver.submit(finish())
 
