@@ -202,6 +202,9 @@ coverage: $(DEV)
 # With ARGS, which are options of pytest, only the first part runs.
 soak: soak-tests $(if $(ARGS),,overload simulate fuzz)
 soak soak-tests: export RAYQUEUE_SOAK ?= 20
+# Each soak has new seeds. pytest prints the value of RAYQUEUE_SEED that repeats them.
+NEW_SEED := $(shell echo $$((RANDOM * 32768 + RANDOM + 1)))
+soak soak-tests: export RAYQUEUE_SEED ?= $(NEW_SEED)
 
 # Runs every test that belongs to no suite with its own target.
 soak-tests: $(TUTORIAL)
@@ -209,7 +212,7 @@ soak-tests: $(TUTORIAL)
 	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio ASYNCIO_TESTS="$(ASYNCIO_TESTS) $(ASYNCIO_SOAK_TESTS)")
 
 # Runs SEEDS seeds of every simulation, starting at SEED. A failed simulation prints the command that reproduces it.
-SEED ?= 1
+SEED ?= $(or $(RAYQUEUE_SEED),1)
 SEEDS ?= 5000
 simulate: $(DEV)
 	$(BIN)/python -m tests.simulation $(SEED) --count $(SEEDS) $(ARGS)

@@ -1,7 +1,7 @@
 """Configuration shared by all tests: their order, the Hypothesis profile and an isolated environment.
 
 The environment variable `RAYQUEUE_SOAK` multiplies the number of Hypothesis examples. Tests with their own random loop
-get the same factor from the `soak` fixture.
+get the same factor from the `soak` fixture. `RAYQUEUE_SEED` replaces the fixed seeds.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import functools
 import gc
 import importlib.metadata
 import os
+import random
 import re
 import signal
 import sys
@@ -22,6 +23,7 @@ from hypothesis import HealthCheck, settings
 
 from rayqueue.actors.process import GC_THRESHOLDS
 from tests.local_ray import QUIET_RAY, local_ray
+from tests.seeds import RUN_SEED
 
 # Makes the state machines in servers and clients check their invariants after every event. Subprocesses inherit it.
 os.environ.setdefault("RAYQUEUE_VALIDATE", "1")
@@ -38,7 +40,9 @@ SOAK = max(1, int(os.environ.get("RAYQUEUE_SOAK", "1")))
 # Examples have no deadline, because their duration depends on the load of the machine.
 settings.register_profile(
     "rayqueue",
+    database=None,
     deadline=None,
+    derandomize=not RUN_SEED,
     max_examples=40 * SOAK,
     print_blob=True,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
@@ -77,7 +81,14 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_report_header() -> str:
+    return f"seeds: RAYQUEUE_SEED={RUN_SEED} RAYQUEUE_SOAK={SOAK}"
+
+
+@pytest.hookimpl(tryfirst=True)  # The plugin of Hypothesis reads its seed in the same hook.
 def pytest_configure(config: pytest.Config) -> None:
+    if RUN_SEED:
+        config.option.hypothesis_seed = RUN_SEED
     # The garbage collector runs as rarely as in the actors. A test that depends on a collection calls it.
     gc.set_threshold(*GC_THRESHOLDS)
     # Only CI is strict, so that a deprecation in a new release of a dependency does not break a user's `make test`.
@@ -116,6 +127,12 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 def soak() -> int:
     """The factor by which a randomized test multiplies its number of iterations."""
     return SOAK
+
+
+@pytest.fixture(autouse=True)
+def seed_global_generator(request: pytest.FixtureRequest) -> None:
+    """Makes the functions of `random` independent of the tests that have run before."""
+    random.seed(f"{RUN_SEED} {request.node.nodeid}")
 
 
 @pytest.fixture(autouse=True)

@@ -14,6 +14,7 @@ import pytest
 
 from rayqueue import TopicPartition, aio, errors
 from tests.acceptance.support import TIMEOUT, Env, numbers
+from tests.seeds import seeded_random
 
 
 def on_event_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
@@ -52,7 +53,7 @@ async def cancel_at_a_random_point(call: Awaitable[Any], random: Random) -> asyn
 @pytest.mark.slow
 @on_event_loop
 async def test_cancelled_reads_lose_and_duplicate_no_record(env: Env, group, mapped_reads):
-    topic, total, random = env.topic(), 300, Random(0)
+    topic, total, random = env.topic(), 300, seeded_random(0)
     writing = asyncio.create_task(asyncio.to_thread(env.fill_batches, topic, total))
     offsets, cancelled = [], 0
     async with consumer_of(env, topic, group_id=group, mapped_reads=mapped_reads) as consumer:
@@ -86,7 +87,7 @@ async def test_cancelled_reads_lose_and_duplicate_no_record(env: Env, group, map
 @pytest.mark.slow
 @on_event_loop
 async def test_cancelled_requests_leave_the_clients_usable(env: Env, group):
-    topic, random = env.topic(), Random(0)
+    topic, random = env.topic(), seeded_random(0)
     env.fill(topic, 3)
     partition = TopicPartition(topic, 0)
     async with aio.AdminClient(env.servers) as admin, consumer_of(env, group_id=group) as consumer:
@@ -113,7 +114,7 @@ async def test_cancelled_requests_leave_the_clients_usable(env: Env, group):
 
 @on_event_loop
 async def test_cancelled_commit_never_overwrites_a_later_one(env: Env, group):
-    partition, random = TopicPartition(env.topic(), 0), Random(0)
+    partition, random = TopicPartition(env.topic(), 0), seeded_random(0)
     async with consumer_of(env, group_id=group) as consumer:
         for offset in range(0, 100, 2):
             await cancel_at_a_random_point(consumer.commit(offsets={partition: offset}), random)
@@ -123,7 +124,7 @@ async def test_cancelled_commit_never_overwrites_a_later_one(env: Env, group):
 
 @on_event_loop
 async def test_cancelled_close_can_be_repeated(env: Env, group):
-    topic, random = env.topic(), Random(0)
+    topic, random = env.topic(), seeded_random(0)
     env.fill(topic, 10)
     for offset in range(10):
         consumer = consumer_of(env, topic, group_id=f"{group}-{offset}")

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from random import Random
 from typing import Any
 
 import pyarrow as pa
@@ -17,6 +16,7 @@ from rayqueue import OFFSET_BEGINNING, Consumer, TopicPartition, errors
 from rayqueue.testing import wait_until
 from tests.acceptance.members import Member, poll_until, wait_for_balance
 from tests.acceptance.support import TIMEOUT, Env, numbers, take
+from tests.seeds import seeded_random
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def signal_handler(handler: Callable[[], Any]) -> Iterator[Callable[[], None]]:
 
 @contextmanager
 def at_random_times(action: Callable[[], None], max_interval_s: float) -> Iterator[None]:
-    stop, random = threading.Event(), Random(0)
+    stop, random = threading.Event(), seeded_random(0)
 
     def repeat() -> None:
         while not stop.wait(random.random() * max_interval_s):
@@ -323,7 +323,7 @@ def test_signal_handler_that_closes_and_exits_does_not_skip_the_current_record(e
 
 @pytest.mark.blocking_only
 def test_close_in_a_signal_handler_at_a_random_time_skips_no_record(env: Env, group, soak):
-    topic, total, random = env.topic(), 20_000, Random(0)
+    topic, total, random = env.topic(), 20_000, seeded_random(0)
     for start in range(0, total, 50):
         env.default_producer.produce_batch(topic, pa.table({"value": [b"%d" % n for n in range(start, start + 50)]}))
     env.default_producer.flush(TIMEOUT)

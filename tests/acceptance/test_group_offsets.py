@@ -12,6 +12,7 @@ from rayqueue import Consumer, TopicPartition, errors
 from rayqueue.testing import wait_until
 from tests.acceptance.members import Member, wait_for_balance
 from tests.acceptance.support import TIMEOUT, Env, numbers, take, unique_name
+from tests.seeds import seeded_random
 
 
 class ProcessingFailed(Exception):
@@ -254,7 +255,7 @@ def test_any_sequence_of_calls_commits_what_the_model_predicts(env: Env, soak):
         for start in range(0, 100, 10):
             env.fill(topic, 10, partition, start)
     for seed in range(60 * soak):
-        rng, group = Random(seed), unique_name("g")
+        rng, group = seeded_random(seed), unique_name("g")
         settings = {"stop_at": rng.choice([None, "latest"]), "auto_commit_interval_ms": rng.choice([1, 60_000])}
         with suppress(ProcessingFailed), env.consumer(group_id=group, **settings) as consumer:
             model = CommitModel(consumer, topic, rng)

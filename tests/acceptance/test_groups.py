@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -13,6 +12,7 @@ from rayqueue import Consumer, TopicPartition, errors
 from rayqueue.testing import wait_until
 from tests.acceptance.members import Member, consumed, fill_partitions, poll_for, poll_until, wait_for_balance
 from tests.acceptance.support import Env, numbers, take, unique_name
+from tests.seeds import seeded_random
 
 
 def test_each_record_goes_to_one_member(env: Env, group):
@@ -257,7 +257,7 @@ def test_membership_churn_never_gives_a_partition_two_owners_or_repeats_a_record
     settings = {"group_id": group, "heartbeat_interval_ms": 300, "session_timeout_ms": 90_000}
 
     def join_and_leave(seed: int) -> None:
-        rng = random.Random(seed)
+        rng = seeded_random(seed)
         for _ in range(3 * soak):
             auto_commit = rng.random() < 0.5
             with env.consumer(enable_auto_commit=auto_commit, **settings) as consumer:

@@ -20,6 +20,7 @@ import pytest
 import rayqueue
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env, take
+from tests.seeds import seeded_random
 from tests.simulation.framework import soak_but
 
 NAMES = "abcde"  # With few names, many are used again.
@@ -194,7 +195,7 @@ def check_readers(env: Env, topic: str, model: Model, offsets: list[int]) -> Non
 @pytest.mark.parametrize("first_seed", soak_but((0,), range(3)))
 def test_every_reader_agrees_with_the_model(env: Env, first_seed: int, soak: int) -> None:
     for seed in range(first_seed, 3 * soak, 3):
-        check_one_run(env, Model(Random(seed)))
+        check_one_run(env, Model(seeded_random(seed)))
 
 
 def check_one_run(env: Env, model: Model) -> None:

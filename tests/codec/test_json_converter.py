@@ -7,7 +7,6 @@ usual forms itself, and compares the two on random input.
 from __future__ import annotations
 
 import json
-import random
 import struct
 
 import pyarrow as pa
@@ -31,6 +30,7 @@ from tests.codec.twins import (
     store_rows,
 )
 from tests.schemas import typed_definition, typed_schema
+from tests.seeds import seeded_random
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="The extension is not built.")
 
@@ -54,7 +54,7 @@ def test_extension_converts_the_usual_forms_in_both_directions(kind, texts):
 
 @pytest.mark.parametrize(("kind", "texts"), SAMPLES, ids=lambda value: str(value)[:40])
 def test_extension_accepts_a_changed_text_only_with_the_same_result(kind, texts, soak):
-    rng, schema = random.Random(str(kind)), typed_schema({"x": kind})
+    rng, schema = seeded_random(str(kind)), typed_schema({"x": kind})
     for _ in range(150 * soak):
         if (rows := parse(schema, [b'{"x":%s}' % mutate_text(rng.choice(texts), rng)])) is not None:
             check_json_writer(rows, schema, schema)
@@ -73,7 +73,7 @@ def batch_of(schema: LogSchema, *columns: pa.Array) -> pa.RecordBatch:
     ids=str,
 )
 def test_random_bits_are_written_alike(kind, soak):
-    rng, schema, count = random.Random(0), typed_schema({"x": kind}), 3000 * soak
+    rng, schema, count = seeded_random(0), typed_schema({"x": kind}), 3000 * soak
     numbers = [rng.getrandbits(rng.randint(1, 8 * kind.byte_width)) for _ in range(count)]
     data = b"".join(
         (n if rng.random() < 0.5 else -n).to_bytes(9, "little", signed=True)[: kind.byte_width] for n in numbers

@@ -22,6 +22,7 @@ from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIM
 from rayqueue.protocol.kafka import records
 from tests.codec.twins import NO_LIMIT, NOW_MS, check_kafka_records, header_of, kafka_payload, store
 from tests.kafka.support import build_batch, compress_batch, parse_batches, parse_records, replace_payload
+from tests.seeds import seeded_random
 
 LIMIT = 1 << 20
 
@@ -159,7 +160,7 @@ def test_written_batch_is_compressed_only_if_it_becomes_smaller(compression):
         assert read(plain, data)["value"].to_pylist() == values
         return records.read_batch(memoryview(data)).codec
 
-    noise = random.Random(0).randbytes(200_000)
+    noise = seeded_random(0).randbytes(200_000)
     assert write_values([noise, bytes(300_000)]) == compression
     assert write_values([noise[:20]]) == "none"
 
@@ -216,7 +217,7 @@ def test_declared_number_of_headers_is_limited(codec):
 
 @pytest.mark.parametrize("compression", ["none", "gzip", "snappy", "xerial", "lz4", "zstd"])
 def test_mutated_batch_with_a_valid_crc_is_converted_or_rejected_alike(compression, soak):
-    rng = random.Random(compression)
+    rng = seeded_random(compression)
     values = [rng.randbytes(size) for size in (0, 5, 70, 200)]
     original = (
         build_batch(values, key=b"k", headers=[("h", b"1"), ("i", None)])

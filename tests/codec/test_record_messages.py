@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import struct
 
 import pyarrow as pa
@@ -17,6 +16,7 @@ from rayqueue.format.codec import plain
 from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from tests.codec.twins import check_record_message, check_stored_batches, check_twins, header_of, store, store_rows
+from tests.seeds import seeded_random
 
 blobs = st.none() | st.binary(max_size=12)
 headers = st.none() | st.lists(st.tuples(st.text(max_size=3), blobs), min_size=1, max_size=3)
@@ -125,7 +125,7 @@ def test_batches_are_intact_up_to_the_first_changed_byte(codec):
 
 
 def test_implementations_agree_on_corrupt_stored_batches(soak):
-    rng, message = random.Random(0), encode_batch(pa.record_batch(list(SAMPLE), schema=DEFAULT_SCHEMA))
+    rng, message = seeded_random(0), encode_batch(pa.record_batch(list(SAMPLE), schema=DEFAULT_SCHEMA))
     data, entries = store((message, header_of(0, 3)), (message, header_of(3, 3)))
     for _ in range(2000 * soak):
         both = bytearray(entries + data)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 
 from rayqueue.format import codec
 from tests.codec.twins import compiled, converter_of
 from tests.fuzz import targets
+from tests.seeds import seeded_random
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -20,7 +19,7 @@ def stop_twin_servers():
 
 
 def test_seeds_and_mutated_seeds_have_no_finding(soak):
-    rng = random.Random(0)
+    rng = seeded_random(0)
     for seed in targets.seeds():
         targets.run_input(seed)
         for _ in range(soak):

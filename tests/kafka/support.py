@@ -144,7 +144,9 @@ class KafkaEnv(Env):
     """A running cluster with native clients and Kafka clients. Keyword arguments use underscores in place of dots."""
 
     def kafka_settings(self, **settings: Any) -> dict[str, Any]:
-        return {"bootstrap.servers": self.servers, **{name.replace("_", "."): one for name, one in settings.items()}}
+        # A client can outlive its cluster, and librdkafka would then log each failed connection to the terminal.
+        common = {"bootstrap.servers": self.servers, "log_level": 2}
+        return {**common, **{name.replace("_", "."): one for name, one in settings.items()}}
 
     def kafka_producer(self, **settings: Any) -> confluent_kafka.Producer:
         producer = confluent_kafka.Producer(self.kafka_settings(**{"enable_idempotence": True, **settings}))

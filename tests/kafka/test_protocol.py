@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-import random
 import struct
 import types
 import typing
@@ -32,6 +31,7 @@ from tests.kafka.support import (
     replace_payload,
     request_frame,
 )
+from tests.seeds import seeded_random
 
 
 def values_of(partition) -> list[bytes]:
@@ -385,7 +385,7 @@ def test_malformed_request_closes_only_its_connection(env, data):
 def test_random_requests_never_cause_an_internal_error(start_cluster, caplog, soak):
     """Sends valid requests with random fields, and the same requests with random bytes."""
     env = start_cluster(config={"offsets.topic.num.partitions": 1})
-    topic, rng = env.topic(), random.Random(1)
+    topic, rng = env.topic(), seeded_random(1)
     env.fill(topic, 5)
     metadata = env.kafka_metadata(topic)
     names, topic_id = [topic, "fuzz", "g", "", "retention.ms", "consumer"], metadata["topics"][0]["topic_id"]

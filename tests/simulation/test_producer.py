@@ -27,6 +27,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format.codec import partition_of
 from rayqueue.format.ipc import split_message
+from tests.seeds import seeded_random
 from tests.simulation.producer import LEADERS, Cluster, SimulatedProducer
 
 
@@ -126,7 +127,7 @@ class History:
 
 
 def run_random_schedule(seed: int) -> Counter[str]:
-    random, cluster = Random(seed), Cluster(3)
+    random, cluster = seeded_random(seed), Cluster(3)
     cluster.first_epoch = random.choice([0, MAX_EPOCH - 1])
     producer = SimulatedProducer(
         cluster,
@@ -179,7 +180,7 @@ def test_random_faults_never_lose_duplicate_or_reorder_records(soak: int) -> Non
 
 def run_competing_writers(seed: int) -> int:
     """Two writers send the same rows under one identity, and restart after errors. Returns the number of attempts."""
-    random, cluster, producer_id, rows = Random(seed), Cluster(2), 1 << 61, 40
+    random, cluster, producer_id, rows = seeded_random(seed), Cluster(2), 1 << 61, 40
     attempts: list[SimulatedProducer] = []
 
     def start() -> tuple[SimulatedProducer, list[Any]]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from random import Random
 from types import ModuleType
 from typing import Any
 
@@ -13,6 +12,7 @@ from rayqueue.client.consumer import membership
 from rayqueue.errors import FencedInstance, UnknownMember
 from rayqueue.protocol.groups import LEAVE_EPOCH
 from rayqueue.server.raft import raft
+from tests.seeds import seeded_random
 from tests.simulation.quorum.simulation import Simulation as Quorum
 from tests.unit.client.scripted_group import ScriptedClient
 
@@ -55,7 +55,7 @@ def test_raft_role_transitions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def run_random_member(seed: int) -> None:
     """Sends random events to a member. The group simulation reaches some of its transitions too rarely."""
-    random, client = Random(seed), ScriptedClient()
+    random, client = seeded_random(seed), ScriptedClient()
     member = client.membership
     events = (
         lambda: member.subscribe(["t"]),

@@ -35,6 +35,7 @@ from rayqueue.protocol.controller import RemotePointer
 from rayqueue.server.controller.tiering import commit_remote_log
 from rayqueue.server.tiering import restore
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState, pointer_to
+from tests.seeds import RUN_SEED
 from tests.simulation.framework import planted
 from tests.simulation.memory_store import MemoryStore
 
@@ -377,7 +378,7 @@ def simulate(seed: int) -> None:
 
 @pytest.mark.slow
 def test_store_agrees_with_the_log_under_faults(soak: int) -> None:
-    for seed in sorted({*range(SEEDS * soak), *REGRESSION_SEEDS}):
+    for seed in sorted({*range(RUN_SEED, RUN_SEED + SEEDS * soak), *REGRESSION_SEEDS}):
         try:
             simulate(seed)
         except Exception as error:

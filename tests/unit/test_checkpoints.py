@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from random import Random
-
 import pytest
 
 from rayqueue.format.schema.schema_changes import UNTYPED
@@ -11,6 +9,7 @@ from rayqueue.format.tiered.manifests import GroupOffsets
 from rayqueue.metadata.records import RemoteLogRecord, RemotePointerRecord, RemoveTopicRecord, TopicRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.server.tiering.checkpoints import UNKNOWN_END, Checkpoint, Groups, OffsetPublication
+from tests.seeds import seeded_random
 
 RESULTS = bytes(16)
 
@@ -69,7 +68,7 @@ def test_checkpoint_does_not_wait_for_a_deleted_topic() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_published_offset_is_never_ahead_of_the_uploaded_results(seed: int) -> None:
-    random, pipeline = Random(seed), Pipeline()
+    random, pipeline = seeded_random(seed), Pipeline()
     processed = uploaded = 0
     for _ in range(200):
         processed += random.randrange(3)

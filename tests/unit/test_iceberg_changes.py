@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from rayqueue.format.tiered.manifests import DataFile, Manifest, RetiredFile, data_file_name
 from rayqueue.server.tiering.iceberg_changes import TableFile, current_files, earlier_files, plan_changes
+from tests.seeds import seeded_random
 
 
 class Partition:
@@ -71,7 +72,7 @@ UNUSED = dict.fromkeys(set(DataFile.__struct_fields__) - {"name", "start_offset"
 
 def test_each_record_is_appended_once_and_each_snapshot_has_one_meaning():
     for seed in range(100):
-        random, partition, shown, number, appended = Random(seed), Partition(), set(), 0, []
+        random, partition, shown, number, appended = seeded_random(seed), Partition(), set(), 0, []
         for _ in range(10):
             for _ in range(random.choice([0, 1, 2, 15])):
                 partition.change(random)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import struct
 from collections import Counter
 
@@ -24,6 +23,7 @@ from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, Top
 from rayqueue.server.replication.log_validator import LogValidator
 from tests.acceptance.pickles import PickledParameters, malicious_pickle
 from tests.acceptance.support import unique_name
+from tests.seeds import seeded_random
 from tests.wire.client import TIME, Batch, WireClient, error_of, produce
 
 
@@ -190,7 +190,7 @@ SEEDS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SEEDS)
 def test_every_mutation_is_rejected_or_usable(name: str, soak: int):
-    rng, schemas, accepted = random.Random(name), ArrowSchemas(), Counter()
+    rng, schemas, accepted = seeded_random(name), ArrowSchemas(), Counter()
     for _ in range(3000 * soak):
         data = bytearray(SEEDS[name])
         for _ in range(rng.choice([1, 1, 2])):

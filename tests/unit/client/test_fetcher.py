@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,6 +23,7 @@ from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import Endpoint, MetadataResponse, PartitionInfo, TopicInfo
 from rayqueue.protocol.replica import FetchPart, FetchPartition, FetchResponse, OffsetResult
 from rayqueue.types import TopicPartition
+from tests.seeds import seeded_random
 from tests.unit.client.fake_network import FakeNetwork, FakeTransport
 from tests.unit.storage import harness
 
@@ -308,7 +308,7 @@ def test_session_without_partitions_is_closed(new_cluster):
 @pytest.mark.slow
 def test_random_faults_and_calls_neither_skip_nor_repeat_records(new_cluster, soak: int):
     for seed in range(25 * soak):
-        rng = random.Random(seed)
+        rng = seeded_random(seed)
         window = rng.choice([1024, 3 * BATCH_BYTES, 1 << 20])
         cluster = new_cluster(3, 30, seed, fetch_max_bytes=window, max_partition_fetch_bytes=window).start()
         network, core, positions, paused = cluster.network, cluster.core, [0, 0, 0], set()

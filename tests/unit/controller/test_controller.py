@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from contextlib import nullcontext
 from typing import get_args
 
@@ -65,6 +64,7 @@ from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.server.controller.brokers import RetireCoordinators, SessionTimeouts
 from rayqueue.server.controller.controller import METADATA_WAIT_MS, Applied, Committed, FormatCluster, SessionOpened
 from rayqueue.server.controller.drains import DrainBroker
+from tests.seeds import seeded_random
 from tests.unit.controller.harness import TIMEOUTS, Cluster, Harness, create, dump, spec
 
 # --- Registration and responses ---
@@ -440,7 +440,7 @@ def change_registry(harness: Harness, subject: str, number: int) -> None:
 
 def random_cluster(seed: int, steps: int = 40) -> Harness:
     """Returns a cluster with a random history of all kinds of changes."""
-    rng = random.Random(seed)
+    rng = seeded_random(seed)
     harness = Harness()
     for broker_id in range(3):
         harness.broker(broker_id)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from typing import Any
 
 import pytest
@@ -41,6 +40,7 @@ from rayqueue.server.controller.controller import (
     Tick,
 )
 from rayqueue.server.controller.partitions import on_restart_without_log
+from tests.seeds import seeded_random
 from tests.unit.controller.harness import OK, TIMEOUTS, Cluster, Harness, create, spec
 
 # --- Fencing, restarts and ISR changes ---
@@ -308,7 +308,7 @@ def test_preferred_election_requires_in_sync_replica() -> None:
 @pytest.mark.parametrize("seed", range(60))
 def test_random_events_elect_only_complete_replicas(seed: int) -> None:
     """The model's `complete` set has the replicas with every record that could have been acknowledged."""
-    rng = random.Random(seed)
+    rng = seeded_random(seed)
     cluster = Cluster()
     complete = set(range(3))
     before = cluster.partition

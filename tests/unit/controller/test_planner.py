@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from itertools import count
@@ -31,6 +30,7 @@ from rayqueue.server.controller.planner import (
 )
 from rayqueue.server.raft.messages import Membership
 from rayqueue.server.raft.raft import PeerStatus, QuorumStatus, RaftConfig, apply_membership_change
+from tests.seeds import seeded_random
 from tests.unit.controller.harness import OK, Harness, create, spec
 
 TIMEOUT_S = 30
@@ -444,7 +444,7 @@ def test_node_that_restarts_before_ray_notices_gets_no_second_broker() -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_random_changes_converge_to_a_healthy_cluster(seed: int, soak: int) -> None:
-    rng = random.Random(seed)
+    rng = seeded_random(seed)
     world = World("abc").start()
     world.create_topic()
     names = map(chr, count(ord("d")))

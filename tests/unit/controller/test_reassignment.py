@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 
 from rayqueue.errors import (
@@ -26,6 +24,7 @@ from rayqueue.protocol.controller import (
     ResignReason,
 )
 from rayqueue.server.controller.controller import Append, Call
+from tests.seeds import seeded_random
 from tests.unit.controller.harness import OK, TIMEOUTS, Cluster, Harness
 
 BROKERS = 5
@@ -357,7 +356,7 @@ def test_lowering_min_isr_completes_reassignment() -> None:
 @pytest.mark.parametrize("seed", range(80))
 def test_random_reassignments_elect_only_complete_replicas(seed: int) -> None:
     """The model's `complete` set has the replicas with every record that could have been acknowledged."""
-    rng = random.Random(seed)
+    rng = seeded_random(seed)
     cluster = Cluster(rng.choice([2, 3]), brokers=BROKERS)
     complete = set(cluster.partition.isr)
     before = cluster.partition

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import random
-
 import msgspec
 import pytest
 
@@ -23,6 +21,7 @@ from rayqueue.protocol.controller import (
     ResignRequest,
 )
 from rayqueue.server.controller.controller import UNCLEAN_GRACE_MS, SessionOpened
+from tests.seeds import seeded_random
 from tests.unit.controller.harness import OK, Cluster
 
 # --- Unclean restarts ---
@@ -216,7 +215,7 @@ def test_log_end_reports_survive_failover() -> None:
 @pytest.mark.parametrize("seed", range(60))
 def test_random_restarts_elect_complete_or_highest_log(seed: int) -> None:
     """A clean election must keep all acknowledged records, and a comparison must choose the highest log."""
-    rng = random.Random(seed)
+    rng = seeded_random(seed)
     cluster = Cluster()
     ends, acked, by_log = dict.fromkeys(range(3), 0), 0, 0
     for _ in range(80):
@@ -600,7 +599,7 @@ def test_resignations_for_same_partition_are_applied_in_order() -> None:
 
 @pytest.mark.parametrize("seed", range(100))
 def test_random_corruption_never_leaves_partition_without_candidate(seed: int) -> None:
-    rng = random.Random(seed)
+    rng = seeded_random(seed)
     cluster = Cluster(**{"min.insync.replicas": rng.choice("123")})
     for _ in range(80):
         before, broker_id = cluster.partition, rng.randrange(3)

@@ -21,6 +21,7 @@ from rayqueue.errors import ProtocolError
 from rayqueue.protocol.kafka import apis, codec
 from rayqueue.protocol.kafka.codec import Schema, load_schemas
 from rayqueue.protocol.kafka.response_fields import check_fields, load_response_fields
+from tests.seeds import seeded_random
 
 INTEGER_BITS = {"int8": 7, "int16": 15, "uint16": 16, "int32": 31, "int64": 63}
 EPOCH = datetime.datetime.fromtimestamp(0, datetime.UTC)
@@ -82,7 +83,7 @@ def written_by_kio(entity) -> bytes:
 
 @ALL_APIS
 def test_every_version_is_read_and_written_like_kio(api, soak):
-    rng = random.Random(api.key)
+    rng = seeded_random(api.key)
     for version in range(api.min_version, api.max_version + 1):
         for entity_type in (load_request_schema(api.key, version), load_response_schema(api.key, version)):
             schema = Schema(entity_type)
@@ -97,7 +98,7 @@ def test_every_version_is_read_and_written_like_kio(api, soak):
 
 @ALL_APIS
 def test_mutated_request_is_decoded_or_rejected(api, soak):
-    rng = random.Random(api.key)
+    rng = seeded_random(api.key)
     for version in range(api.min_version, api.max_version + 1):
         schema, _ = load_schemas(api.key, version)
         for _ in range(3 * soak):

@@ -26,6 +26,7 @@ from rayqueue.server.raft.messages import (
     first_entries,
 )
 from rayqueue.server.raft.storage import RaftStorage, open_or_rejoin, read_state
+from tests.seeds import seeded_random
 from tests.simulation.quorum.node import DiskState
 from tests.unit.storage.harness import FullDisk, PowerLoss
 
@@ -73,7 +74,7 @@ def random_effects(model: DiskState, rng: random.Random, count: int) -> list[mes
 
 @pytest.mark.parametrize("seed", range(60))
 def test_state_survives_reopening(tmp_path: Path, seed: int) -> None:
-    rng = random.Random(seed)
+    rng = seeded_random(seed)
     model = DiskState(first_entries(Membership((ME,))))
     store = RaftStorage(OsFiles(), tmp_path / "metadata", model.entries)
     for _ in range(12):
@@ -88,7 +89,7 @@ def test_state_survives_reopening(tmp_path: Path, seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(60))
 def test_completed_writes_survive_power_loss(tmp_path: Path, seed: int) -> None:
-    rng = random.Random(seed)
+    rng = seeded_random(seed)
     model = DiskState(first_entries(Membership((ME,))))
     directory, files = tmp_path / "metadata", PowerLoss()
     store = RaftStorage(files, directory, model.entries)
@@ -178,7 +179,7 @@ class Failing(OsFiles):
 
 @pytest.mark.parametrize("seed", range(40))
 def test_disk_failure_leaves_prefix_of_writes(tmp_path: Path, seed: int) -> None:
-    rng = random.Random(seed)
+    rng = seeded_random(seed)
     model = DiskState(first_entries(Membership((ME,))))
     files = Failing()
     store = RaftStorage(files, tmp_path, model.entries)

@@ -42,6 +42,7 @@ from rayqueue.server.replication.log_validator import LogValidator, ValidatedBat
 from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.log import Log, marker_path
 from tests.schemas import typed_definition, typed_schema
+from tests.seeds import seeded_random
 from tests.simulation.framework import soak_but
 from tests.unit.storage.harness import FastFiles, batch, log_directory, scratch, with_version
 
@@ -343,7 +344,7 @@ SEEDS = {
 def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: str, soak: int) -> None:
     """It also checks that the shortcut for small batches never changes the result."""
     schema, count, codec, original = SEEDS[name]
-    validator, rng, outcomes = validator_of(schema), random.Random(name), Counter()
+    validator, rng, outcomes = validator_of(schema), seeded_random(name), Counter()
 
     def attempt(data: bytes) -> tuple[bytes, bytes] | type[Exception]:
         request = describe(data, count, codec, version=definition_of(schema).version)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from random import Random
-
 import pytest
 
 from rayqueue.errors import FencedLeaderEpoch, FencedStateEpoch, UnknownTopicOrPartition
@@ -19,6 +17,7 @@ from rayqueue.protocol.share import (
 from rayqueue.server.coordinator_runtime.records import RUNTIME_KEYS, EncodedRecord
 from rayqueue.server.share import coordinator as share_coordinator
 from rayqueue.server.share.coordinator import MIN_UPDATES, SMALL_STATE_ITEMS, TopicsDeleted
+from tests.seeds import seeded_random
 from tests.unit.share.harness import KEY, Coordinator, canonical
 
 OTHER_TOPIC = GroupPartition(b"other".ljust(16, b"."), 0)
@@ -161,7 +160,7 @@ def test_replay_restores_the_state_after_any_compaction(monkeypatch, soak):
     monkeypatch.setattr(share_coordinator, "MIN_UPDATES", 4)
     monkeypatch.setattr(share_coordinator, "SMALL_STATE_ITEMS", 1)
     for seed in range(10 * soak):
-        random, coordinator, writers = Random(seed), Coordinator(), {}
+        random, coordinator, writers = seeded_random(seed), Coordinator(), {}
         for step in range(100):
             key, draw = random.choice((KEY, OTHER_TOPIC)), random.random()
             if key not in writers or draw < 0.05:

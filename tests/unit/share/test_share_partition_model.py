@@ -8,6 +8,7 @@ from random import Random
 import pytest
 
 from rayqueue.protocol.share import AcknowledgeType, RecordState
+from tests.seeds import seeded_random
 from tests.unit.share.harness import LOCK_MS, Coordinator, Leader
 
 ACCEPT, RELEASE, REJECT, RENEW, RETURN = AcknowledgeType
@@ -233,7 +234,7 @@ class Model:
 @pytest.mark.parametrize("first", range(0, 3 * RUNS, RUNS))
 def test_share_partition_agrees_with_the_model(first, soak):
     for seed in range(first * soak, (first + RUNS) * soak):
-        model = Model(Random(seed))
+        model = Model(seeded_random(seed))
         for _ in range(STEPS):
             model.step()
         model.compare_stored_state()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import random
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
@@ -13,6 +12,7 @@ import pytest
 
 from rayqueue.stage.batch import Batch
 from rayqueue.stage.schedule import READ_AHEAD_BATCHES, Call, CallSchedule
+from tests.seeds import seeded_random
 
 # Returns the error of a call with these records at this time, or None.
 Function = Callable[[list[int], float], Exception | None]
@@ -164,7 +164,7 @@ def test_service_that_returns_briefly_between_two_outages_costs_no_record() -> N
 @pytest.mark.parametrize("interval_s", [0.0, 1.0], ids=["backlog", "trickle"])
 @pytest.mark.parametrize("seed", range(5))
 def test_service_that_fails_every_few_seconds_costs_no_record(seed: int, interval_s: float) -> None:
-    choices, outages, end_s = random.Random(seed), [], 0.0
+    choices, outages, end_s = seeded_random(seed), [], 0.0
     for _ in range(40):
         start_s = end_s + choices.uniform(0.2, 1.5)
         end_s = start_s + choices.uniform(0.5, 4)
@@ -175,7 +175,7 @@ def test_service_that_fails_every_few_seconds_costs_no_record(seed: int, interva
 
 @pytest.mark.parametrize("seed", range(20))
 def test_random_outages_and_bad_records_give_up_exactly_the_bad_ones(seed: int) -> None:
-    choices = random.Random(seed)
+    choices = seeded_random(seed)
     count = 600
     bad, unreachable = set(choices.sample(range(count), 3)), set(choices.sample(range(count - 100), 2))
     start_s = choices.uniform(0, 60)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
 from pathlib import Path
 
@@ -36,6 +35,7 @@ from rayqueue.server.storage.cleaner import (
 )
 from rayqueue.server.storage.log import Log, marker_path
 from tests.schemas import typed_history
+from tests.seeds import seeded_random
 from tests.unit.storage.harness import (
     NO_LIMIT,
     FastFiles,
@@ -145,7 +145,7 @@ def test_key_keeps_a_value_after_compaction_and_a_power_loss(broker: Path, direc
     assert clean(log)
     for seed in range(20):
         target = log_directory(broker / str(seed))
-        files.lose_power(str(directory), target, random.Random(seed))
+        files.lose_power(str(directory), target, seeded_random(seed))
         assert read_all(open_log(target, unclean=True)) == {1: (b"k", b"new")}
     files.close()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import random
 from collections import Counter
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from rayqueue.server.storage import inspection
 from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.finished_segments import find_finished_segments, free_segments
 from rayqueue.server.storage.log import Log
+from tests.seeds import seeded_random
 from tests.simulation.framework import soak_but
 from tests.unit.storage.harness import Crash, PowerLoss, Record, batch_of, log_directory, open_log, read_all
 
@@ -43,7 +43,7 @@ class History:
     """
 
     def __init__(self, root: Path, seed: int, files: type[PowerLoss] = PowerLoss) -> None:
-        self.rng = random.Random(seed)
+        self.rng = seeded_random(seed)
         self.root, self.file_system, self.files = root, files, files()
         self.directory = log_directory(root / "0")
         self.log = open_log(self.directory, self.files, **SETTINGS)

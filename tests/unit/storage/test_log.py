@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import random
 import stat
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +23,7 @@ from rayqueue.server.storage import log as log_module
 from rayqueue.server.storage.log import delete_log, delete_quarantine, marker_path, quarantine
 from rayqueue.server.storage.retention import find_expired
 from rayqueue.testing.faulty_disk import FaultyDisk
+from tests.seeds import seeded_random
 from tests.unit.storage.harness import (
     NO_LIMIT,
     FastFiles,
@@ -98,7 +98,7 @@ def test_append_rejects_batches_that_do_not_continue_the_log(directory: Path) ->
 
 
 def test_read_returns_whole_batches_within_the_limits(directory: Path) -> None:
-    log, rng, batches = open_log(directory), random.Random(1), []
+    log, rng, batches = open_log(directory), seeded_random(1), []
     for _ in range(700):
         batches.append(batch(log.end_offset, rng.randint(1, 5)))
         log.append(batches[-1:], 0)
@@ -162,7 +162,7 @@ def test_entries_from_starts_at_the_batch_that_contains_the_offset(directory: Pa
 
 
 def test_timestamp_lookup_finds_the_first_record_among_unordered_timestamps(directory: Path) -> None:
-    log, rng, timestamps = open_log(directory, segment_bytes=4096), random.Random(2), []
+    log, rng, timestamps = open_log(directory, segment_bytes=4096), seeded_random(2), []
     for _ in range(40):
         first = rng.randrange(1000)
         fill(log, 1, 3, timestamp=first)
@@ -196,7 +196,7 @@ def test_reads_are_correct_while_the_log_is_written_truncated_and_deleted(direct
     fill(log, 20)
 
     def read_until_done(seed: int) -> int:
-        rng, reads = random.Random(seed), 0
+        rng, reads = seeded_random(seed), 0
         while not done.is_set():
             offset = log.end_offset - rng.randrange(30)
             try:
