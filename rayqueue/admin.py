@@ -10,7 +10,22 @@ from contextlib import closing
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from rayqueue.client.admin.core import AdminCore, admin_settings, hash_password
+from rayqueue.client.admin import (
+    access,
+    cluster,
+    group_findings,
+    groups,
+    offset_resets,
+    queues,
+    restores,
+    schema_changes,
+    settings,
+    stages,
+    subjects,
+    transactions,
+)
+from rayqueue.client.admin import topics as topic_operations
+from rayqueue.client.admin.core import AdminCore, admin_settings
 from rayqueue.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
@@ -178,7 +193,9 @@ class AdminClient:
             RequestTimeout: A leader was not ready within 30 seconds. The topic may have been created.
         """
         self._run(
-            AdminCore.create_topic, NewTopic(name, partitions, replication_factor, config, schema, key_column), exist_ok
+            topic_operations.create_topic,
+            NewTopic(name, partitions, replication_factor, config, schema, key_column),
+            exist_ok,
         )
 
     def create_topics(self, topics: Sequence[NewTopic]) -> None:
@@ -188,7 +205,7 @@ class AdminClient:
             RayQueueError: A topic could not be created, for one of the reasons listed under `create_topic`. The message
                 lists the topics that were created.
         """
-        self._run(AdminCore.create_topics, _evaluated(topics))
+        self._run(topic_operations.create_topics, _evaluated(topics))
 
     def delete_topic(self, name: str) -> None:
         """Permanently deletes a topic and its records, including those in the object store.
@@ -197,7 +214,7 @@ class AdminClient:
             UnknownTopicOrPartition: The topic does not exist.
             RequestTimeout: The topic was deleted, but a running broker has not removed its replicas in time.
         """
-        self._run(AdminCore.delete_topic, name)
+        self._run(topic_operations.delete_topic, name)
 
     def list_stored_topics(self, uri: str | os.PathLike[str] | None = None) -> list[StoredTopic]:
         """Returns the topics that can be restored from an object store, in the order of their names.
@@ -211,7 +228,7 @@ class AdminClient:
             ConfigError: The URI is invalid, or there is no default.
             RemoteStorageError: The store cannot be reached.
         """
-        return self._run(AdminCore.list_stored_topics, uri)
+        return self._run(restores.list_stored_topics, uri)
 
     def restore_topic(
         self,
@@ -253,7 +270,7 @@ class AdminClient:
             CorruptRemoteObject: An object of the topic is missing or corrupt. Nothing was changed.
             UnsupportedVersion: A newer release has written the topic, or `read_only` needs a higher feature level.
         """
-        return self._run(AdminCore.restore_topic, name, uri, replication_factor, schemas, force, read_only)
+        return self._run(restores.restore_topic, name, uri, replication_factor, schemas, force, read_only)
 
     def rebuild_manifests(self, name: str) -> list[int]:
         """Replaces the lost manifests of a tiered topic, so that its uploads and the reads of its history continue.
@@ -269,7 +286,7 @@ class AdminClient:
             CorruptRemoteObject: Some records of a partition are lost too. The message explains how to give them up.
             RemoteStorageError: The store cannot be reached. You can repeat the call.
         """
-        return self._run(AdminCore.rebuild_manifests, name)
+        return self._run(restores.rebuild_manifests, name)
 
     def list_remote_files(self, name: str) -> list[str]:
         """Returns the URIs of the Parquet files that contain each uploaded record of a tiered topic once.
@@ -293,7 +310,7 @@ class AdminClient:
             CorruptRemoteObject: A manifest is missing or corrupt.
             UnsupportedVersion: The cluster runs release 0.2.
         """
-        return self._run(AdminCore.list_remote_files, name)
+        return self._run(restores.list_remote_files, name)
 
     def create_partitions(self, name: str, partitions: int) -> None:
         """Increases the number of partitions of a topic (KIP-195).
@@ -308,11 +325,11 @@ class AdminClient:
             UnknownTopicOrPartition: The topic does not exist.
             InvalidPartitions: The new total is not greater than the current number.
         """
-        self._run(AdminCore.create_partitions, name, partitions)
+        self._run(topic_operations.create_partitions, name, partitions)
 
     def list_topics(self, internal: bool = False) -> list[str]:
         """Returns the sorted names of all topics. `internal=True` includes topics such as `__consumer_offsets`."""
-        return self._run(AdminCore.list_topics, internal)
+        return self._run(topic_operations.list_topics, internal)
 
     def describe_topic(self, name: str) -> TopicDescription:
         """Returns a topic's schema, settings and partitions, with their leaders, replicas, offsets and sizes.
@@ -334,7 +351,7 @@ class AdminClient:
         Raises:
             UnknownTopicOrPartition: One of the topics does not exist.
         """
-        return self._run(AdminCore.describe_topics, _evaluated(names), internal)
+        return self._run(topic_operations.describe_topics, _evaluated(names), internal)
 
     def alter_topic_schema(
         self,
@@ -383,7 +400,7 @@ class AdminClient:
             UnknownTopicOrPartition: The topic does not exist.
         """
         edit = SchemaEdit.of(add, rename, drop, widen, make_optional, schema)
-        return self._run(AdminCore.alter_topic_schema, name, edit, dry_run)
+        return self._run(schema_changes.alter_topic_schema, name, edit, dry_run)
 
     def describe_schema_history(self, name: str) -> list[SchemaVersion]:
         """Returns all versions of a topic's schema, oldest first. An untyped topic has none.
@@ -391,7 +408,7 @@ class AdminClient:
         Raises:
             UnknownTopicOrPartition: The topic does not exist.
         """
-        return self._run(AdminCore.describe_schema_history, name)
+        return self._run(schema_changes.describe_schema_history, name)
 
     def describe_topic_config(self, name: str) -> dict[str, ConfigEntry]:
         """Returns every setting of a topic by its dotted name, with its effective value and the source of that value.
@@ -399,7 +416,7 @@ class AdminClient:
         Raises:
             UnknownTopicOrPartition: The topic does not exist.
         """
-        return self._run(AdminCore.describe_topic_config, name)
+        return self._run(settings.describe_topic_config, name)
 
     def alter_topic_config(self, name: str, config: Mapping[str, Any]) -> None:
         """Changes settings of a topic and waits until all online replicas have applied them (KIP-339).
@@ -413,11 +430,11 @@ class AdminClient:
             ConfigError: A setting is unknown, is invalid, or contradicts another setting.
             RequestTimeout: A replica did not apply the change within 30 seconds. The change is not rolled back.
         """
-        self._run(AdminCore.alter_topic_config, name, config)
+        self._run(settings.alter_topic_config, name, config)
 
     def describe_group_config(self, group: str) -> dict[str, ConfigEntry]:
         """Returns every setting of a share group by its dotted name. The group need not exist."""
-        return self._run(AdminCore.describe_group_config, group)
+        return self._run(settings.describe_group_config, group)
 
     def alter_group_config(self, group: str, config: Mapping[str, Any]) -> None:
         """Changes settings of a share group, and waits until the leaders have applied them.
@@ -432,14 +449,14 @@ class AdminClient:
         Raises:
             ConfigError: A setting is unknown or invalid, or the dead-letter topic cannot receive dead letters.
         """
-        self._run(AdminCore.alter_group_config, group, config)
+        self._run(settings.alter_group_config, group, config)
 
     def describe_cluster_config(self) -> dict[str, ConfigEntry]:
         """Returns every broker setting and topic default by its dotted name, with its stored value, source and scope.
 
         A stored value whose scope is not `"dynamic"` may still wait for a restart. `rayqueue.status` lists those.
         """
-        return self._run(AdminCore.describe_cluster_config)
+        return self._run(settings.describe_cluster_config)
 
     def alter_cluster_config(self, config: Mapping[str, Any]) -> None:
         """Changes broker settings and topic defaults atomically (KIP-226). The cluster keeps them across restarts.
@@ -455,7 +472,7 @@ class AdminClient:
             ConfigError: A setting is unknown or invalid, or it contradicts another setting or an existing topic.
             RequestTimeout: A replica did not apply the change within 30 seconds. The change is not rolled back.
         """
-        self._run(AdminCore.alter_cluster_config, config)
+        self._run(settings.alter_cluster_config, config)
 
     def create_user(self, name: str, password: str | None = None) -> None:
         """Creates a user, who can do nothing until an ACL allows it. The cluster receives only salted hashes (KIP-554).
@@ -469,7 +486,7 @@ class AdminClient:
             UserAlreadyExists: A user has this name.
             ConfigError: The name or the password is invalid.
         """
-        self._run(AdminCore.set_user, name, [] if password is None else hash_password(password), False)
+        self._run(access.set_user, name, [] if password is None else access.hash_password(password), False)
 
     def alter_user(self, name: str, password: str) -> None:
         """Replaces the password of a user. The user's open connections continue.
@@ -478,7 +495,7 @@ class AdminClient:
             UserNotFound: The user does not exist.
             ConfigError: The password is invalid.
         """
-        self._run(AdminCore.set_user, name, hash_password(password), True)
+        self._run(access.set_user, name, access.hash_password(password), True)
 
     def delete_user(self, name: str) -> None:
         """Deletes a user and ends its connections. As in Kafka, its ACLs remain.
@@ -486,11 +503,11 @@ class AdminClient:
         Raises:
             UserNotFound: The user does not exist.
         """
-        self._run(AdminCore.delete_user, name)
+        self._run(access.delete_user, name)
 
     def list_users(self) -> list[UserDescription]:
         """Returns the users in the order of their names."""
-        return self._run(AdminCore.list_users)
+        return self._run(access.list_users)
 
     def create_acls(self, acls: Iterable[Acl]) -> None:
         """Adds the ACLs that do not exist yet (KIP-140). They are in effect in all processes when the method returns.
@@ -498,7 +515,7 @@ class AdminClient:
         Raises:
             ConfigError: The cluster would have more than 50,000 ACLs.
         """
-        self._run(AdminCore.create_acls, acls)
+        self._run(access.create_acls, acls)
 
     def list_acls(self, **fields: str | None) -> list[Acl]:
         """Returns the ACLs in sorted order.
@@ -510,14 +527,14 @@ class AdminClient:
         Raises:
             ConfigError: A field is unknown or invalid.
         """
-        return self._run(AdminCore.list_acls, fields)
+        return self._run(access.list_acls, fields)
 
     def delete_acls(self, acls: Iterable[Acl]) -> None:
         """Removes ACLs, such as a result of `list_acls`. It is no error if one does not exist.
 
         A connection that has used a permission which its user loses is closed before the method returns.
         """
-        self._run(AdminCore.delete_acls, acls)
+        self._run(access.delete_acls, acls)
 
     def set_quota(
         self, limits: Mapping[str, float | None], user: str | None = None, client_id: str | None = None
@@ -533,15 +550,15 @@ class AdminClient:
         Raises:
             ConfigError: A limit is unknown or invalid, or both `user` and `client_id` are missing.
         """
-        self._run(AdminCore.set_quota, limits, user, client_id)
+        self._run(access.set_quota, limits, user, client_id)
 
     def list_quotas(self) -> list[QuotaDescription]:
         """Returns the quotas in the order of their users and client ids."""
-        return self._run(AdminCore.list_quotas)
+        return self._run(access.list_quotas)
 
     def delete_quota(self, user: str | None = None, client_id: str | None = None) -> None:
         """Removes all limits that `set_quota` has set with the same names. It is no error if there are none."""
-        self._run(AdminCore.delete_quota, user, client_id)
+        self._run(access.delete_quota, user, client_id)
 
     def preview_config_change(self, config: Mapping[str, Any], topic: str | None = None) -> list[AffectedTopic]:
         """Validates a change of settings without applying it, and returns the topics that would lose records.
@@ -556,7 +573,7 @@ class AdminClient:
             UnknownTopicOrPartition: The topic does not exist.
             ConfigError: The change would be rejected.
         """
-        return self._run(AdminCore.preview_config_change, config, topic)
+        return self._run(settings.preview_config_change, config, topic)
 
     def delete_records(self, offsets: PartitionMap[int] | Iterable[PartitionLike]) -> dict[TopicPartition, int]:
         """Deletes all records before the given offset in each partition (KIP-107).
@@ -572,13 +589,13 @@ class AdminClient:
             UnknownTopicOrPartition: A topic or partition does not exist.
             OffsetOutOfRange: An offset is beyond the end of its partition. The other partitions may have been changed.
         """
-        return self._run(AdminCore.delete_records, _evaluated(offsets))
+        return self._run(topic_operations.delete_records, _evaluated(offsets))
 
     # The schema registry
 
     def list_subjects(self) -> list[SubjectSummary]:
         """Returns the subjects of the schema registry that you may read, in the order of their names."""
-        return self._run(AdminCore.list_subjects)
+        return self._run(subjects.list_subjects)
 
     def describe_subject(self, subject: str, deleted: bool = False) -> SubjectDescription:
         """Returns a subject of the schema registry with its versions.
@@ -590,7 +607,7 @@ class AdminClient:
         Raises:
             SubjectNotFound: The subject has no such versions.
         """
-        return self._run(AdminCore.describe_subject, subject, deleted)
+        return self._run(subjects.describe_subject, subject, deleted)
 
     def get_schema(self, schema_id: int, as_source: bool = False) -> ResolvedSchema:
         """Returns a schema of the schema registry, with all the schemas that it refers to.
@@ -603,13 +620,13 @@ class AdminClient:
         Raises:
             SchemaNotFound: The registry has no schema with this id.
         """
-        return self._run(AdminCore.get_schema, schema_id, as_source)
+        return self._run(subjects.get_schema, schema_id, as_source)
 
     # Brokers and leaders
 
     def describe_cluster(self) -> ClusterDescription:
         """Returns the brokers, the active coordinator, and the partitions that are offline or under-replicated."""
-        return self._run(AdminCore.describe_cluster)
+        return self._run(cluster.describe_cluster)
 
     def describe_health(self) -> ClusterStatus:
         """Returns the state of the processes and the partitions, and the cluster's problems.
@@ -618,7 +635,7 @@ class AdminClient:
         groups, the standbys, the console, and the cluster's name and data directory. It includes the problems of the
         groups that the caller may describe.
         """
-        return self._run(AdminCore.describe_health)
+        return self._run(cluster.describe_health)
 
     def elect_leaders(self, partitions: Iterable[PartitionLike] | None = None, unclean: bool = False) -> int:
         """Makes the preferred replica of each partition its leader, if that replica is in sync (KIP-460).
@@ -639,7 +656,7 @@ class AdminClient:
             NotEnoughReplicas: A named partition has no suitable replica. The leaders of other partitions may have
                 changed.
         """
-        return self._run(AdminCore.elect_leaders, _evaluated(partitions), unclean)
+        return self._run(cluster.elect_leaders, _evaluated(partitions), unclean)
 
     def reassign_partitions(self, assignment: PartitionMap[Sequence[int] | None], throttle: int | None = None) -> None:
         """Starts moving partitions to other brokers, and returns without waiting for the move (KIP-455).
@@ -662,11 +679,11 @@ class AdminClient:
             ConfigError: There would be fewer replicas than the topic's `min.insync.replicas`.
             NotEnoughReplicas: None of the remaining replicas is in sync. Other partitions may have been reassigned.
         """
-        self._run(AdminCore.reassign_partitions, assignment, throttle)
+        self._run(cluster.reassign_partitions, assignment, throttle)
 
     def list_partition_reassignments(self) -> dict[TopicPartition, PartitionReassignment]:
         """Returns the reassignments that are in progress."""
-        return self._run(AdminCore.list_partition_reassignments)
+        return self._run(cluster.list_partition_reassignments)
 
     # Groups
 
@@ -676,7 +693,7 @@ class AdminClient:
         Raises:
             GroupCoordinatorNotAvailable: A group coordinator is unavailable, so the list would be incomplete.
         """
-        return self._run(AdminCore.list_groups)
+        return self._run(groups.list_groups)
 
     def describe_group(self, group: str) -> GroupDescription:
         """Returns a group's members, their assignments, the committed offsets, and the lag in records and seconds.
@@ -687,7 +704,7 @@ class AdminClient:
         Raises:
             GroupNotFound: The group does not exist.
         """
-        return self._run(AdminCore.describe_group, group)
+        return self._run(groups.describe_group, group)
 
     def reset_group_offsets(
         self,
@@ -718,7 +735,7 @@ class AdminClient:
             OffsetOutOfRange: An offset is outside its partition.
             UnknownTopicOrPartition: A topic or partition does not exist.
         """
-        return self._run(AdminCore.reset_group_offsets, group, to, dry_run, _evaluated(topics))
+        return self._run(offset_resets.reset_group_offsets, group, to, dry_run, _evaluated(topics))
 
     def delete_group(self, group: str) -> None:
         """Deletes a group and its committed offsets. A share group also loses its settings.
@@ -727,7 +744,7 @@ class AdminClient:
             GroupNotFound: The group does not exist.
             GroupNotEmpty: The group has members.
         """
-        self._run(AdminCore.delete_group, group)
+        self._run(groups.delete_group, group)
 
     def delete_group_offsets(self, group: str, partitions: Iterable[PartitionLike]) -> None:
         """Deletes a group's committed offsets for the given partitions (KIP-496).
@@ -740,7 +757,7 @@ class AdminClient:
             ConfigError: The group is a share group, and some partitions of a topic are missing.
             UnknownTopicOrPartition: A topic does not exist.
         """
-        self._run(AdminCore.delete_group_offsets, group, _evaluated(partitions))
+        self._run(groups.delete_group_offsets, group, _evaluated(partitions))
 
     # Transactions and stages
 
@@ -756,7 +773,7 @@ class AdminClient:
             GroupCoordinatorNotAvailable: A transaction coordinator is unavailable, so the list would be incomplete.
             RequestTimeout: A leader did not respond, so the list would be incomplete.
         """
-        return self._run(AdminCore.list_transactions, include_idle)
+        return self._run(transactions.list_transactions, include_idle)
 
     def describe_transaction(self, transactional_id: str) -> TransactionDescription:
         """Returns the state of a transactional id, and the age and the partitions of its open transaction (KIP-664).
@@ -766,7 +783,7 @@ class AdminClient:
         Raises:
             TransactionalIdNotFound: No producer has used the id, or it has expired.
         """
-        return self._run(AdminCore.describe_transaction, transactional_id)
+        return self._run(transactions.describe_transaction, transactional_id)
 
     def abort_transaction(
         self, transactional_id: str | None = None, *, partition: PartitionLike | None = None, group: str | None = None
@@ -791,14 +808,14 @@ class AdminClient:
                 partition or the group has no hanging transaction.
             UnsupportedVersion: `partition` or `group` was given, and the cluster runs release 0.2.
         """
-        self._run(AdminCore.abort_transaction, transactional_id, partition, group)
+        self._run(transactions.abort_transaction, transactional_id, partition, group)
 
     def list_stages(self) -> list[StageDescription]:
         """Returns the stages of `map_topic`, sorted by group. The call does not need Ray.
 
         A stage appears when it is deployed, and stays until it is deleted. The errors are those of `list_groups`.
         """
-        return self._run(AdminCore.list_stages)
+        return self._run(stages.list_stages)
 
     def describe_stage(self, name: str) -> StageDescription:
         """Returns the entry of `list_stages` that has this name, or else this group id.
@@ -806,7 +823,7 @@ class AdminClient:
         Raises:
             StageNotFound: There is no such entry.
         """
-        return self._run(AdminCore.describe_stage, name)
+        return self._run(stages.describe_stage, name)
 
     def scale_stage(self, name: str, concurrency: int | tuple[int, int]) -> None:
         """Changes the number of a stage's workers until it is deployed again. The call does not wait for them.
@@ -822,7 +839,7 @@ class AdminClient:
             ConfigError: `concurrency` is invalid, or the stage is not running.
             UnsupportedVersion: Release 0.2 runs the stage, or the cluster's upgrade from it was not finalized.
         """
-        self._run(AdminCore.scale_stage, name, concurrency)
+        self._run(stages.scale_stage, name, concurrency)
 
     def stop_stage(self, name: str, timeout: Duration = STOP_TIMEOUT_S) -> StageDescription:
         """Stops a stage, and returns its description when its workers have ended. The stage keeps its progress.
@@ -840,7 +857,7 @@ class AdminClient:
             RequestTimeout: The stage was still stopping long after `timeout`. The request remains stored.
             UnsupportedVersion: Release 0.2 runs the stage, or the cluster's upgrade from it was not finalized.
         """
-        return self._run(AdminCore.stop_stage, name, timeout)
+        return self._run(stages.stop_stage, name, timeout)
 
     def delete_stage(self, name: str) -> None:
         """Stops a stage, and deletes it with its group. Its topics remain.
@@ -848,7 +865,7 @@ class AdminClient:
         A new stage with the same name starts at the beginning of the source, and does not resend the old dead letters.
         The errors are those of `stop_stage`.
         """
-        self._run(AdminCore.delete_stage, name)
+        self._run(stages.delete_stage, name)
 
     # Queues and dead letters
 
@@ -877,15 +894,15 @@ class AdminClient:
         request = open_queue_request(
             name, maxsize, max_deliveries, retry_delay, lock_timeout, time_limit=time_limit, format_name=format
         )
-        self._run(AdminCore.create_queue, request, exist_ok)
+        self._run(queues.create_queue, request, exist_ok)
 
     def delete_queue(self, name: str) -> None:
         """Permanently deletes a queue with its items and its dead letters. The errors are those of `describe_queue`."""
-        self._run(AdminCore.delete_queue, name)
+        self._run(queues.delete_queue, name)
 
     def list_queues(self) -> list[str]:
         """Returns the sorted names of all queues, without their dead-letter queues."""
-        return self._run(AdminCore.list_queues)
+        return self._run(queues.list_queues)
 
     def describe_queue(self, name: str) -> QueueDescription:
         """Returns a queue's numbers of waiting, in-flight and dead items, and the age of the oldest unfinished one.
@@ -900,7 +917,7 @@ class AdminClient:
 
     def describe_queues(self, names: Iterable[str] | None = None) -> list[QueueDescription]:
         """Describes several queues, like `describe_queue`. The default is those of `list_queues`."""
-        return self._run(AdminCore.describe_queues, _evaluated(names))
+        return self._run(queues.describe_queues, _evaluated(names))
 
     def list_dead_letters(self, name: str, limit: int | None = 100) -> list[DeadLetter]:
         """Returns the dead letters of a queue, a share group or a stage that have not been resent. They remain stored.
@@ -955,7 +972,7 @@ def with_group_findings(status: ClusterStatus, settings: Mapping[str, Any]) -> C
         return status  # This also covers a cluster whose metadata is unavailable.
     try:
         with closing(BlockingDriver(AdminConfig.parse(settings), "rayqueue-status")) as driver:
-            return driver.run(AdminCore(driver.metadata).add_group_findings(status))
+            return driver.run(group_findings.add_group_findings(AdminCore(driver.metadata), status))
     except RayQueueError as error:
         return dataclasses.replace(status, groups_error=str(error))
 

@@ -23,8 +23,11 @@ from typing import Any, TypeVar
 import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
+from rayqueue.client.admin import queues, stages
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.admin.queues import DeadLetter, DeadLetterBacklog, DeadLetterSources, ResendResult, is_queue
+from rayqueue.client.admin.groups import delete_group
+from rayqueue.client.admin.queues import DeadLetter, DeadLetterBacklog, DeadLetterSources, ResendResult
+from rayqueue.client.admin.settings import alter_group_config
 from rayqueue.client.arguments import as_int64
 from rayqueue.client.consumer.message import Message, is_written_by_broker
 from rayqueue.client.conversion.decoding import with_declared_types
@@ -94,7 +97,7 @@ class DeadLetterClient:
     def read(self, group: str, limit: int | None) -> list[DeadLetter]:
         """Implements `AdminClient.list_dead_letters`."""
         limit = _checked_limit(limit)
-        backlog = self._driver.run(self._admin.locate_dead_letters(group))
+        backlog = self._driver.run(queues.locate_dead_letters(self._admin, group))
         with Consumer(self._settings, auto_offset_reset="earliest") as consumer:
             return list(islice(read_dead_letters(consumer, backlog, self._driver.check_usable), limit))
 
@@ -103,13 +106,13 @@ class DeadLetterClient:
         run = self._driver.run
         admin = self._admin
         limit = _checked_limit(limit)
-        backlog = run(admin.locate_dead_letters(group))
+        backlog = run(queues.locate_dead_letters(admin, group))
         if backlog.stage_target:
             return self._request_from_stage(backlog, limit, on_progress)
         if not backlog.waiting or limit == 0:
             return ResendResult(0, {})
-        if not is_queue(backlog.topic):
-            run(admin.alter_group_config(backlog.reader_group, _READER_SETTINGS))
+        if not backlog.topic.is_queue:
+            run(alter_group_config(admin, backlog.reader_group, _READER_SETTINGS))
         with ExitStack() as stack:
             target: _QueueTarget | _TopicTarget
             if backlog.queue is not None:
@@ -121,11 +124,11 @@ class DeadLetterClient:
             options = {"group_id": backlog.reader_group, "enable_auto_renew": True, "fetch_max_bytes": BATCH_BYTES}
             consumer = stack.enter_context(ShareConsumer(self._settings, backlog.topic.name, **options))
             result = self._move(backlog, consumer, target, limit, on_progress)
-        if is_queue(backlog.topic):
+        if backlog.topic.is_queue:
             # This removes only the empty membership. A queue keeps its progress and its settings, so the
             # membership can also remain.
             with suppress(GroupAuthorizationFailed, GroupNotEmpty, GroupNotFound):
-                run(admin.delete_group(backlog.reader_group))
+                run(delete_group(admin, backlog.reader_group))
         return result
 
     def _request_from_stage(
@@ -151,7 +154,7 @@ class DeadLetterClient:
                 else:
                     skipped[_LACKS_CONTENT] += 1
         ranges = [LetterRange(backlog.topic.topic_id, partition, 0, end) for partition, end in ends.items()]
-        self._driver.run(self._admin.update_stage(UpdateStageRequest(backlog.group, letters=ranges)))
+        self._driver.run(stages.update_stage(self._admin, UpdateStageRequest(backlog.group, letters=ranges)))
         if on_progress is not None:
             on_progress(resent)
         return ResendResult(resent, dict(skipped))
@@ -171,7 +174,7 @@ class DeadLetterClient:
         resent = 0
         skipped = Counter[str]()
         kept: list[Message] = []  # These stay locked until the end, so that they are not delivered again.
-        sources = self._driver.run(self._admin.dead_letter_sources(backlog))
+        sources = self._driver.run(queues.dead_letter_sources(self._admin, backlog))
         while remaining > 0 and unfinished and resent != limit and len(kept) + BATCH_RECORDS <= MAX_RECORD_LOCKS:
             count = min(remaining, target.batch_size(), remaining if limit is None else limit - resent)
             if not (messages := self._take(backlog, consumer, count)):
@@ -179,7 +182,7 @@ class DeadLetterClient:
             letters: dict[int, DeadLetter] = {}
             finished: list[Message] = []
             # Accepting a letter that was not resent would delete it from a queue.
-            passed = kept if is_queue(backlog.topic) else finished
+            passed = kept if backlog.topic.is_queue else finished
             for index, message in enumerate(messages):
                 if message.offset >= ends.get(message.partition, 0):
                     unfinished.discard(message.partition)
@@ -218,7 +221,7 @@ class DeadLetterClient:
         deadline = time.monotonic() + STALL_TIMEOUT_S
         self._driver.check_usable()
         while not (messages := consumer.consume(count, POLL_TIMEOUT_S)):
-            if not self._driver.run(self._admin.locate_dead_letters(backlog.group)).waiting:
+            if not self._driver.run(queues.locate_dead_letters(self._admin, backlog.group)).waiting:
                 break
             if time.monotonic() > deadline:
                 raise _stalled_error(backlog.topic.name)

@@ -7,6 +7,7 @@ from contextlib import closing
 from typing import Any
 
 from rayqueue import Producer
+from rayqueue.client.admin import stages
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.config.clients import AdminConfig
@@ -18,7 +19,7 @@ from tests.acceptance.transaction_support import commit_stage_progress
 
 def update_stage(settings: Mapping[str, Any], request: UpdateStageRequest) -> StageEntry | None:
     with closing(BlockingDriver(AdminConfig.parse(settings), "stored-stage")) as driver:
-        return driver.run(AdminCore(driver.metadata).update_stage(request))
+        return driver.run(stages.update_stage(AdminCore(driver.metadata), request))
 
 
 class StoredStage:

@@ -12,7 +12,8 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.admin.queues import DeadLetterBacklog
+from rayqueue.client.admin.queues import DeadLetterBacklog, locate_dead_letters
+from rayqueue.client.admin.subjects import describe_subject
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.network.metadata import PartitionQuery, unknown_partition
 from rayqueue.console.filters import RecordFilter
@@ -142,9 +143,9 @@ class TopicReader(RangeReader):
             return None
         if selection.value_format != "auto":
             return selection.value_format
-        describe = AdminCore(self.core.metadata).describe_subject
+        admin = AdminCore(self.core.metadata)
         try:
-            self.driver.run(self.core.within(LOOKUP_TIMEOUT_S, describe, f"{info.name}-value"))
+            self.driver.run(self.core.within(LOOKUP_TIMEOUT_S, describe_subject, admin, f"{info.name}-value"))
         except (SubjectNotFound, AuthorizationError):
             return None
         return "registry"
@@ -167,8 +168,8 @@ class TopicReader(RangeReader):
 
     def locate_dead_letters(self, group_id: str) -> DeadLetterBacklog:
         """Returns the offsets of the dead letters of a queue, a share group or a stage that have not been resent."""
-        locate = AdminCore(self.core.metadata).locate_dead_letters
-        return self.driver.run(self.core.within(LOOKUP_TIMEOUT_S, locate, group_id))
+        admin = AdminCore(self.core.metadata)
+        return self.driver.run(self.core.within(LOOKUP_TIMEOUT_S, locate_dead_letters, admin, group_id))
 
     def refresh_metadata(self, offsets: TopicRange, partition: int) -> None:
         # A search reads every partition with a separate call, and the metadata of many partitions is large.

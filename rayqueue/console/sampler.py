@@ -294,7 +294,7 @@ class MetadataView:
         self.topics = {topic.name: topic for topic in self._metadata.topics}
         self.topics_by_id = {topic.topic_id: topic for topic in self._metadata.topics}
         self.queues = queues.listed_queues(self.topics)
-        self._queue_names = [name for name, topic in self.topics.items() if queues.is_queue(topic)]
+        self._queue_names = [name for name, topic in self.topics.items() if topic.is_queue]
         by_incarnation = {process.incarnation: process for process in self.processes if process.incarnation}
         self.leaders = {
             (topic.topic_id, info.partition): by_incarnation[info.incarnation]
@@ -350,7 +350,9 @@ class MetadataView:
         """Returns the open transactions, oldest first, and whether none is missing."""
         shards = self._shards(TRANSACTION_STATE_TOPIC, responses, lambda metrics: metrics.transaction_shards)
         found = [
-            transactions.describe_transaction(one, self.topics_by_id, now_ms) for shard in shards for one in shard or ()
+            transactions.transaction_from_response(one, self.topics_by_id, now_ms)
+            for shard in shards
+            for one in shard or ()
         ]
         reports = [metrics.health.report for metrics in responses.values() if metrics]
         hanging = [transaction for report in reports for transaction in report.hanging_transactions]

@@ -18,15 +18,10 @@ from typing import Annotated, Any, Literal
 import msgspec
 from aiohttp import web
 
-from rayqueue.client.admin.descriptions import (
-    GroupOffset,
-    OffsetReset,
-    describe_partition,
-    number_spans,
-)
+from rayqueue.client.admin.descriptions import GroupOffset, OffsetReset, describe_partition, number_spans
 from rayqueue.client.admin.group_findings import stage_finding, stage_problem
-from rayqueue.client.admin.queues import DeadLetter, QueueDescription, is_queue, resend_group_name
-from rayqueue.client.admin.settings import describe_group_config, describe_topic_config
+from rayqueue.client.admin.queues import DeadLetter, QueueDescription, resend_group_name
+from rayqueue.client.admin.settings import group_config_entries, topic_config_entries
 from rayqueue.client.admin.transactions import HANGING, TransactionDescription
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.console.context import CONTEXT
@@ -200,7 +195,7 @@ def _summarize_topic(topic: TopicSample) -> Json:
         **{name: value(topic) for name, value in _TOPIC_COLUMNS.items()},
         "typed": topic.info.typed,
         "internal": topic.internal,
-        "queue": is_queue(topic.info),
+        "queue": topic.info.is_queue,
         "offline": sum(partition.offline for partition in partitions),
         "under_replicated": sum(partition.under_replicated for partition in partitions),
     }
@@ -266,7 +261,7 @@ async def describe_topic(request: web.Request) -> web.Response:
             "schema_version": topic.info.schema.version,
             "lenient": topic.info.typed and topic.info.configs.get("schema.validation") == "lenient",
             "columns": describe_columns(field_tree(topic.info.schema).columns()) if topic.info.typed else [],
-            "settings": list(describe_topic_config(topic.info).values()) if sees_settings else None,
+            "settings": list(topic_config_entries(topic.info).values()) if sees_settings else None,
             "groups": [{"group": group_id, "lag": lag} for group_id, lag in topic.groups.items()],
             "history": without_figure(history, "lag") if topic.is_partial else history,
             "rejections": [rejection for rejection in sample.status.rejections if rejection.topic == name],
@@ -529,7 +524,7 @@ async def describe_queue(request: web.Request) -> web.Response:
     if (queue := sample.queues.get(name)) is None:
         raise UnknownTopicOrPartition(f"Queue {name!r} does not exist.")
     state = request.app[CONTEXT].state
-    settings = describe_group_config(state.group_overrides.get(name, {}), state.group_defaults(name))
+    settings = group_config_entries(state.group_overrides.get(name, {}), state.group_defaults(name))
     visitor = VISITOR.get()
     history = sampler.history.queue(name)
     sees_dead_letters = visitor.may(Operation.DESCRIBE, TOPIC, dead_letter_queue_name(name))

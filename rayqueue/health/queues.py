@@ -56,11 +56,10 @@ def current_problems(reports: Iterable[ProcessReport], topics: Topics) -> list[S
 
 def problem_finding(problem: ShareProblem, topic: TopicInfo) -> Finding:
     """Describes a problem of a queue or a share group in a topic."""
-    is_queue = topic.configs.get("queue.enable") == "true"
-    owner = f"Queue {topic.name!r}" if is_queue else f"Share group {problem.group_id!r} of topic {topic.name!r}"
+    owner = f"Queue {topic.name!r}" if topic.is_queue else f"Share group {problem.group_id!r} of topic {topic.name!r}"
     # A later release can report further kinds.
     description, advice = _TEXTS.get(problem.kind, ("has a problem.", ""))
-    description = description.format(records="items" if is_queue else "records")
+    description = description.format(records="items" if topic.is_queue else "records")
     return Finding(
         SUBJECT, f"{owner} {description} {problem.detail}".rstrip(), advice.format(group=shlex.quote(problem.group_id))
     )
@@ -80,7 +79,7 @@ def queue_statuses(reports: Iterable[ProcessReport], topics: Topics) -> list[Que
     """Returns the queues that have items or dead letters or are offline, sorted by name."""
     reported = from_current_leaders([queue for report in reports for queue in report.queues], topics)
     by_name = {topics[queue.partition.topic_id].name: queue for queue in reported}
-    names = {topic.name for topic in topics.values() if topic.configs.get("queue.enable") == "true"}
+    names = {topic.name for topic in topics.values() if topic.is_queue}
     offline = {topic.name for topic in topics.values() if topic.name in names and not topic.partitions[0].leader_online}
     statuses = []
     for name in sorted(names - set(map(dead_letter_queue_name, names))):

@@ -143,6 +143,11 @@ class TopicInfo(ApiMessage):
     queue_format: Annotated[str, Since(2, ignorable=True)] = ""
 
     @property
+    def is_queue(self) -> bool:
+        """Whether the topic is a queue."""
+        return self.configs.get("queue.enable") == "true"
+
+    @property
     def typed(self) -> bool:
         """Whether the topic has a user-defined schema."""
         return self.schema.typed

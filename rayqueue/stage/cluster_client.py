@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from rayqueue.client.admin import stages
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.config.clients import AdminConfig
@@ -31,7 +32,9 @@ class StageClient:
 
     def find(self, group_id: str, timeout: float | None = None) -> StageDescription | None:
         """Returns the stage of a group, or None."""
-        return self._driver.run(self._driver.metadata.with_default_timeout(self._admin.stage_of(group_id), timeout))
+        return self._driver.run(
+            self._driver.metadata.with_default_timeout(stages.stage_of(self._admin, group_id), timeout)
+        )
 
     def partition_count(self, topic: str) -> int:
         """Returns the number of partitions that a topic had in the last response, or 0."""
@@ -47,25 +50,27 @@ class StageClient:
     def find_named(self, name: str) -> StageDescription | None:
         """Returns the stage with a name, or None."""
         try:
-            stage = self._driver.run(self._admin.describe_stage(name))
+            stage = self._driver.run(stages.describe_stage(self._admin, name))
         except StageNotFound:
             return None
         return stage if stage.name == name else None
 
     def update(self, request: UpdateStageRequest, timeout: float | None = None) -> StageEntry | None:
         """Changes the entry of a stage, and returns it."""
-        return self._driver.run(self._driver.metadata.with_default_timeout(self._admin.update_stage(request), timeout))
+        return self._driver.run(
+            self._driver.metadata.with_default_timeout(stages.update_stage(self._admin, request), timeout)
+        )
 
     def scale(self, group_id: str, concurrency: Any) -> None:
-        self._driver.run(self._admin.scale_described_stage(self.describe(group_id), concurrency))
+        self._driver.run(stages.scale_described_stage(self._admin, self.describe(group_id), concurrency))
 
     def stop(self, group_id: str, timeout_ms: int) -> StageDescription:
-        return self._driver.run(self._admin.stop_described_stage(self.describe(group_id), timeout_ms))
+        return self._driver.run(stages.stop_described_stage(self._admin, self.describe(group_id), timeout_ms))
 
     def delete(self, group_id: str) -> None:
         """Deletes the stage of a group, if there is one."""
         if (stage := self.find(group_id)) is not None:
-            self._driver.run(self._admin.delete_described_stage(stage))
+            self._driver.run(stages.delete_described_stage(self._admin, stage))
 
 
 def deployment_of(spec: StageSpec, deployment_id: str) -> Deployment:

@@ -21,7 +21,6 @@ import ray
 
 from rayqueue._internal.error_text import first_line, last_line
 from rayqueue.admin import AdminClient
-from rayqueue.client.admin.queues import is_queue
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
@@ -178,7 +177,7 @@ def deploy(spec: StageSpec) -> tuple[StageIdentity, Supervisor | None]:
 def _with_source(spec: StageSpec, metadata: MetadataClient, connection: ConnectionSettings) -> StageSpec:
     """Checks the source, and fixes the columns that the function receives."""
     source = metadata.topic(spec.source)
-    if is_queue(source):
+    if source.is_queue:
         raise ConfigError(f"The source {source.name!r} is a queue, which deletes its items. Pass a topic.")
     check_selection(source, spec.columns, spec.consumer_settings)
     version = source.schema.version if source.typed else None
@@ -187,7 +186,7 @@ def _with_source(spec: StageSpec, metadata: MetadataClient, connection: Connecti
 
 
 def _check_writable(topic: TopicInfo, role: str) -> None:
-    if is_queue(topic):
+    if topic.is_queue:
         raise ConfigError(f"The {role} {topic.name!r} is a queue, which rejects transactions. Pass a topic.")
     if topic.is_read_only or topic.name in INTERNAL_TOPICS:
         raise ConfigError(f"The {role} {topic.name!r} is read-only. Pass another topic.")

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from rayqueue.client.admin import stages
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.queues import DeadLetter
 from rayqueue.client.consumer.options import ConsumerOptions
@@ -75,7 +76,7 @@ class Resender:
             finished.append(LetterRange(bytes.fromhex(topic_id), partition, offset, offset))
         request = UpdateStageRequest(self._spec.group_id, letters=finished)
         try:
-            entry = self._member.driver.run(self._admin.update_stage(request))
+            entry = self._member.driver.run(stages.update_stage(self._admin, request))
         except UnsupportedVersion:
             return None  # The stage gets its entry when the cluster's upgrade is finalized.
         self._stored_position = committed

@@ -53,7 +53,7 @@ def test_file_that_is_not_rewritten_is_listed_with_a_warning(env: Env, monkeypat
         return manifest
 
     monkeypatch.setattr("rayqueue.server.tiering.uploader.PartitionUploader._merge", keep_files)
-    monkeypatch.setattr("rayqueue.client.admin.core.REWRITE_TIMEOUT_S", 0)
+    monkeypatch.setattr("rayqueue.client.admin.restores.REWRITE_TIMEOUT_S", 0)
     topic = env.topic(config=TIERED)
     upload_separately(env, topic, files=2, records=5)
     env.admin.delete_records({(topic, 0): 7})

@@ -15,7 +15,7 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.cli import stage as stage_commands
-from rayqueue.client.admin import core, stages
+from rayqueue.client.admin import stages
 from rayqueue.health.status import Finding
 from rayqueue.protocol.stages import UpdateStageRequest
 from rayqueue.testing import InProcessCluster, wait_until
@@ -254,7 +254,7 @@ def test_stop_waits_for_the_supervisor(env: Env, is_deployed_again: bool):
 
 def test_stop_ends_although_the_supervisor_does_not_follow(env: Env, monkeypatch: pytest.MonkeyPatch):
     deploy(env)
-    monkeypatch.setattr(core, "SUPERVISOR_TIMEOUT_MS", 0)
+    monkeypatch.setattr(stages, "STOP_MARGIN_MS", 0)
     with pytest.raises(errors.RequestTimeout):
         env.admin.stop_stage("embed", 0)
 

@@ -19,7 +19,7 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.actors import partition_replica
-from rayqueue.client.admin import core as admin_core
+from rayqueue.client.admin import topics as admin_topics
 from rayqueue.format import codec
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.codec import load_schemas
@@ -100,7 +100,7 @@ class _Server:
         env = stack.enter_context(closing(KafkaEnv(cluster)))
         for name, options in TOPICS.items():
             new_id = uuid.UUID(bytes=TOPIC_IDS[name])
-            with mock.patch.object(admin_core, "uuid", SimpleNamespace(uuid4=lambda new_id=new_id: new_id)):
+            with mock.patch.object(admin_topics, "uuid", SimpleNamespace(uuid4=lambda new_id=new_id: new_id)):
                 env.admin.create_topic(name, PARTITIONS, **options)
         self._actor = cluster._replicas[0, 0]
         self._actor.manager.context.wall_clock = lambda: NOW_MS / 1000

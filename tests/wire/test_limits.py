@@ -241,7 +241,7 @@ def test_clients_split_their_requests_for_many_partitions(tmp_path):
 
 
 def test_large_changes_of_the_metadata_are_split_and_applied_in_steps(cluster: InProcessCluster, monkeypatch):
-    for module in ("rayqueue.client.admin.core", "rayqueue.server.controller.topics"):
+    for module in ("rayqueue.client.admin.topics", "rayqueue.server.controller.topics"):
         monkeypatch.setattr(f"{module}.MAX_CHANGED_PARTITIONS", 10)
     monkeypatch.setattr("rayqueue.server.replication.replica_manager.PARTITIONS_PER_METADATA_STEP", 1)
     names = [unique_name("t") for _ in range(3)]

@@ -476,7 +476,7 @@ class GroupDescription:
     offsets: list[GroupOffset]
     type: str = "consumer"
     protocol: str = "consumer"
-    # The input of `stages.describe_stage`, which is not public.
+    # The input of `stages.stage_from_group`, which is not public.
     stored_stage: DescribedStage | None = field(default=None, compare=False)
 
     @property

@@ -1,21 +1,29 @@
-"""The part of the health model that finds groups whose work cannot proceed without a person. It does no I/O.
+"""The part of the health model that finds groups whose work cannot proceed without a person.
 
 Lag alone is no problem, and neither is an application that was stopped on purpose.
 """
 
 from __future__ import annotations
 
+import contextlib
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.error_text import printable
+from rayqueue.client.admin import descriptions
+from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
-from rayqueue.client.admin.stages import describe_stage, has_stage
+from rayqueue.client.admin.groups import list_groups
+from rayqueue.client.admin.leader_queries import DESCRIBE_TIMEOUT_S, count_skipped, describe_logs
+from rayqueue.client.admin.stages import has_stage, stage_from_group
 from rayqueue.client.admin.streams import StreamFailure
+from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.errors import AuthorizationError, GroupNotFound, RayQueueError
 from rayqueue.health.stages import INACTIVE_STATES, StageDescription, command_argument
 from rayqueue.health.status import MAX_LISTED, ClusterStatus, Finding
-from rayqueue.protocol.groups import STREAM_MARK, DescribeGroupResponse, pipeline_mark
+from rayqueue.protocol.groups import SHARE_GROUP, STREAM_MARK, DescribeGroupResponse, pipeline_mark
 
 # The problem of an inactive stage whose next records were deleted. The other problems have the names of states.
 OVERTAKEN = "overtaken"
@@ -45,7 +53,7 @@ def affects_status(group: DescribeGroupResponse) -> bool:
 
 def add_groups(status: ClusterStatus, groups: Sequence[GroupDescription]) -> ClusterStatus:
     """Adds the stages to a status, and the findings about stages, stuck members and stopped streams."""
-    stages = {group.group: stage for group in groups if (stage := describe_stage(group))}
+    stages = {group.group: stage for group in groups if (stage := stage_from_group(group))}
     listed = list(stages.values())
     findings = list(status.findings)
     for group in groups:
@@ -140,3 +148,39 @@ def _is_deleted(offset: GroupOffset) -> bool:
 def _names(offsets: list[GroupOffset]) -> str:
     names = ", ".join(f"{offset.topic}-{offset.partition}" for offset in offsets[:MAX_LISTED])
     return f"{names} and {len(offsets) - MAX_LISTED} more" if len(offsets) > MAX_LISTED else names
+
+
+async def add_group_findings(core: AdminCore, status: ClusterStatus) -> ClusterStatus:
+    """Adds the stages and the problems of the groups to a status, or the reason why they are unknown."""
+    if all(topic.name != GROUPS_TOPIC for topic in status.topics):
+        return status
+    if any(topic == GROUPS_TOPIC for topic, _ in status.offline):
+        return status  # The status already has that finding, and the requests would only time out.
+    try:
+        groups = await core.scheduler.with_timeout(_groups_for_status(core), DESCRIBE_TIMEOUT_S)
+    except RayQueueError as error:
+        return replace(status, groups_error=str(error))
+    return add_groups(status, groups)
+
+
+async def _groups_for_status(core: AdminCore) -> list[GroupDescription]:
+    async def look_up(group: str) -> DescribeGroupResponse | None:
+        # A group can be deleted after it was listed, and a user can list groups without describing them.
+        with contextlib.suppress(GroupNotFound, AuthorizationError):
+            return await core.group(group)
+        return None
+
+    names = [summary.group for summary in await list_groups(core) if summary.group and summary.type != SHARE_GROUP]
+    suspects = [group for group in await core.look_up_each(look_up, names) if group and affects_status(group)]
+    if not suspects:
+        return []
+    known = await core.all_topics()
+    by_id = {topic.topic_id: topic for topic in known.values()}
+    consumed = [(group, descriptions.group_topics(group, known, by_id)) for group in suspects]
+    involved = list({topic.name: topic for _, topics in consumed for topic in topics}.values())
+    logs = await describe_logs(core, involved)
+    ranges: set[descriptions.RangeKey] = set()
+    for group, topics in consumed:
+        ranges |= descriptions.group_ranges(group.offsets, (), topics, logs)
+    skipped = await count_skipped(core, ranges, involved)
+    return [descriptions.describe_group(group, topics, logs, {}, skipped, wall_ms()) for group, topics in consumed]

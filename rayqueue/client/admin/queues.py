@@ -1,33 +1,49 @@
-"""The arguments and results of the admin client's methods for queues and dead letters."""
+"""The admin client's operations on queues and dead letters, with their arguments and results."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from numbers import Real
 from typing import Any, NamedTuple
 
 import msgspec
 
+from rayqueue._internal.clock import wall_ms
+from rayqueue.client.admin.core import AdminCore, check_results
 from rayqueue.client.admin.descriptions import (
     GroupOffset,
     Logs,
     RecordKey,
     Timestamps,
+    describe_offsets,
     describe_share_offsets,
     first_unconsumed,
+    group_ranges,
     start_offsets,
 )
-from rayqueue.client.arguments import duration_ms
-from rayqueue.config.group import MAX_DELAY_MS, GroupConfig
+from rayqueue.client.admin.groups import share_progress
+from rayqueue.client.admin.leader_queries import count_skipped, describe_logs, find_timestamps
+from rayqueue.client.admin.settings import describe_group_config, requiring_known_settings
+from rayqueue.client.admin.stages import describe_stage, entry_of, list_stages, stage_of
+from rayqueue.client.arguments import duration_ms, topic_names
+from rayqueue.config.group import MAX_DELAY_MS, SOURCES_SETTING, GroupConfig
 from rayqueue.config.names import RESEND_GROUP_PREFIX, check_topic_name, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, TopicConfig
-from rayqueue.errors import ConfigError, UnsupportedVersion
+from rayqueue.errors import (
+    ConfigError,
+    GroupAuthorizationFailed,
+    InvalidTopic,
+    NotLeaderOrFollower,
+    TopicAlreadyExists,
+    UnknownTopicOrPartition,
+)
 from rayqueue.format.json.json_columns import bytes_to_json
-from rayqueue.protocol.controller import DeleteTopicsRequest, OpenQueueRequest, TopicInfo
+from rayqueue.health.stages import StageDescription, find_stage
+from rayqueue.protocol.controller import DELETE_TOPICS, OPEN_QUEUE, DeleteTopicsRequest, OpenQueueRequest, TopicInfo
+from rayqueue.protocol.groups import CommittedOffset
 from rayqueue.protocol.share import SharePartitionSummary
 from rayqueue.types import Duration
 
@@ -197,21 +213,16 @@ def resend_group_name(group: str) -> str:
     return RESEND_GROUP_PREFIX + group
 
 
-def is_queue(topic: TopicInfo) -> bool:
-    """Returns whether a topic is a queue."""
-    return topic.configs.get("queue.enable") == "true"
-
-
 def listed_queues(topics: Mapping[str, TopicInfo]) -> list[TopicInfo]:
     """Returns the queues in sorted order, without those that hold the dead letters of another queue."""
-    names = {name for name, topic in topics.items() if is_queue(topic)}
+    names = {name for name, topic in topics.items() if topic.is_queue}
     return [topics[name] for name in sorted(names - set(map(dead_letter_queue_name, names)))]
 
 
 def dead_letter_queue(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> TopicInfo | None:
     """Returns the queue that was created for the dead letters of a queue, if it exists."""
     topic = topics.get(dead_letter_queue_name(queue.name))
-    return topic if topic is not None and is_queue(topic) else None
+    return topic if topic is not None and topic.is_queue else None
 
 
 def oldest_items(queues: Sequence[TopicInfo], progress: ShareProgress, logs: Logs) -> dict[tuple[str, int], RecordKey]:
@@ -299,20 +310,6 @@ def open_queue_request(
     return OpenQueueRequest(name, TopicConfig.to_texts(topic), changes)
 
 
-@contextmanager
-def requiring_known_settings() -> Iterator[None]:
-    """Raises `UnsupportedVersion` if the cluster does not know a setting that this client has validated."""
-    try:
-        yield
-    except ConfigError as error:
-        if not (unknown := re.match(r"Unknown (?:topic|group) setting ('[^']+')", str(error))):
-            raise
-        raise UnsupportedVersion(
-            f"The cluster's release does not have the setting {unknown[1]}. Upgrade the cluster, and run "
-            "'rayqueue upgrade --finalize'."
-        ) from None
-
-
 def delete_queue_request(queue: TopicInfo, topics: Mapping[str, TopicInfo]) -> DeleteTopicsRequest:
     """Returns the request that deletes a queue with its dead letters, but no newer topics with the same names."""
     ids = {topic.name: topic.topic_id for topic in (queue, dead_letter_queue(queue, topics)) if topic}
@@ -331,3 +328,111 @@ def _time_limit_ms(seconds: Duration | None) -> int | None:
             "share.record.time.limit.ms=-1 for the group with the queue's name."
         )
     return limit_ms
+
+
+async def create_queue(core: AdminCore, request: OpenQueueRequest, exist_ok: bool) -> None:
+    if not exist_ok and request.name in await core.all_topics():
+        raise TopicAlreadyExists(f"A queue or a topic with the name {request.name!r} already exists.")
+    with requiring_known_settings():
+        check_results((await core.change(OPEN_QUEUE, request)).results, "create")
+
+
+async def delete_queue(core: AdminCore, name: str) -> None:
+    (queue,), topics = await _queues(core, [name])
+    response = await core.change(DELETE_TOPICS, delete_queue_request(queue, topics))
+    # A topic is unknown if an earlier attempt deleted it and the response was lost.
+    check_results([one for one in response.results if one.error != UnknownTopicOrPartition.code], "delete")
+
+
+async def list_queues(core: AdminCore) -> list[str]:
+    return [queue.name for queue in (await _queues(core, None))[0]]
+
+
+async def describe_queues(core: AdminCore, names: Iterable[str] | None) -> list[QueueDescription]:
+    wanted, topics = await _queues(core, names)
+    involved = [one for queue in wanted for one in (queue, dead_letter_queue(queue, topics)) if one]
+    groups = [topic.name for topic in involved]
+    progress = dict(zip(groups, await core.look_up_each(partial(share_progress, core), groups), strict=True))
+    logs = await describe_logs(core, involved)
+    timestamps = await find_timestamps(core, oldest_items(wanted, progress, logs))
+    return [describe_queue(queue, topics, progress, logs, timestamps, wall_ms()) for queue in wanted]
+
+
+async def locate_dead_letters(core: AdminCore, group: str) -> DeadLetterBacklog:
+    """Returns the offsets of a group's dead letters that have not been resent."""
+    if await stage_of(core, group) is not None:
+        return await _locate_stage_letters(core, await describe_stage(core, group))
+    try:
+        name = await _dead_letter_topic_of(core, group)
+    except (ConfigError, GroupAuthorizationFailed):  # The name of a stage can differ from its group id.
+        if (stage := find_stage(await list_stages(core), group)) is None:
+            raise
+        return await _locate_stage_letters(core, stage)
+    topic = await core.topic(name)
+    source = (await core.all_topics()).get(group)
+    reader_group = name if topic.is_queue else resend_group_name(group)
+    shares = await share_progress(core, reader_group)
+    logs = await describe_logs(core, [topic])
+    skipped = await count_skipped(core, group_ranges((), shares, [topic], logs), [topic])
+    offsets = describe_share_offsets(shares, [topic], logs, {}, skipped, wall_ms())
+    queue = source if source is not None and source.is_queue else None
+    return DeadLetterBacklog(group, queue, topic, reader_group, _require_leaders(offsets))
+
+
+async def _dead_letter_topic_of(core: AdminCore, group: str) -> str:
+    if name := (await describe_group_config(core, group))["errors.deadletterqueue.topic.name"].value:
+        return name
+    raise ConfigError(
+        f"{group!r} is no queue, no stage and no share group with a dead-letter topic. Run `rayqueue queue list` "
+        "or `rayqueue stage list`, or set errors.deadletterqueue.topic.name for the share group."
+    )
+
+
+async def _locate_stage_letters(core: AdminCore, stage: StageDescription) -> DeadLetterBacklog:
+    entry = await entry_of(core, stage)
+    if not stage.dead_letter_topic:
+        raise ConfigError(f"The stage {stage.label!r} has no dead letters. Deploy it with a dead_letter_topic.")
+    topic = await core.topic(stage.dead_letter_topic)
+    requested = [CommittedOffset(letters.topic_id, letters.partition, letters.end) for letters in entry.letters]
+    logs = await describe_logs(core, [topic])
+    offsets = describe_offsets(requested, (), {}, [topic], logs, {}, {}, wall_ms())
+    return DeadLetterBacklog(stage.group_id, None, topic, "", _require_leaders(offsets), stage.target)
+
+
+async def dead_letter_sources(core: AdminCore, backlog: DeadLetterBacklog) -> DeadLetterSources:
+    """Returns the topics from which a group's dead letters can have come, according to the cluster's state."""
+    group = backlog.group
+    topics = await core.all_topics()
+    if backlog.queue is not None:
+        return DeadLetterSources({group}, set(), set(topics))
+    if named := (await describe_group_config(core, group))[SOURCES_SETTING].value:
+        return DeadLetterSources(set(named.split(",")), set(), set(topics))
+    read_ids = {summary.partition.topic_id for summary in await share_progress(core, group)}
+    read = {name for name, topic in topics.items() if topic.topic_id in read_ids}
+    return DeadLetterSources(set(), read, set(topics))
+
+
+async def _queues(core: AdminCore, names: Iterable[str] | None) -> tuple[list[TopicInfo], dict[str, TopicInfo]]:
+    """Returns the named queues or all of them, and all topics."""
+    topics = await core.all_topics()
+    if names is None:
+        return listed_queues(topics), topics
+    names = topic_names(names)
+    for name in names:
+        if name not in topics:
+            await core.check_visible(name)
+            raise UnknownTopicOrPartition(
+                f"Queue {name!r} does not exist. Run `rayqueue queue list` to see all queues."
+            )
+        if not topics[name].is_queue:
+            raise InvalidTopic(f"{name!r} is an ordinary topic, not a queue. Use `rayqueue topic` to manage it.")
+    return [topics[name] for name in names], topics
+
+
+def _require_leaders(offsets: list[GroupOffset]) -> list[GroupOffset]:
+    """Returns the offsets of a dead-letter topic, or raises `NotLeaderOrFollower` if some are unknown."""
+    for offset in offsets:
+        if offset.end is None:
+            reason = offset.error or "The leader did not respond."
+            raise NotLeaderOrFollower(f"Cannot read {offset.topic}-{offset.partition}. {reason}")
+    return offsets

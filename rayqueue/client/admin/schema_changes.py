@@ -1,19 +1,21 @@
-"""Checks the user's schemas, turns the arguments of `alter_topic_schema` into changes, and describes the versions."""
+"""Checks the user's schemas, plans and applies the changes of `alter_topic_schema`, and describes the versions."""
 
 from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cached_property
 from typing import Any, NamedTuple, TypeAlias
 
 import pyarrow as pa
 
+from rayqueue._internal.clock import wall_ms
+from rayqueue.client.admin.core import CHANGE_TIMEOUT_MS, AdminCore, check_results
 from rayqueue.client.conversion.decoding import resolve
 from rayqueue.client.conversion.schema_arguments import arrow_field, arrow_schema
-from rayqueue.errors import ConfigError, IncompatibleSchema, SchemaMismatch
+from rayqueue.errors import ConfigError, IncompatibleSchema, SchemaMismatch, UnknownSchemaVersion
 from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.fields import FieldTree, SchemaField, check_widening, child_fields, incompatible
 from rayqueue.format.schema.log_schema import MetadataColumns, evolve, field_tree
@@ -29,7 +31,7 @@ from rayqueue.format.schema.schema_changes import (
     WidenField,
 )
 from rayqueue.format.schema.schemas import leaf_types, opaque_columns, serialize_schema
-from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.controller import ALTER_SCHEMA, AlterSchemaRequest, TopicInfo
 
 # A field's name, or the names from the column down to a nested field, either joined by dots or as a tuple.
 FieldPath = str | tuple[str, ...]
@@ -361,3 +363,30 @@ def _paths(argument: Any, name: str) -> list[Any]:
     if argument is not None and not isinstance(argument, Iterable):
         raise ConfigError(f"{name} must be a list of fields, not {type(argument).__name__}.")
     return [argument] if isinstance(argument, str) else list(argument or ())
+
+
+async def describe_schema_history(core: AdminCore, name: str) -> list[SchemaVersion]:
+    return describe_versions((await core.topic(name)).schema)
+
+
+async def alter_topic_schema(core: AdminCore, name: str, edit: SchemaEdit, dry_run: bool) -> SchemaVersion:
+    attempts = 0
+    while True:
+        topic = await core.topic(name)
+        definition = topic.schema
+        changes = plan_changes(topic, edit)
+        if not changes:
+            return replace(describe_versions(definition)[-1], changes=[])
+        request = AlterSchemaRequest(
+            name, topic.topic_id, definition.version, changes, wall_ms(), CHANGE_TIMEOUT_MS, dry_run
+        )
+        response = await (core.ask_coordinator if dry_run else core.change)(ALTER_SCHEMA, request)
+        try:
+            check_results(response.results, "change")
+        except UnknownSchemaVersion:  # Another client has changed the schema in the meantime.
+            await core.scheduler.sleep(core.network.backoff(attempts))
+            attempts += 1
+            continue
+        key_column = definition.key_column and evolve(definition, changes)[definition.key_column]
+        update = SchemaUpdate(changes, key_column, request.timestamp_ms)
+        return describe_versions(definition.with_update(update))[-1]

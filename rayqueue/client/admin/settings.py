@@ -1,19 +1,42 @@
-"""The settings of topics and of the cluster as the admin client shows them, and the records that a change deletes."""
+"""The admin client's operations on settings, and the preview of the records that a change deletes."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from rayqueue._internal.clock import wall_ms
+from rayqueue.client.admin.core import CHANGE_TIMEOUT_MS, AdminCore, check_results
 from rayqueue.client.admin.descriptions import PartitionDescription, TopicDescription
+from rayqueue.client.admin.leader_queries import list_offsets
+from rayqueue.client.admin.topics import check_column, describe_with_logs
+from rayqueue.client.arguments import check_text
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.group import GroupConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.protections import deleting_changes
 from rayqueue.config.settings import Scope, to_text
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, TopicConfig
-from rayqueue.protocol.controller import ClusterConfigResponse, TokenSource, TopicInfo
+from rayqueue.errors import ConfigError, UnsupportedVersion
+from rayqueue.format.schema.log_schema import field_tree
+from rayqueue.protocol.controller import (
+    ALTER_CLUSTER_CONFIG,
+    ALTER_CONFIG,
+    ALTER_GROUP_CONFIG,
+    DESCRIBE_CLUSTER_CONFIG,
+    DESCRIBE_GROUP_CONFIG,
+    AlterClusterConfigRequest,
+    AlterConfigRequest,
+    AlterGroupConfigRequest,
+    ClusterConfigResponse,
+    DescribeClusterConfigRequest,
+    DescribeGroupConfigRequest,
+    TokenSource,
+    TopicInfo,
+)
 
 _OFFSETS_RETENTION = "offsets.retention.minutes"
 # The setting whose built-in default depends on the replication factor.
@@ -79,7 +102,7 @@ class AffectedTopic:
         return asdict(self)
 
 
-def describe_group_config(overrides: Mapping[str, str], defaults: Mapping[str, str]) -> dict[str, ConfigEntry]:
+def group_config_entries(overrides: Mapping[str, str], defaults: Mapping[str, str]) -> dict[str, ConfigEntry]:
     """Returns the effective settings of a share group, sorted by dotted name. `defaults` are those of the cluster."""
     entries = {}
     for name, declared in sorted(GroupConfig.settings().items()):
@@ -96,7 +119,7 @@ def describe_group_config(overrides: Mapping[str, str], defaults: Mapping[str, s
     return entries
 
 
-def describe_topic_config(topic: TopicInfo) -> dict[str, ConfigEntry]:
+def topic_config_entries(topic: TopicInfo) -> dict[str, ConfigEntry]:
     """Returns the effective settings of a topic, sorted by dotted name."""
     entries = {}
     configs = {**topic.configs, QUEUE_FORMAT: topic.queue_format or DEFAULT_ITEM_FORMAT}
@@ -110,19 +133,6 @@ def describe_topic_config(topic: TopicInfo) -> dict[str, ConfigEntry]:
             source = "cluster"
         entries[name] = ConfigEntry(name, value, source == "default", source, setting.doc if setting else "")
     return entries
-
-
-def describe_cluster_config(stored: ClusterConfigResponse) -> dict[str, ConfigEntry]:
-    """Returns all broker settings and the defaults of topics and groups, sorted by dotted name."""
-    values = stored.values | ({} if stored.token is TokenSource.NONE else {"token": f"<{stored.token.value}>"})
-    # A newer cluster can have settings that this client does not know.
-    entries = {name: ConfigEntry(name, value, False, "cluster") for name, value in values.items()}
-    for name, setting in BrokerConfig.all_settings().items():
-        default = "" if name == _MIN_INSYNC_REPLICAS else to_text(setting.default)
-        source = "cluster" if name in values else "default"
-        value = values.get(name, default)
-        entries[name] = ConfigEntry(name, value, source == "default", source, setting.doc, setting.scope.value)
-    return dict(sorted(entries.items()))
 
 
 @dataclass(frozen=True)
@@ -196,3 +206,123 @@ class RetentionChange:
         if 0 <= config.retention_bytes < size:
             expired.append(records * (size - config.retention_bytes) // size)
         return min(records, max(expired))
+
+
+@contextmanager
+def requiring_known_settings() -> Iterator[None]:
+    """Raises `UnsupportedVersion` if the cluster does not know a setting that this client has validated."""
+    try:
+        yield
+    except ConfigError as error:
+        if not (unknown := re.match(r"Unknown (?:topic|group) setting ('[^']+')", str(error))):
+            raise
+        raise UnsupportedVersion(
+            f"The cluster's release does not have the setting {unknown[1]}. Upgrade the cluster, and run "
+            "'rayqueue upgrade --finalize'."
+        ) from None
+
+
+async def describe_topic_config(core: AdminCore, name: str) -> dict[str, ConfigEntry]:
+    return topic_config_entries(await core.topic(name))
+
+
+async def alter_topic_config(core: AdminCore, name: str, config: Mapping[str, Any]) -> None:
+    changes = _config_changes(config, await core.topic(name))
+    response = await core.change(ALTER_CONFIG, AlterConfigRequest(name, changes, CHANGE_TIMEOUT_MS))
+    check_results(response.results, "change")
+
+
+async def describe_group_config(core: AdminCore, group: str) -> dict[str, ConfigEntry]:
+    request = DescribeGroupConfigRequest(check_text(group, "The group id"))
+    response = await core.ask_coordinator(DESCRIBE_GROUP_CONFIG, request)
+    return group_config_entries(response.overrides, response.defaults)
+
+
+async def alter_group_config(core: AdminCore, group: str, config: Mapping[str, Any]) -> None:
+    if not isinstance(config, Mapping) or not config:
+        raise ConfigError("config must be a dict of group settings. A value of None restores the default.")
+    request = AlterGroupConfigRequest(check_text(group, "The group id"), GroupConfig.to_changes(config))
+    with requiring_known_settings():
+        await core.change(ALTER_GROUP_CONFIG, request)
+
+
+async def describe_cluster_config(core: AdminCore) -> dict[str, ConfigEntry]:
+    """Returns all broker settings and the defaults of topics and groups, sorted by dotted name."""
+    stored = await _stored_settings(core)
+    values = stored.values | ({} if stored.token is TokenSource.NONE else {"token": f"<{stored.token.value}>"})
+    # A newer cluster can have settings that this client does not know.
+    entries = {name: ConfigEntry(name, value, False, "cluster") for name, value in values.items()}
+    for name, setting in BrokerConfig.all_settings().items():
+        default = "" if name == _MIN_INSYNC_REPLICAS else to_text(setting.default)
+        source = "cluster" if name in values else "default"
+        value = values.get(name, default)
+        entries[name] = ConfigEntry(name, value, source == "default", source, setting.doc, setting.scope.value)
+    return dict(sorted(entries.items()))
+
+
+async def alter_cluster_config(core: AdminCore, config: Mapping[str, Any]) -> None:
+    await core.change(ALTER_CLUSTER_CONFIG, AlterClusterConfigRequest(_cluster_changes(config), CHANGE_TIMEOUT_MS))
+
+
+async def preview_config_change(core: AdminCore, config: Mapping[str, Any], topic: str | None) -> list[AffectedTopic]:
+    if topic is None:
+        stored = (await _stored_settings(core)).values
+        changes = _cluster_changes(config)
+        await core.ask_coordinator(ALTER_CLUSTER_CONFIG, AlterClusterConfigRequest(changes, validate_only=True))
+        candidates = [RetentionChange.of_cluster(one, changes, stored) for one in (await core.refresh()).topics]
+    else:
+        info = await core.topic(topic)
+        changes = _config_changes(config, info)
+        validated = await core.ask_coordinator(ALTER_CONFIG, AlterConfigRequest(topic, changes, validate_only=True))
+        check_results(validated.results, "change")
+        # Only a reset needs the cluster's defaults, which the owner of a topic may not be allowed to read.
+        stored = (await _stored_settings(core)).values if None in changes.values() else {}
+        candidates = [RetentionChange.of(info, changes, stored)]
+    deleting = [change for change in candidates if change.changes]
+    described = await describe_with_logs(core, [change.topic for change in deleting])
+    affected = []
+    for change, description in zip(deleting, described, strict=True):
+        if any(one.error or one.start_offset != one.end_offset for one in description.partitions):
+            affected.append(change.describe(description, await _first_recent_offsets(core, change, description)))
+    return affected
+
+
+async def _first_recent_offsets(core: AdminCore, change: RetentionChange, topic: TopicDescription) -> dict[int, int]:
+    if change.max_age_ms is None:
+        return {}
+    keys = [(topic.name, partition.partition) for partition in topic.partitions if partition.records]
+    timestamp = max(0, wall_ms() - change.max_age_ms)
+    offsets = await list_offsets(core, {topic.name: change.topic}, keys, timestamp)
+    return {number: offset for (_, number), offset in offsets.items()}
+
+
+async def _stored_settings(core: AdminCore) -> ClusterConfigResponse:
+    response = await core.ask_coordinator(DESCRIBE_CLUSTER_CONFIG, DescribeClusterConfigRequest())
+    core.change_index = max(core.change_index, response.index)
+    return response
+
+
+def _cluster_changes(config: Mapping[str, Any]) -> dict[str, str | None]:
+    if not isinstance(config, Mapping) or not config:
+        raise ConfigError("config must be a dict of settings. A value of None restores the default.")
+    return BrokerConfig.parse_changes(config)
+
+
+def _config_changes(config: Mapping[str, Any], topic: TopicInfo) -> dict[str, str | None]:
+    """Validates changes of a topic's settings, and returns them as text by dotted name. `None` removes an override."""
+    if not isinstance(config, Mapping) or not config:
+        raise ConfigError("config must be a dict of topic settings. A value of None restores the default.")
+    removed = {TopicConfig.lookup(key).name for key, value in config.items() if value is None}
+    changed = TopicConfig.to_texts({key: value for key, value in config.items() if value is not None})
+    if both := removed.intersection(changed):
+        raise ConfigError(f"Cannot both set and reset {', '.join(sorted(both))}.")
+    kept = {name: topic.configs[name] for name in topic.overrides if name in topic.configs and name not in removed}
+    TopicConfig.parse(kept | changed)
+    if changed.get("partition.by"):
+        check_column(
+            changed["partition.by"],
+            field_tree(topic.schema).columns() if topic.typed else None,
+            "partition.by",
+            ConfigError,
+        )
+    return {**changed, **dict.fromkeys(removed)}

@@ -1,24 +1,51 @@
-"""The description of a `map_topic` stage, from its entry at the group coordinator and from its group's offsets.
+"""The admin client's operations on `map_topic` stages.
 
-The workers store their figures in the metadata of the offsets. They commit them in the same transaction as the results,
-so the figures are exact. A stage has no entry if release 0.2 runs it, if the cluster has feature level 1, or if its
-offsets were restored from the object store. Its description then uses only the offsets.
+The description of a stage comes from its entry at the group coordinator and from its group's offsets. The workers store
+their figures in the metadata of the offsets. They commit them in the same transaction as the results, so the figures
+are exact. A stage has no entry if it last ran before the cluster stored entries, or if its offsets were restored from
+the object store. Its description then uses only the offsets.
 """
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import msgspec
 
+from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import GroupDescription
-from rayqueue.health.stages import INACTIVE_STATES, StageDescription, StageState
-from rayqueue.protocol.groups import STAGE_MARK, DescribeGroupResponse, pipeline_mark
-from rayqueue.protocol.stages import FINAL_STATES, SUPERVISOR_TIMEOUT_MS, DescribedStage
+from rayqueue.client.admin.groups import delete_group, describe_group, list_groups
+from rayqueue.client.arguments import check_text, duration_ms, worker_limits
+from rayqueue.config.settings import INT32_MAX
+from rayqueue.errors import (
+    ConfigError,
+    GroupAuthorizationFailed,
+    GroupNotEmpty,
+    GroupNotFound,
+    RequestTimeout,
+    StageNotFound,
+    UnsupportedVersion,
+)
+from rayqueue.health.stages import INACTIVE_STATES, StageDescription, StageState, find_stage
+from rayqueue.protocol.groups import SHARE_GROUP, STAGE_MARK, DescribeGroupResponse, pipeline_mark
+from rayqueue.protocol.stages import (
+    FINAL_STATES,
+    SUPERVISOR_TIMEOUT_MS,
+    UPDATE_STAGE,
+    DescribedStage,
+    StageEntry,
+    UpdateStageRequest,
+)
 
 # The time that the workers have by default to finish their batches when a stage is stopped or replaced.
 STOP_TIMEOUT_S = 60.0
+# The interval at which a call that waits for a stage repeats its request.
+STAGE_POLL_INTERVAL_S = 0.2
+# A supervisor can die at the end of a stop's timeout, and a failover then restarts the wait for its next report.
+STOP_MARGIN_MS = 2 * SUPERVISOR_TIMEOUT_MS
 
 
 class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit_defaults=True):
@@ -73,14 +100,14 @@ def has_stage(group: DescribeGroupResponse) -> bool:
     return group.stage is not None or any(pipeline_mark(offset.metadata) == STAGE_MARK for offset in group.offsets)
 
 
-def describe_stage(group: GroupDescription) -> StageDescription | None:
+def stage_from_group(group: GroupDescription) -> StageDescription | None:
     """Returns the stage whose progress a group stores, or None if there is none."""
     if group.stored_stage is not None:
         return _from_entry(group, group.stored_stage)
     marked = [offset for offset in group.offsets if pipeline_mark(offset.metadata) == STAGE_MARK]
     if not marked:
         return None
-    # An earlier stage of release 0.2 with the same group may have had another name or other topics.
+    # An earlier stage with the same group may have had another name or other topics.
     last_offset = max(marked, key=lambda offset: offset.committed_ms)
     last_progress = StageProgress.decode(last_offset.metadata) or StageProgress("")
     return _from_offsets(group, last_progress.name, last_offset.topic, last_progress.target)
@@ -140,7 +167,7 @@ def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, s
     report = stage.entry.report
     is_silent = stage.since_report_ms >= SUPERVISOR_TIMEOUT_MS
     if is_silent and any(1000 * member.heard_s < SUPERVISOR_TIMEOUT_MS for member in group.members):
-        return "running", ""  # Release 0.2 has deployed the stage again, and its supervisor sends no reports.
+        return "running", ""  # The workers still send heartbeats, although the supervisor sends no reports.
     if stage.entry.stop_timeout_ms is not None:
         return "stopped" if is_silent or report.state in FINAL_STATES else "stopping", ""
     if is_silent and report.state not in FINAL_STATES:
@@ -153,3 +180,100 @@ def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, s
     if report.state == "running" and not group.members:
         return "starting", report.reason
     return report.state, report.reason
+
+
+async def list_stages(core: AdminCore) -> list[StageDescription]:
+    names = [summary.group for summary in await list_groups(core) if summary.group and summary.type != SHARE_GROUP]
+    return list(filter(None, await core.look_up_each(partial(stage_of, core), names)))
+
+
+async def describe_stage(core: AdminCore, name: str) -> StageDescription:
+    check_text(name, "The name of the stage")
+    # Most stages have the name of their group, which saves a request for every other group.
+    stage = await stage_of(core, name) if name else None
+    if stage is not None and stage.name == name and stage.state not in INACTIVE_STATES:
+        return stage
+    if (stage := find_stage(await list_stages(core), name)) is None:
+        raise StageNotFound(
+            f"No stage has the name or the group {name!r}. Run `rayqueue stage list` to see all stages."
+        )
+    return stage
+
+
+async def scale_stage(core: AdminCore, name: str, concurrency: Any) -> None:
+    await scale_described_stage(core, await describe_stage(core, name), concurrency)
+
+
+async def scale_described_stage(core: AdminCore, stage: StageDescription, concurrency: Any) -> None:
+    limits = worker_limits(concurrency)
+    if stage.state in INACTIVE_STATES:
+        raise ConfigError(
+            f"The stage {stage.label!r} is {stage.state}. Deploy it with map_topic and the new concurrency."
+        )
+    await entry_of(core, stage)
+    await update_stage(core, UpdateStageRequest(stage.group_id, concurrency=limits))
+
+
+async def stop_stage(core: AdminCore, name: str, timeout: Any) -> StageDescription:
+    timeout_ms = duration_ms(timeout, "timeout", INT32_MAX)
+    return await stop_described_stage(core, await describe_stage(core, name), timeout_ms)
+
+
+async def delete_stage(core: AdminCore, name: str) -> None:
+    await delete_described_stage(core, await describe_stage(core, name))
+
+
+async def delete_described_stage(core: AdminCore, stage: StageDescription) -> None:
+    if stage.state not in INACTIVE_STATES:
+        await stop_described_stage(core, stage, round(1000 * STOP_TIMEOUT_S))
+    # The session and the transaction of a worker that was killed take a moment to end.
+    deadline = core.scheduler.now() + STOP_TIMEOUT_S
+    while True:
+        try:
+            return await delete_group(core, stage.group_id)
+        except GroupNotEmpty:
+            if core.scheduler.now() >= deadline:
+                raise
+        await core.scheduler.sleep(STAGE_POLL_INTERVAL_S)
+
+
+async def update_stage(core: AdminCore, request: UpdateStageRequest) -> StageEntry | None:
+    """Changes the entry of a stage, and returns it."""
+    return (await core.call_group(request.group_id, UPDATE_STAGE, request)).entry
+
+
+async def stop_described_stage(core: AdminCore, stage: StageDescription, timeout_ms: int) -> StageDescription:
+    """Stores the request to stop, and waits until the supervisor has followed it or is known to be gone."""
+    deployment_id = (await entry_of(core, stage)).deployment.deployment_id
+    await update_stage(
+        core, UpdateStageRequest(stage.group_id, deployment_id=deployment_id, stop_timeout_ms=timeout_ms)
+    )
+    deadline = core.scheduler.now() + (timeout_ms + STOP_MARGIN_MS) / 1000
+    while (current := await stage_of(core, stage.group_id)) is not None and current.state == "stopping":
+        if core.scheduler.now() >= deadline:
+            raise RequestTimeout(
+                f"The stage {stage.label!r} is still stopping. Look for its workers in Ray's dashboard."
+            )
+        await core.scheduler.sleep(STAGE_POLL_INTERVAL_S)
+    if current is None:
+        raise StageNotFound(f"The stage {stage.label!r} was deleted.")
+    if current.state not in INACTIVE_STATES:
+        raise GroupNotEmpty(f"The stage {stage.label!r} has been deployed again. Repeat the call.")
+    return current
+
+
+async def entry_of(core: AdminCore, stage: StageDescription) -> StageEntry:
+    """Returns the entry of a stage, for the operations that need one."""
+    group = await core.group(stage.group_id)
+    if group.stage is None:
+        raise UnsupportedVersion(
+            f"The cluster stores only the offsets of the stage {stage.label!r}. Deploy it again with map_topic."
+        )
+    return group.stage.entry
+
+
+async def stage_of(core: AdminCore, group: str) -> StageDescription | None:
+    with contextlib.suppress(GroupNotFound, GroupAuthorizationFailed):  # A user can list groups without access.
+        if has_stage(await core.group(group)):
+            return stage_from_group(await describe_group(core, group))
+    return None

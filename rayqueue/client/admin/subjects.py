@@ -1,4 +1,4 @@
-"""The results of `AdminClient.list_subjects` and `AdminClient.describe_subject`."""
+"""The admin client's operations on the schema registry, and their results."""
 
 from __future__ import annotations
 
@@ -6,8 +6,13 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from rayqueue._internal.dependencies import RECORD_DECODERS, Dependency
-from rayqueue.errors import SubjectVersionNotFound
-from rayqueue.protocol.registry import DescribeSubjectResponse, SubjectInfo
+from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.arguments import as_int64, check_text
+from rayqueue.errors import ConfigError, SubjectVersionNotFound
+from rayqueue.protocol import registry
+from rayqueue.protocol.api import Empty
+from rayqueue.schema_registry.schemas import ResolvedSchema
+from rayqueue.schema_registry.subjects import resolve
 
 
 @dataclass(frozen=True)
@@ -80,7 +85,7 @@ class SubjectDescription(SubjectSummary):
         )
 
 
-def summarize_subject(info: SubjectInfo) -> SubjectSummary:
+def _summarize_subject(info: registry.SubjectInfo) -> SubjectSummary:
     """Converts an entry of a broker's response."""
     return SubjectSummary(
         subject=info.subject,
@@ -94,15 +99,6 @@ def summarize_subject(info: SubjectInfo) -> SubjectSummary:
     )
 
 
-def describe_subject(response: DescribeSubjectResponse) -> SubjectDescription:
-    """Converts a broker's response."""
-    versions = [
-        SubjectVersionDescription(one.version, one.schema_id, schema_type.value, one.is_deleted)
-        for one, schema_type in response.versions
-    ]
-    return SubjectDescription(**summarize_subject(response.info).to_dict(), versions=versions)
-
-
 def needed_decoders(subjects: list[SubjectSummary]) -> dict[Dependency, str]:
     """Returns the packages that decode the records of some subjects, each with a sentence that names one subject."""
     needed: dict[Dependency, str] = {}
@@ -110,3 +106,26 @@ def needed_decoders(subjects: list[SubjectSummary]) -> dict[Dependency, str]:
         reason = f"The subject {subject.subject!r} has the type {subject.schema_type}."
         needed.setdefault(RECORD_DECODERS[subject.schema_type], reason)
     return needed
+
+
+async def list_subjects(core: AdminCore) -> list[SubjectSummary]:
+    response = await core.ask_broker(registry.LIST_SUBJECTS, Empty())
+    return [_summarize_subject(info) for info in response.subjects]
+
+
+async def describe_subject(core: AdminCore, subject: str, deleted: bool = False) -> SubjectDescription:
+    request = registry.DescribeSubjectRequest(check_text(subject, "The subject"), bool(deleted))
+    response = await core.ask_broker(registry.DESCRIBE_SUBJECT, request)
+    versions = [
+        SubjectVersionDescription(one.version, one.schema_id, schema_type.value, one.is_deleted)
+        for one, schema_type in response.versions
+    ]
+    return SubjectDescription(**_summarize_subject(response.info).to_dict(), versions=versions)
+
+
+async def get_schema(core: AdminCore, schema_id: int, as_source: bool = False) -> ResolvedSchema:
+    number = as_int64(schema_id)
+    if number is None:
+        raise ConfigError(f"A schema id must be an integer, not {schema_id!r}.")
+    response = await core.ask_broker(registry.GET_SCHEMA, registry.GetSchemaRequest(number, bool(as_source)))
+    return resolve(response.schemas)[number]

@@ -1,17 +1,34 @@
-"""The results of the admin client's methods for transactions (KIP-664)."""
+"""The admin client's operations on transactions, and their results (KIP-664)."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
+from rayqueue._internal.clock import wall_ms
+from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.arguments import PartitionLike, check_text, partition_key
+from rayqueue.client.network.coordinators import coordinator_endpoint
+from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, TRANSACTION_STATE_TOPIC
+from rayqueue.errors import (
+    ConcurrentTransactions,
+    ConfigError,
+    InvalidTransactionState,
+    NotLeaderOrFollower,
+    RayQueueError,
+    TransactionalIdNotFound,
+)
 from rayqueue.health.leaders import from_current_leaders
 from rayqueue.health.transactions import blocked_by
 from rayqueue.protocol import transactions as rpc
-from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.api import Api, Empty
+from rayqueue.protocol.controller import Endpoint, TopicInfo
+from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest, GroupPartition
 from rayqueue.types import TopicPartition
+
+T = TypeVar("T")
 
 HANGING = "Hanging"
 
@@ -61,7 +78,7 @@ class TransactionDescription:
         return {**vars(self), "partitions": partitions, "groups": list(self.groups)}
 
 
-def describe_transaction(
+def transaction_from_response(
     response: rpc.DescribeTransactionResponse, topics: Mapping[bytes, TopicInfo], now_ms: int
 ) -> TransactionDescription:
     """Converts a coordinator's description. `topics` has the topics by id. Deleted topics are left out."""
@@ -111,3 +128,162 @@ def describe_hanging(
 def oldest_first(transaction: TransactionDescription) -> tuple[bool, int, str]:
     """Returns a sort key. The ids without an open transaction come last."""
     return transaction.started_ms is None, transaction.started_ms or 0, transaction.transactional_id
+
+
+async def list_transactions(core: AdminCore, include_idle: bool) -> list[TransactionDescription]:
+    async def list_shard(shard: int) -> list[rpc.TransactionListing]:
+        find = FindGroupCoordinatorRequest("", shard=shard, is_transactional_id=True)
+        request = rpc.ListTransactionsRequest(shard, include_idle=include_idle)
+        call = core.call_group_coordinator(find, rpc.LIST_TRANSACTIONS, request)
+        return (await core.bounded(call)).transactions
+
+    async def describe(name: str) -> rpc.DescribeTransactionResponse | None:
+        try:
+            return await _call_transaction(core, name, rpc.DESCRIBE_TRANSACTION)
+        except TransactionalIdNotFound:  # The id has expired after it was listed.
+            return None
+
+    async def list_hanging() -> list[rpc.OpenTransaction]:
+        hanging, errors = await _ask_participants(core, rpc.LIST_HANGING, Empty())
+        if errors:
+            raise errors[0]
+        return hanging
+
+    # The state topic is created for the first transactional producer.
+    topic = (await core.all_topics()).get(TRANSACTION_STATE_TOPIC)
+    shards = await core.look_up_each(list_shard, range(len(topic.partitions) if topic else 0))
+    names = [one.transactional_id for shard in shards for one in shard]
+    responses = filter(None, await core.look_up_each(describe, names))
+    hanging = await core.bounded(core.network.retry(list_hanging)) if topic else []
+    topics = await core.topics_by_id()
+    found = [transaction_from_response(response, topics, wall_ms()) for response in responses]
+    found += describe_hanging(hanging, topics, wall_ms())
+    return sorted((one for one in found if include_idle or one.age_s is not None), key=oldest_first)
+
+
+async def describe_transaction(core: AdminCore, transactional_id: str) -> TransactionDescription:
+    async def find_hanging() -> TransactionDescription | None:
+        hanging, _ = await _ask_participants(core, rpc.LIST_HANGING, Empty())
+        described = describe_hanging(hanging, await core.topics_by_id(), wall_ms())
+        return next((found for found in described if found.transactional_id == transactional_id), None)
+
+    await _check_transactional_id(core, transactional_id)
+    try:
+        response = await _call_transaction(core, transactional_id, rpc.DESCRIBE_TRANSACTION)
+    except TransactionalIdNotFound:
+        if (hanging := await find_hanging()) is None:
+            raise
+        return hanging
+    if response.started_ms < 0 and (hanging := await find_hanging()) is not None:
+        return hanging
+    return transaction_from_response(response, await core.topics_by_id(), wall_ms())
+
+
+async def abort_transaction(
+    core: AdminCore, transactional_id: str | None, partition: PartitionLike | None = None, group: str | None = None
+) -> None:
+    if [transactional_id, partition, group].count(None) != 2:
+        raise ConfigError("Pass exactly one of transactional_id, partition and group.")
+    if transactional_id is not None:
+        await _abort_by_id(core, transactional_id)
+        return
+    if group is not None:
+        request = rpc.AbortHangingRequest(group_id=group)
+        blocked = f"group {group!r}"
+        aborted = await core.call_group(group, rpc.ABORT_HANGING, request)
+    else:
+        name, number = partition_key(partition)
+        aborted = await _abort_in_partition(core, name, number)
+        blocked = f"partition {name}-{number}"
+    if not aborted.transactions:
+        raise InvalidTransactionState(
+            f"No hanging transaction blocks {blocked}. Run `rayqueue transaction list`. If a coordinator knows "
+            "the transaction, abort it by its transactional id."
+        )
+
+
+async def _abort_in_partition(core: AdminCore, name: str, number: int) -> rpc.HangingTransactions:
+    async def attempt() -> rpc.HangingTransactions:
+        topic = (await core.topics_of([(name, number)]))[name]
+        if (leader := topic.partitions[number].leader_endpoint) is None:
+            raise NotLeaderOrFollower(f"Partition {name}-{number} has no leader. Run `rayqueue status`.")
+        request = rpc.AbortHangingRequest(partition=GroupPartition(topic.topic_id, number))
+        return await core.network.call(leader, rpc.ABORT_HANGING, request)
+
+    return await core.bounded(core.network.retry(attempt))
+
+
+async def _abort_by_id(core: AdminCore, name: str) -> None:
+    """Aborts the ongoing transaction of an id and its hanging ones. It fails only if there is neither."""
+
+    async def check_markers() -> None:
+        response = await _call_transaction(core, name, rpc.DESCRIBE_TRANSACTION)
+        if response.state is rpc.TransactionState.PREPARE_ABORT:
+            raise ConcurrentTransactions(
+                f"The transaction of {name!r} is aborted, but it still blocks the partitions that have not stored "
+                "its marker. Run `rayqueue status` to see whether they are available."
+            )
+
+    await _check_transactional_id(core, name)
+    abort_hanging = rpc.ABORT_HANGING, rpc.AbortHangingRequest(name)
+    try:
+        await _call_transaction(core, name, rpc.ABORT_TRANSACTION)
+    except (TransactionalIdNotFound, InvalidTransactionState):
+        aborted, errors = await _ask_participants(core, *abort_hanging)
+        if errors:
+            raise errors[0] from None
+        if not aborted:
+            raise
+        return
+    await core.bounded(core.network.retry(check_markers))
+    await _ask_participants(core, *abort_hanging)  # The status still reports what an unavailable process has.
+
+
+async def _ask_participants(
+    core: AdminCore, api: Api[Any, rpc.HangingTransactions], request: Any
+) -> tuple[list[rpc.OpenTransaction], list[RayQueueError]]:
+    """Sends a request about hanging transactions to each online leader and group coordinator, once.
+
+    Returns:
+        The transactions in the responses, and the errors of the processes that were unavailable.
+    """
+    found: list[rpc.OpenTransaction] = []
+    errors: list[RayQueueError] = []
+
+    async def ask(target: Endpoint | int) -> None:
+        try:
+            if isinstance(target, int):
+                lookup = FindGroupCoordinatorRequest("", shard=target)
+                target = coordinator_endpoint(await core.ask_broker(FIND_GROUP_COORDINATOR, lookup))
+            found.extend((await core.network.call(target, api, request)).transactions)
+        except RayQueueError as error:
+            if not error.retriable:
+                raise
+            errors.append(error)
+
+    leaders: dict[str, Endpoint] = {}  # By incarnation.
+    shards: dict[int, int] = {}  # For each broker, one of the shards of its group coordinator.
+    for topic in (await core.all_topics()).values():
+        for partition in topic.partitions:
+            if not partition.leader_online or (leader := partition.leader_endpoint) is None:
+                continue
+            if topic.name == GROUPS_TOPIC:
+                shards[partition.leader] = partition.partition
+            elif topic.name not in INTERNAL_TOPICS:
+                leaders[leader.incarnation] = leader
+    targets: list[Endpoint | int] = [*leaders.values(), *shards.values()]
+    await core.look_up_each(ask, targets)
+    return found, errors
+
+
+async def _check_transactional_id(core: AdminCore, name: str) -> None:
+    """Rejects an id that cannot exist. A lookup of its coordinator would create the state topic."""
+    if not check_text(name, "The transactional id"):
+        raise ConfigError("The transactional id must be a non-empty string.")
+    if TRANSACTION_STATE_TOPIC not in await core.all_topics():
+        raise TransactionalIdNotFound(f"No producer has used the transactional id {name!r}.")
+
+
+async def _call_transaction(core: AdminCore, name: str, api: Api[rpc.TransactionRequest, T]) -> T:
+    find = FindGroupCoordinatorRequest(name, is_transactional_id=True)
+    return await core.bounded(core.call_group_coordinator(find, api, rpc.TransactionRequest(name)))

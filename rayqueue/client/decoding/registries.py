@@ -19,6 +19,7 @@ from urllib.parse import quote, unquote, urlsplit
 import msgspec
 
 from rayqueue._internal.dependencies import AVRO_DECODER, JSON_SCHEMA_PARSER, PROTOBUF_DECODER
+from rayqueue.client.admin import subjects
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.decoding.writers import SingleWriterSchema, WriterSchema
 from rayqueue.client.network.client import NetworkClient
@@ -67,7 +68,7 @@ class ClusterRegistry:
 
     async def schema(self, schema_id: int) -> ResolvedSchema | str:
         try:
-            return await self._admin.get_schema(schema_id)
+            return await subjects.get_schema(self._admin, schema_id)
         except SchemaNotFound:
             return _UNKNOWN_ID.format(schema_id)
         except TopicAuthorizationFailed as error:
@@ -76,7 +77,7 @@ class ClusterRegistry:
 
     async def subject_ids(self, subject: str) -> list[int]:
         try:
-            description = await self._admin.describe_subject(subject)
+            description = await subjects.describe_subject(self._admin, subject)
         except SubjectNotFound:
             return []
         return [version.schema_id for version in description.versions[-MAX_VERSIONS:]]

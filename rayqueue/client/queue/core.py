@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from rayqueue.client.admin.queues import delete_queue_request, is_queue, requiring_known_settings
+from rayqueue.client.admin.queues import delete_queue_request
+from rayqueue.client.admin.settings import requiring_known_settings
 from rayqueue.client.consumer.completed_fetch import Deserializers
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.conversion.tables import TopicLayout
@@ -246,7 +247,7 @@ class QueueCore:
         names = [self.name, dead_letter_queue_name(self.name)]
         await metadata.with_default_timeout(metadata.refresh(names))
         queue = metadata.topics.get(self.name)
-        if queue is None or queue.topic_id != self.topic_id or not is_queue(queue):
+        if queue is None or queue.topic_id != self.topic_id or not queue.is_queue:
             return
         request = delete_queue_request(queue, metadata.topics)
         timeout = request.timeout_ms / 1000 + self._network.request_timeout
