@@ -1,4 +1,4 @@
-"""How a fetch uses tasks and threads: no task at the end of the log, and one job for the partitions on disk."""
+"""How a fetch uses threads: no job at the end of the log, and one job for the partitions on disk."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from rayqueue import errors
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.kafka import fetch, record_reader
-from rayqueue.server.network.turns import Turns
+from rayqueue.server.kafka.fetch_sessions import FetchSessionCache, KafkaFetchSession
 from rayqueue.server.replication import disk_operations
 from rayqueue.server.replication.client_reads import ClientReadQueue
 from rayqueue.server.replication.partition import Partition
@@ -61,20 +61,21 @@ def fetch_all(env, topic: str, **body) -> list:
     ]
 
 
-def test_fetch_at_the_end_of_the_log_needs_no_task(start_cluster, monkeypatch):
+def test_fetch_at_the_end_of_the_log_needs_no_job(start_cluster, monkeypatch):
     env = start_cluster()
     topic, replica = filled_topic(env), env.cluster._replicas[0, 0]
     producer, consumer = env.connect_to_leader(topic), env.connect_to_leader(topic)
     assert consumer.fetch(topic, 0)["records"]
-    tasks = count_calls(monkeypatch, Turns, "start_handler")
+    jobs = count_calls(monkeypatch, ClientReadQueue, "submit")
 
+    waits = count_calls(monkeypatch, KafkaFetchSession, "wait")
     waiting = consumer.send(apis.FETCH, fetch_request(topic, 1, max_wait=30_000), FETCH_VERSION)
-    wait_until(lambda: replica.server.memory.held_bytes, TIMEOUT, "the fetch to wait")
+    wait_until(lambda: waits, TIMEOUT, "the fetch to wait")
     producer.produce(topic, build_batch([b"new"], timestamp=-1))
     (entry,) = consumer.receive(apis.FETCH, FETCH_VERSION, waiting)["responses"][0]["partitions"]
     assert [record.value for record in parse_records(entry["records"])] == [b"new"]
     assert not consumer.fetch(topic, 2, max_wait=1)["records"]
-    assert not [turns for turns, *_ in tasks if turns._connection.is_kafka]
+    assert not jobs
     wait_until(lambda: not replica.server.memory.held_bytes and not replica.server.memory.response_bytes, TIMEOUT)
 
 
@@ -82,10 +83,12 @@ def test_waiting_fetch_is_released_when_the_server_closes_its_connection(start_c
     monkeypatch.setattr(fetch, "MAX_WAIT_S", 3600)
     env = start_cluster()
     topic, replica = filled_topic(env), env.cluster._replicas[0, 0]
-    waits = count_calls(monkeypatch, Turns, "run_handler")
+    fetches = count_calls(monkeypatch, FetchSessionCache, "acquire")
+    waits = count_calls(monkeypatch, KafkaFetchSession, "wait")
     env.connect_to_leader(topic).send(apis.FETCH, fetch_request(topic, 1, max_wait=3_600_000), FETCH_VERSION)
-    ((turns, _, _),) = wait_until(lambda: waits, TIMEOUT, "the fetch")
-    replica.call_on_loop(turns._connection.close)
+    wait_until(lambda: waits, TIMEOUT, "the fetch to wait")
+    ((_, request),) = fetches
+    replica.call_on_loop(request.connection.close)
     wait_until(lambda: not replica.server.memory.held_bytes, TIMEOUT)
     assert not any(partition.consumers for partition in replica.manager.partitions.values())
 

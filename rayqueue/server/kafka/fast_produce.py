@@ -1,8 +1,8 @@
 """The fast path for the common form of Kafka's Produce request.
 
 The general path in `produce` spends most of the time for a small request on dicts, generators and futures. Here the
-extension decodes the request and encodes the response. The batches pass the same converter, the same validator and the
-same `Leader.append`.
+extension decodes the request and encodes the response. The batches pass the same `Partition.check_write`, converter,
+validator and `Leader.append`.
 
 The fast path changes nothing until every batch of a request has been validated. It declines a request as soon as any
 part is unusual or invalid, and the general path then handles all of it. The only errors that it reports are those of
@@ -15,7 +15,6 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
-from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import RayQueueError, from_code
 from rayqueue.format import codec
 from rayqueue.format.codec.types import KafkaBatch, ProduceOutcome, ProduceRequest
@@ -32,6 +31,7 @@ from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.quotas import to_throttle_ms
 from rayqueue.server.network.turns import HANDLER_BYTES
 from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.pending_appends import AppendOrigin
 from rayqueue.server.replication.replica_manager import BATCHES_PER_STEP, MAX_INLINE_VALIDATION_BYTES, ValidatedAppend
 
 
@@ -113,7 +113,7 @@ class FastProduce:
         """Converts and validates the batch for one partition. Returns None if the general path must do that.
 
         Raises:
-            RayQueueError: This process does not lead the partition, or the batch is invalid.
+            RayQueueError: The partition has another leader or rejects clients, or the batch is invalid.
         """
         # The general path authorizes the first request of a user for a topic, and audits a denial.
         if caller is not None and not caller.has_used(Operation.WRITE, ResourceType.TOPIC, key):
@@ -121,8 +121,7 @@ class FastProduce:
         topic, partition = self._partitions.leader(key, index)
         if caller is not None and not caller.has_used(Operation.WRITE, ResourceType.TOPIC, topic.topic_id):
             return None  # The name now belongs to another topic.
-        if topic.name in INTERNAL_TOPICS or (partition.remote is not None and partition.remote.is_read_only):
-            return None
+        partition.check_write(AppendOrigin.CONVERTER)
         schema = partition.topic.schemas.current
         produced = conversion.from_kafka_inline(source, schema, partition.config, now_ms, batches_in_request)
         if produced is None:

@@ -1,9 +1,6 @@
 """Kafka's Fetch API: which partitions a response has, how large it is, and when it is sent.
 
 `fetch_sessions` knows which partitions have changed, and `record_reader` converts their records.
-
-A fetch at the end of the log gets its records from memory, and runs without a task. See `Turns.run_handler`. A fetch
-gets a task when it must read from disk, or when its work is too long for one step.
 """
 
 from __future__ import annotations
@@ -96,7 +93,7 @@ class FetchApi:
         self._context = partitions.manager.context
         self._sessions = FetchSessionCache(self._context)
         self._reader = RecordReader(self._context)
-        server.register(apis.FETCH, self._fetch, eager=True)
+        server.register(apis.FETCH, self._fetch)
         server.actor.server.quotas.metered[apis.FETCH.key] = QuotaType.FETCH
 
     async def _fetch(self, request: KafkaRequest) -> Message:
@@ -128,6 +125,8 @@ class FetchApi:
         while session.partitions and not request.connection.closed:
             await self._read_changed(fetch)
             if fetch.is_complete or fetch.is_full or fetch.used_bytes >= min_bytes or loop.time() >= deadline_s:
+                return
+            if request.connection.closed:  # It has closed during the read, so it would not end the wait.
                 return
             if request.memory_bytes + fetch.used_bytes <= ALLOWANCE_BYTES:
                 await session.wait(deadline_s)

@@ -16,11 +16,7 @@ import sys
 from collections import OrderedDict
 from functools import partial
 
-from rayqueue.protocol.kafka.apis import (
-    FetchSessionIdNotFound,
-    FetchSessionTopicIdError,
-    InvalidFetchSessionEpoch,
-)
+from rayqueue.protocol.kafka.apis import FetchSessionIdNotFound, FetchSessionTopicIdError, InvalidFetchSessionEpoch
 from rayqueue.protocol.kafka.codec import ELEMENTS_PER_STEP, MAX_ELEMENTS, Message
 from rayqueue.server.kafka.partitions import topic_key
 from rayqueue.server.kafka.server import KafkaRequest
@@ -171,7 +167,8 @@ class FetchSessionCache:
         # Each session with the size that it is charged. The least recently used one is first.
         self._sessions: OrderedDict[ServerConnection, tuple[KafkaFetchSession, int]] = OrderedDict()
         self._size = 0
-        self._watched_connections: set[ServerConnection] = set()
+        # The session of each open connection's last request, which may be a temporary one.
+        self._last_sessions: dict[ServerConnection, KafkaFetchSession] = {}
 
     async def acquire(self, request: KafkaRequest) -> KafkaFetchSession:
         """Returns the session for a request, with the request's changes. The caller must pass it to `release`.
@@ -200,6 +197,9 @@ class FetchSessionCache:
             raise FetchSessionTopicIdError("A fetch session cannot change between topic names and topic ids.")
         else:
             session.next_epoch = epoch % MAX_INT32 + 1
+        if connection not in self._last_sessions:
+            connection.on_close(partial(self._connection_closed, connection))
+        self._last_sessions[connection] = session
         session.is_in_use = True
         session.used_s = self._loop.time()
         await session.update(body)
@@ -230,9 +230,6 @@ class FetchSessionCache:
         self._sessions[connection] = session, session.size
         self._size += session.size
         self._counters.fetch_sessions = len(self._sessions)
-        if connection not in self._watched_connections:
-            self._watched_connections.add(connection)
-            connection.on_close(partial(self._connection_closed, connection))
         return True
 
     def _remove(self, connection: ServerConnection) -> None:
@@ -245,5 +242,5 @@ class FetchSessionCache:
             session.close_if_unused()
 
     def _connection_closed(self, connection: ServerConnection) -> None:
-        self._watched_connections.remove(connection)
+        self._last_sessions.pop(connection).wake()
         self._remove(connection)

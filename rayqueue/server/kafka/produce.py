@@ -141,7 +141,7 @@ class ProduceApi:
 
     def _convert_inline(self, appends: list[_Append]) -> list[_Converted] | None:
         """Converts the batches of a small request. Returns None if one of them is invalid or needs more work."""
-        now_ms = int(self._context.wall_clock() * 1000)
+        now_ms = self._context.wall_ms()
         converted = []
         for append in appends:
             schema = append.partition.topic.schemas.current
@@ -178,7 +178,7 @@ class ProduceApi:
         Each batch has separate limits. The batches after the first `MAX_WORK_BYTES` fail with a retriable error. So do
         the batches beyond the number that a native request may have.
         """
-        now_ms = int(self._context.wall_clock() * 1000)
+        now_ms = self._context.wall_ms()
         batch_limit = self._batch_limit
         converted: list[_Converted] = []
         work = 0

@@ -101,7 +101,6 @@ class _Route(NamedTuple):
         slots: Limits the number of responses that are being built, if they can be large.
         is_checked: Whether the request of a user needs an `Authorization`.
         audit: See `KafkaPermission`.
-        eager: See `KafkaServer.register`.
     """
 
     handler: Handler
@@ -109,7 +108,6 @@ class _Route(NamedTuple):
     slots: asyncio.Semaphore | None = None
     is_checked: bool = False
     audit: Callable[[Message], str] | None = None
-    eager: bool = False
 
 
 class KafkaServer:
@@ -133,13 +131,7 @@ class KafkaServer:
         return KafkaSession(self, connection)
 
     def register(
-        self,
-        api: KafkaApi,
-        handler: Handler,
-        *,
-        pipelined: bool = False,
-        large_response: bool = False,
-        eager: bool = False,
+        self, api: KafkaApi, handler: Handler, *, pipelined: bool = False, large_response: bool = False
     ) -> None:
         """Adds the handler of an API. It keeps running if the client disconnects, so its waits need deadlines.
 
@@ -150,7 +142,6 @@ class KafkaServer:
             large_response: Whether a small request can have a large response. A response is charged only once it has
                 been written, so such requests wait for memory and run a few at a time. The handler must be a
                 coroutine function.
-            eager: Whether the handler starts without a task. It must meet the conditions of `Turns.run_handler`.
 
         Raises:
             KeyError: The permission of the API is not declared.
@@ -161,7 +152,7 @@ class KafkaServer:
         slots = asyncio.Semaphore(MAX_LARGE_RESPONSES) if large_response else None
         assert api.key not in self.handlers, f"{api.name} is already registered."
         is_checked = permission is not BY_HANDLER
-        self.handlers[api.key] = _Route(handler, pipelined, slots, is_checked, permission.audit, eager)
+        self.handlers[api.key] = _Route(handler, pipelined, slots, is_checked, permission.audit)
 
 
 @dataclass(slots=True)
@@ -296,7 +287,7 @@ class KafkaSession:
         registered = self._own_handlers.get(api.key) or self._server.handlers.get(api.key)
         if registered is None:
             raise ProtocolError(f"A bootstrap address does not serve {api.name} requests.")
-        handler, pipelined, slots, is_checked, audit, eager = registered
+        handler, pipelined, slots, is_checked, audit = registered
         request_schema, response_schema = self._server.schemas[api.key, version]
         _, sent_version, correlation_id, name_length = REQUEST_HEADER.unpack_from(frame, SIZE.size)
         body_at = REQUEST_HEADER_END + max(0, name_length)
@@ -336,11 +327,7 @@ class KafkaSession:
         else:
             connection.pause_reading()
         on_done = connection.request_finished if pipelined else connection.resume_reading
-        responding = self._respond_later(pending, response, slots, on_done)
-        if eager:
-            connection.turns.run_handler(responding, size)
-        else:
-            connection.turns.start_handler(responding, size, response)
+        connection.turns.start_handler(self._respond_later(pending, response, slots, on_done), size, response)
 
     # Responding
 

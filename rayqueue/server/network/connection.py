@@ -412,5 +412,4 @@ class ServerConnection(FramedConnection):
         if self._linger_timer is not None:
             self._linger_timer.cancel()
         self.charges.close()
-        self.turns.close()
         self._session = self._native_session  # This frees the responses that a Kafka session has not sent.

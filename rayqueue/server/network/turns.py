@@ -35,10 +35,6 @@ def run_steps(steps: Generator[Any, None, T]) -> Generator[Any, None, T]:
     return (yield from steps)
 
 
-async def _finish_steps(steps: Generator[Any, None, None]) -> None:
-    await run_steps(steps)
-
-
 class WaitingConnection(Protocol):
     """The part of a `ServerConnection` that `Turns` needs."""
 
@@ -75,7 +71,6 @@ class Turns:
         self._share = connection.share
         self._charges = connection.charges
         self._throttle = connection.throttle
-        self._awaited: asyncio.Future[Any] | None = None  # What a handler without a task is waiting for.
         self._buffered_bytes = 0  # The received bytes that have not been parsed.
         self._postponed_bytes = 0  # The size of the frame that waits.
 
@@ -96,49 +91,6 @@ class Turns:
 
         self._charges.hold(size + HANDLER_BYTES)
         self._track(self._scheduler.in_turns(self._share, handler)).add_done_callback(release)
-
-    def run_handler(self, handler: Awaitable[None], size: int) -> None:
-        """Works like `start_handler`, but runs the first step now, and creates a task only if the handler needs one.
-
-        A callback continues the handler after each future that it awaits. The future is cancelled if the connection
-        closes. The handler gets a task at its first `asyncio.sleep(0)`. It needs one before it waits for another
-        thread, because `current_share` is None without a task.
-
-        The caller must be a step of the connection. The connection must not be read until the handler has finished,
-        and the handler must catch its exceptions.
-        """
-        self._charges.hold(size + HANDLER_BYTES)
-        self._continue_handler(handler.__await__(), size)
-
-    def _continue_handler(self, steps: Generator[Any, None, None], size: int) -> None:
-        try:
-            awaited = steps.send(None)
-        except (StopIteration, asyncio.CancelledError):
-            self._charges.release(size + HANDLER_BYTES)
-            return
-        if awaited is None:
-            self.start_handler(_finish_steps(steps), size)
-            self._charges.release(size + HANDLER_BYTES)
-            return
-        self._awaited = awaited
-        awaited.add_done_callback(partial(self._future_done, partial(self._resume_handler, steps, size)))
-        if self._connection.closed:
-            self.close()
-
-    def _future_done(self, step: Callable[[], None], _: asyncio.Future[Any]) -> None:
-        self._awaited = None
-        self._scheduler.run(self._share, step)
-
-    def _resume_handler(self, steps: Generator[Any, None, None], size: int) -> None:
-        started_s = self._scheduler.clock()
-        self._continue_handler(steps, size)
-        self._share.used_s += self._scheduler.clock() - started_s
-        self._throttle.record_request_time()
-
-    def close(self) -> None:
-        """Ends the handler that waits without a task."""
-        if self._awaited is not None:
-            self._awaited.cancel()
 
     def postpone(self, size: int, action: Callable[[], None]) -> None:
         """Stops reading until the connection may use `size` bytes and has its turn, and then calls `action`.

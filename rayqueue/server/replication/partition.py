@@ -56,7 +56,7 @@ from rayqueue.server.replication.leader import DELETION_POLL_INTERVAL_S, Leader
 from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import NO_EPOCH, Assignment, SubscribedConsumer, TopicMetadata
-from rayqueue.server.replication.pending_appends import PendingBatch
+from rayqueue.server.replication.pending_appends import AppendOrigin, PendingBatch
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.replication.remote_log import RemoteCache, RemoteLog
 from rayqueue.server.replication.unified_log import UnifiedLog, end_of_epoch
@@ -325,6 +325,20 @@ class Partition:
         return self.leader
 
     # Appending
+
+    def check_write(self, origin: AppendOrigin) -> AppendOrigin:
+        """Checks that the topic accepts a writer's batches, and returns the origin that they have in this topic.
+
+        Raises:
+            InvalidTopic: The topic is read-only, or it is internal and the writer is a client.
+        """
+        if self.remote is not None and self.remote.is_read_only:
+            raise read_only_error(self.topic.name, "write to")
+        if self.topic.name not in INTERNAL_TOPICS:
+            return origin
+        if origin not in (AppendOrigin.MEMBER, AppendOrigin.COORDINATOR):
+            raise InvalidTopic(f"Clients cannot write to the internal topic {self.topic.name}.")
+        return AppendOrigin.COORDINATOR
 
     def optional_columns(self, batch: ProduceBatch, size: int) -> int:
         """Returns the optional columns with which the next batch of a typed topic should be stored.

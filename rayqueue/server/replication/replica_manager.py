@@ -24,7 +24,6 @@ from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     CorruptRecord,
-    InvalidTopic,
     NotLeaderOrFollower,
     RayQueueError,
     RecordTooLarge,
@@ -51,13 +50,7 @@ from rayqueue.net.connection import Connector
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.metrics import ReplicaMetrics
-from rayqueue.protocol.replica import (
-    MAX_DECOMPRESSED_REQUEST_BYTES,
-    MappedReads,
-    ProduceBatch,
-    ProduceResult,
-)
-from rayqueue.protocol.tiering import read_only_error
+from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, MappedReads, ProduceBatch, ProduceResult
 from rayqueue.protocol.transactions import PartitionMarker
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Caller
@@ -292,13 +285,7 @@ class ReplicaManager:
                         caller.require(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, batch.transactional_id)
                 key = batch.topic_id, batch.partition
                 partition = self.partitions.get(key) or self.get_partition(*key)  # This saves a call for each batch.
-                if partition.remote is not None and partition.remote.is_read_only:
-                    raise read_only_error(partition.topic.name, "write to")
-                pending = PendingBatch(request, index, batch, origin, None)
-                if partition.topic.name in INTERNAL_TOPICS:
-                    if origin not in (AppendOrigin.MEMBER, AppendOrigin.COORDINATOR):
-                        raise InvalidTopic(f"Clients cannot write to the internal topic {partition.topic.name}.")
-                    pending.origin = AppendOrigin.COORDINATOR
+                pending = PendingBatch(request, index, batch, partition.check_write(origin), None)
                 inline_bytes += len(data[index])
                 columns = partition.optional_columns(batch, len(data[index])) if batch.schema_version else 0
                 validator = partition.topic.validator
