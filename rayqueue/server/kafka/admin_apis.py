@@ -62,7 +62,7 @@ from rayqueue.server.kafka.metadata_apis import (
     replica_nodes,
 )
 from rayqueue.server.kafka.permissions import authorized_operations
-from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.network.listener import Listener
 from rayqueue.server.permissions import delete_topic
 
@@ -179,7 +179,9 @@ class ControllerCalls:
         """Sends a request, and returns the error fields for each topic name."""
         results = (await self.call(api, request)).results
         # With a timeout, the change is committed but a replica has not applied it yet. Kafka reports that as success.
-        return {result.name: {} if result.error in (0, RequestTimeout.code) else _failure(result) for result in results}
+        return {
+            result.name: {} if result.error == RequestTimeout.code else _result_fields(result) for result in results
+        }
 
 
 class AdminApis:
@@ -214,13 +216,13 @@ class AdminApis:
                 if (text := spec.configs.pop(SCHEMA_SETTING, None)) is not None:
                     spec.schema = await self._server.actor.run_blocking(_serialized_schema, text)
             except RayQueueError as error:
-                results[name] = _failure(error)
+                results[name] = error_fields(error)
                 specs.pop(name, None)
         try:
             native = rpc.CreateTopicsRequest(list(specs.values()), calls.wait_ms, validate_only)
             results |= await calls.change_topics(rpc.CREATE_TOPICS, native)
         except RayQueueError as error:
-            results |= dict.fromkeys(specs, _failure(error))
+            results |= dict.fromkeys(specs, error_fields(error))
         for name, result in results.items():
             if not result:
                 results[name] = self._describe_new_topic(specs[name], validate_only)
@@ -250,14 +252,14 @@ class AdminApis:
             for key in topics:
                 name, topic_id = key
                 if (name is None) == (topic_id == NO_TOPIC_ID):
-                    results[key] = _failure(ProtocolError("Identify a topic by either its name or its id."))
+                    results[key] = error_fields(ProtocolError("Identify a topic by either its name or its id."))
                 elif name is None and topic_id not in state.topics_by_id:
-                    results[key] = _failure(apis.UnknownTopicId("No topic has this id."))
+                    results[key] = error_fields(apis.UnknownTopicId("No topic has this id."))
                 else:
                     name = state.topics_by_id[topic_id].name if name is None else name
                     caller = request.connection.peer.caller
                     if caller is not None and (denial := caller.find_denial(delete_topic(state, name))):
-                        results[key] = _failure(denial)
+                        results[key] = error_fields(denial)
                     else:
                         names[key] = name
             ids = {name: topic_id for (_, topic_id), name in names.items() if topic_id != NO_TOPIC_ID}
@@ -268,7 +270,7 @@ class AdminApis:
             by_name = await calls.change_topics(rpc.DELETE_TOPICS, native)
             results |= {key: {"name": name, **(by_name[name] or deleted.get(name, {}))} for key, name in names.items()}
         except RayQueueError as error:
-            results = dict.fromkeys(topics, _failure(error)) | results
+            results = dict.fromkeys(topics, error_fields(error)) | results
         _count_failures(request, ((names.get(key) or key[0] or "", result) for key, result in results.items()))
         return {"responses": [{"name": key[0], "topic_id": key[1], **result} for key, result in results.items()]}
 
@@ -357,7 +359,7 @@ class AdminApis:
                 if kind == ConfigResource.TOPIC and (topic := self._loader.state.topics[name]).typed:
                     entries += await self._server.actor.run_blocking(_schema_settings, topic.schema)
             except RayQueueError as error:
-                results.append({**resource, **_failure(error)})
+                results.append({**resource, **error_fields(error)})
                 continue
             if keys := set(resource["configuration_keys"] or ()):
                 entries = [entry for entry in entries if entry["name"] in keys]
@@ -463,7 +465,7 @@ class AdminApis:
                 if wanted is not None or code != ErrorCode.ELECTION_NOT_NEEDED:
                     results[key] = {"error_code": code}
         except RayQueueError as error:
-            response = _failure(error)
+            response = error_fields(error)
             results = dict.fromkeys(results, response)
         topics = _by_topic(results, "partition_id").items()
         return {**response, "replica_election_results": [{"topic": t, "partition_result": ps} for t, ps in topics]}
@@ -479,14 +481,16 @@ class AdminApis:
             for key, partition in _find_partitions(await calls.current_state(), targets, results).items():
                 nodes = targets[key]["replicas"]
                 if nodes is not None and not may_resize and len(nodes) != len(partition.target or partition.replicas):
-                    results[key] = _failure(InvalidReplicationFactor("The request must keep the replication factor."))
+                    results[key] = error_fields(
+                        InvalidReplicationFactor("The request must keep the replication factor.")
+                    )
                 else:
                     replicas = None if nodes is None else _assignment(nodes).replicas
                     changes[key] = rpc.Reassignment(partition.topic_id, partition.partition, replicas)
             native = await calls.call(rpc.REASSIGN_PARTITIONS, rpc.ReassignPartitionsRequest(list(changes.values())))
         except RayQueueError as error:
-            return _failure(error)
-        results |= {key: _failure(one) if one.error else {} for key, one in zip(changes, native.results, strict=True)}
+            return error_fields(error)
+        results |= {key: _result_fields(one) for key, one in zip(changes, native.results, strict=True)}
         topics = [{"name": name, "partitions": ps} for name, ps in _by_topic(results, "partition_index").items()]
         return {"allow_replication_factor_change": may_resize, "responses": topics}
 
@@ -513,10 +517,8 @@ class AdminApis:
 # The entries of requests and responses
 
 
-def _failure(error: RayQueueError | rpc.NamedError) -> Message:
-    if isinstance(error, rpc.NamedError):
-        return {"error_code": error_code(error.error), "error_message": error.message}
-    return {"error_code": error_code(error.code), "error_message": str(error)}
+def _result_fields(result: rpc.NamedError) -> Message:
+    return {"error_code": error_code(result.error), "error_message": result.message} if result.error else {}
 
 
 def _count_failures(request: KafkaRequest, results: Iterable[tuple[str, Message]]) -> None:
@@ -529,7 +531,7 @@ def _count_failures(request: KafkaRequest, results: Iterable[tuple[str, Message]
 def _distinct(entries: list[Message], key: Callable[[Message], Key]) -> tuple[dict[Key, Message], dict[Key, Message]]:
     """Returns the entries whose key occurs once, and a failure for each other key."""
     counts = Counter(map(key, entries))
-    failure = _failure(ProtocolError("The request lists this entry more than once."))
+    failure = error_fields(ProtocolError("The request lists this entry more than once."))
     distinct = {key(entry): entry for entry in entries if counts[key(entry)] == 1}
     return distinct, {repeated: failure for repeated, count in counts.items() if count > 1}
 
@@ -540,13 +542,13 @@ async def _apply_each(
     """Applies the entries of a request one after the other, and returns the error fields for each key."""
     distinct, results = _distinct(entries, key)
     if len(distinct) > MAX_SHORT_LIST:
-        failure = _failure(ProtocolError(f"A request can change at most {MAX_SHORT_LIST} topics. Split it."))
+        failure = error_fields(ProtocolError(f"A request can change at most {MAX_SHORT_LIST} topics. Split it."))
         return results | dict.fromkeys(distinct, failure)
     for name, entry in distinct.items():
         try:
             results[name] = await apply(entry)
         except RayQueueError as error:
-            results[name] = _failure(error)
+            results[name] = error_fields(error)
     return results
 
 

@@ -43,7 +43,7 @@ from rayqueue.server.groups.group import check_id
 from rayqueue.server.groups.records import by_topic
 from rayqueue.server.kafka.local_coordinator import REQUEST_TIMEOUT_S, LocalCoordinator
 from rayqueue.server.kafka.permissions import authorized_operations
-from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.kafka.topic_matcher import TopicMatcher
 from rayqueue.server.network.scheduler import map_in_steps
 from rayqueue.server.peers import PeerConnections
@@ -538,11 +538,6 @@ def _may_see(caller: Caller | None, topic: str) -> bool:
 def _new_member_id(prefix: str) -> str:
     suffix = f"-{uuid.uuid4()}"
     return prefix[: MAX_ID_CHARACTERS - len(suffix)] + suffix
-
-
-def error_fields(error: RayQueueError) -> Message:
-    """Returns the fields that report an error."""
-    return {"error_code": error_code(error.code), "error_message": str(error)}
 
 
 def _reject(request: KafkaRequest, error: RayQueueError) -> Message:

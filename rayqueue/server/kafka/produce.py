@@ -30,7 +30,7 @@ from rayqueue.metadata.state import Topic
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.kafka import apis, conversion, records
-from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, error_code
+from rayqueue.protocol.kafka.apis import InvalidRequiredAcks
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.protocol.kafka.conversion import ProducedBatch
 from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
@@ -38,7 +38,7 @@ from rayqueue.security.acls import Operation
 from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.record_errors import RecordErrors
-from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.network.scheduler import ITEMS_PER_STEP, in_steps
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH
@@ -84,7 +84,7 @@ class _Append:
             # The traceback and the context would keep the parsed records in memory.
             self.invalid = error.with_traceback(None)
             error.__context__ = None
-        _set_error(self.response, error)
+        self.response.update(error_fields(error))
         self.request.connection.count_rejection(self.topic.name, error)
 
 
@@ -133,7 +133,7 @@ class ProduceApi:
             topic, partition = self._partitions.leader(key, entry["index"])
             appends.append(_Append(topic, partition, batch, response, request))
         except RayQueueError as error:
-            _set_error(response, error)
+            response.update(error_fields(error))
             request.connection.count_rejection(self._partitions.topic_name(key), error)
         return response
 
@@ -327,11 +327,6 @@ def describe_batch(
         schema_version=schema.version,
         is_pipelined=source.producer_id != NO_PRODUCER,
     )
-
-
-def _set_error(response: Message, error: RayQueueError) -> None:
-    response["error_code"] = error_code(error.code)
-    response["error_message"] = str(error)
 
 
 def _complete(request: KafkaRequest, future: asyncio.Future[Message | None]) -> None:

@@ -7,22 +7,15 @@ the marker itself only for a *hanging* transaction, which no coordinator knows.
 
 from __future__ import annotations
 
-from rayqueue.errors import (
-    InvalidTransactionState,
-    NotLeaderOrFollower,
-    ProducerFenced,
-    ProtocolError,
-    RayQueueError,
-)
+from rayqueue.errors import InvalidTransactionState, NotLeaderOrFollower, ProducerFenced, ProtocolError, RayQueueError
 from rayqueue.format.batch_header import SEQUENCE_MODULUS
 from rayqueue.protocol import transactions as rpc
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.protocol.transactions import NO_TRANSACTION, Marker, TransactionState
-from rayqueue.server.kafka.group_apis import error_fields
 from rayqueue.server.kafka.partitions import LocalPartitions
-from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.replication.producer_state import ProducerStateEntry
 from rayqueue.server.replication.transaction_index import UnstableTransaction

@@ -34,7 +34,7 @@ from rayqueue.net.framing import (
     Buffer,
 )
 from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi
+from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi, error_code
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas, read_acks
 from rayqueue.protocol.kafka.response_fields import check_fields, load_response_fields
 from rayqueue.security.sasl import MECHANISMS, SaslServer
@@ -91,6 +91,11 @@ class KafkaRequest:
 
 # A handler returns the response, or None if the request gets none. An exception closes the connection.
 Handler = Callable[[KafkaRequest], Message | Awaitable[Message | None] | None]
+
+
+def error_fields(error: RayQueueError) -> Message:
+    """Returns the fields that report an error."""
+    return {"error_code": error_code(error.code), "error_message": str(error)}
 
 
 class _Route(NamedTuple):

@@ -29,7 +29,7 @@ from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action
 from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka.record_reader import convert_batches
-from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH
@@ -294,7 +294,7 @@ def _acknowledgements(batches: list[Message], types: Mapping[int, AcknowledgeTyp
 def _reject(request: KafkaRequest, error: RayQueueError) -> Message:
     if not isinstance(error, ShareSessionNotFound | InvalidShareSessionEpoch):  # The client then opens a new session.
         request.connection.count_rejection("", error)
-    return {"error_code": error_code(error.code), "error_message": str(error)}
+    return error_fields(error)
 
 
 async def _encode(partition: Partition, batches: LogSlice, limit: int) -> Encoded[list[bytes]]:

@@ -21,12 +21,11 @@ from rayqueue.server.kafka.group_apis import (
     LocalGroupCoordinator,
     describe_assignment,
     describe_member,
-    error_fields,
     for_each_group,
     group_operations,
     or_error,
 )
-from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
+from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.network.scheduler import in_steps, map_in_steps
 from rayqueue.server.peers import PeerConnections
 
