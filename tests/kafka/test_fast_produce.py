@@ -116,6 +116,20 @@ def test_truncated_or_extended_frame_is_declined(version):
     assert not check_decoding(memoryview(frame + b"\0"))
 
 
+def test_read_only_topic_rejects_a_batch(start_cluster, tmp_path):
+    env = start_cluster(config={"remote.storage.uri": tmp_path})
+    original = env.topic(config={"remote.storage.enable": True, "remote.upload.interval.ms": 100})
+    connection = env.connect_to_leader(original)
+    assert connection.produce(original, batch(timestamp=-1))["error_code"] == 0
+    wait_until(lambda: any(stored.size for stored in env.admin.list_stored_topics()), TIMEOUT, "the upload")
+    env.admin.restore_topic("copy", env.admin.describe_topic(original).remote_uri, read_only=True)
+    wait_until(lambda: env.partition("copy").end_offset == 1, TIMEOUT, "the leader")
+
+    # The fast path does not receive the first request of a connection, so this one is reused.
+    assert connection.produce("copy", batch(timestamp=-1))["error_code"] == errors.InvalidTopic.code
+    assert env.partition("copy").end_offset == 1
+
+
 def test_response_waits_for_the_followers_and_for_earlier_responses(start_cluster, monkeypatch):
     env = start_cluster(
         brokers=2, config={"min.insync.replicas": 2, "replica.lag.time.max.ms": 600_000, "max.in.flight.requests": 2}

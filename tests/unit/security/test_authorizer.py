@@ -16,7 +16,7 @@ from rayqueue.metadata.records import (
     without_credentials,
 )
 from rayqueue.metadata.state import ClusterState, MetadataImage
-from rayqueue.security.acls import Operation, PatternType, PermissionType, ResourceType
+from rayqueue.security.acls import CLUSTER_NAME, OPERATIONS, Operation, PatternType, PermissionType, ResourceType
 from rayqueue.security.authorizer import Authorizer
 from rayqueue.security.caller import MAX_REMEMBERED_BYTES, Caller
 from rayqueue.security.scram import ScramCredential, ScramMechanism
@@ -52,6 +52,28 @@ def test_decision_equals_that_of_a_search_through_all_acls(added, removed, opera
     is_implied = operation is DESCRIBE and any(acl.permission == "allow" for acl in relevant)
     expected = "deny" not in exact and ("allow" in exact or is_implied)
     assert authorizer.authorize("ana", "10.0.0.1", operation, TOPIC, name) == expected
+
+
+@pytest.mark.parametrize("kind", OPERATIONS)
+def test_denial_of_all_operations_overrides_every_permission(kind: ResourceType):
+    name = CLUSTER_NAME if kind is ResourceType.CLUSTER else "orders"
+    denials = [Acl(user, Operation.ALL, kind, name, permission="deny") for user in ("ana", "*")]
+    if kind is not ResourceType.CLUSTER:
+        denials.append(Acl("ana", Operation.ALL, kind, "*", permission="deny"))
+        denials.append(Acl("ana", Operation.ALL, kind, "ord", "prefixed", permission="deny"))
+
+    def allowed_operations(*added: Acl) -> list[Operation]:
+        authorizer = Authorizer()
+        for acl in added:
+            authorizer.add(acl)
+        return [one for one in OPERATIONS[kind] if authorizer.authorize("ana", "10.0.0.1", one, kind, name)]
+
+    for operation in (Operation.ALL, *OPERATIONS[kind]):
+        permission = Acl("ana", operation, kind, name)
+        assert allowed_operations(permission)
+        for denial in denials:
+            assert allowed_operations(permission, denial) == []
+            assert allowed_operations(denial, permission) == []
 
 
 @pytest.mark.parametrize(
