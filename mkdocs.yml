@@ -118,6 +118,7 @@ nav:
       - reference/kafka-protocol.md
   - Development:
       - development/architecture.md
+      - development/invariants.md
       - development/protocol.md
       - development/storage-format.md
       - development/testing.md

@@ -1,4 +1,4 @@
-"""Writes the references of the CLI, the settings, the metrics and the Kafka APIs into their pages, from the code.
+"""Writes the references of the CLI, the settings, the metrics and both protocols into their pages, from the code.
 
 A page marks such a part with `<!-- generated: NAME -->` and `<!-- end of generated text -->`. This program replaces the
 text between them with the result of `GENERATORS[NAME]`. The pages are committed, so they can be read in a checkout.
@@ -7,13 +7,18 @@ text between them with the result of `GENERATORS[NAME]`. The pages are committed
 
 from __future__ import annotations
 
+import importlib
+import inspect
+import pkgutil
 import re
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from types import ModuleType
 
 import click
 
+from rayqueue import protocol
 from rayqueue.cli.main import cli
 from rayqueue.config import AdminConfig, BrokerConfig, ConsumerConfig, ProducerConfig, TopicConfig
 from rayqueue.config.clients import ShareConsumerConfig
@@ -21,6 +26,7 @@ from rayqueue.config.group import GroupConfig
 from rayqueue.config.settings import INT32_MAX, INT64_MAX, Config, Scope, Setting
 from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES, Family
 from rayqueue.errors import ConfigError
+from rayqueue.protocol.api import Api
 from rayqueue.protocol.kafka.apis import SUPPORTED
 
 DOCS = Path(__file__).parent
@@ -103,6 +109,38 @@ def kafka_apis() -> str:
     return "\n".join(["| API | Key | Versions |", "|---|--:|---|", *rows])
 
 
+def native_rpcs() -> str:
+    """Returns a table for each module that declares RPCs, below the first line of the module's docstring."""
+    lines = []
+    for found in pkgutil.walk_packages(protocol.__path__, "rayqueue.protocol."):
+        module = importlib.import_module(found.name)
+        apis = _declared_rpcs(module)
+        if not apis:
+            continue
+        lines += [f"### `{found.name.removeprefix('rayqueue.')}`", "", module.__doc__.splitlines()[0], ""]
+        lines += ["| Key | RPC | Request | Sent by |", "|--:|---|---|---|"]
+        for api in apis:
+            lines.append(f"| {api.key} | {api.name} | `{api.request.__name__}` | {_senders(api)} |")
+        lines.append("")
+    return "\n".join(lines)
+
+
+def _declared_rpcs(module: ModuleType) -> list[Api]:
+    """Returns the RPCs of a module in the order of their keys, without those that it imports."""
+    source = inspect.getsource(module)
+    apis = []
+    for name, value in vars(module).items():
+        if isinstance(value, Api) and re.search(rf"^{name}\b", source, re.MULTILINE):
+            apis.append(value)
+    return sorted(apis, key=lambda api: api.key)
+
+
+def _senders(api: Api) -> str:
+    if not api.members_only:
+        return "Clients"
+    return "Members, for a client" if api.is_client_work else "Members"
+
+
 def metrics_reference(families: Iterable[Family]) -> str:
     entries = []
     for family in families:
@@ -114,6 +152,7 @@ def metrics_reference(families: Iterable[Family]) -> str:
 GENERATORS: dict[str, Callable[[], str]] = {
     "cli": cli_reference,
     "kafka apis": kafka_apis,
+    "native rpcs": native_rpcs,
     "kafka metrics": lambda: metrics_reference(KAFKA_FAMILIES),
     "rayqueue metrics": lambda: metrics_reference(RAYQUEUE_FAMILIES),
     "client settings": lambda: settings_reference(AdminConfig),

@@ -1,4 +1,4 @@
 """Users, SASL and ACLs. This package performs no I/O, and both protocols use it.
 
-`net.access` applies it to connections. `server.permissions` and `server.kafka.permissions` declare what each API needs.
+`server.network.access` applies it to connections. The two `permissions` modules of `server` declare what APIs need.
 """
