@@ -20,11 +20,6 @@ MAX_LISTED_TOPICS = 20
 routes = web.RouteTableDef()
 
 
-def setup(app: web.Application) -> None:
-    """Adds the routes."""
-    app.add_routes(routes)
-
-
 # Users
 
 

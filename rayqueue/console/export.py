@@ -35,11 +35,6 @@ class ExportRequest(RecordSelection):
     format: Literal["parquet", "csv", "jsonl"] = "parquet"
 
 
-def setup(app: web.Application) -> None:
-    """Adds the route."""
-    app.add_routes(routes)
-
-
 @routes.get("/api/topics/{topic}/export", allow_head=False)
 @requires(on_topic(Operation.READ))
 async def export(request: web.Request) -> web.StreamResponse:

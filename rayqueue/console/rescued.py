@@ -41,11 +41,6 @@ MAX_PROPOSED_FIELDS = 50
 routes = web.RouteTableDef()
 
 
-def setup(app: web.Application) -> None:
-    """Adds the route."""
-    app.add_routes(routes)
-
-
 @routes.get("/api/topics/{topic}/rescued")
 @requires(on_topic(Operation.READ))
 async def describe_rescued(request: web.Request) -> web.Response:

@@ -38,11 +38,6 @@ from rayqueue.security.caller import Action
 routes = web.RouteTableDef()
 
 
-def setup(app: web.Application) -> None:
-    """Adds the route."""
-    app.add_routes(routes)
-
-
 class _Target(msgspec.Struct, forbid_unknown_fields=True):
     """The destination. By default, a record keeps its partition in its own topic, and otherwise follows its key."""
 

@@ -27,11 +27,6 @@ Path = str | tuple[str, ...]
 routes = web.RouteTableDef()
 
 
-def setup(app: web.Application) -> None:
-    """Adds the routes."""
-    app.add_routes(routes)
-
-
 def describe_columns(columns: pa.Schema) -> list[dict[str, Any]]:
     """Returns the name, the type and the nullability of each column."""
     return [{"name": field.name, "type": str(ColumnType(field)), "nullable": field.nullable} for field in columns]

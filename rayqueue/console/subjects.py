@@ -24,11 +24,6 @@ class _Selection(msgspec.Struct):
     version: int | None = None
 
 
-def setup(app: web.Application) -> None:
-    """Adds the routes."""
-    app.add_routes(routes)
-
-
 @routes.get("/api/subjects")
 @requires()
 async def list_subjects(request: web.Request) -> web.Response:

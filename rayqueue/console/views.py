@@ -66,11 +66,6 @@ MAP_REPLICAS = 32
 routes = web.RouteTableDef()
 
 
-def setup(app: web.Application) -> None:
-    """Adds the routes."""
-    app.add_routes(routes)
-
-
 async def _changed(request: web.Request) -> web.Response:
     """Takes a new sample, so that the next page shows a change, and returns an empty response."""
     await request.app[SAMPLER].sample(max_age_s=0)
