@@ -38,15 +38,9 @@ PROBLEM_LIFETIME_S = 60.0
 
 
 class RemoteCache:
-    """What the partitions of a replica actor keep of the store.
+    """What the partitions of a replica actor keep of the store."""
 
-    Args:
-        context: The services of the replica actor.
-        open_topic: Returns the directory at a location.
-    """
-
-    def __init__(self, context: ReplicaContext, open_topic: Callable[[str], RemoteTopic] = RemoteTopic.open) -> None:
-        self.open_topic = open_topic
+    def __init__(self, context: ReplicaContext) -> None:
         self.metadata = MetadataCache()
         # A value is the function that makes its partition forget the row group.
         self.row_groups = ExpiringCache[Callable[[], object]](
@@ -89,7 +83,7 @@ class RemoteLog:
         context = self._context
 
         def run(uri: str, sequence: int) -> T:
-            topic = self._cache.open_topic(uri)
+            topic = RemoteTopic.open(uri)
             schemas = partition.topic.schemas
             return read(RemoteLogReader(topic, partition.key[1], sequence, schemas, self._cache.metadata))
 
@@ -123,7 +117,7 @@ class RemoteLog:
             RemoteStorageError: The partition has not moved on in time. A consumer tries again.
         """
         loop = self._context.loop
-        journal = self._cache.open_topic(remote.uri).manifests(self._partition.key[1])
+        journal = RemoteTopic.open(remote.uri).manifests(self._partition.key[1])
         deadline_s = loop.time() + timeout_s
         sequences = await loop.run_in_executor(self._context.remote_pool, journal.sequences)
         if max(sequences, default=0) <= remote.pointer.sequence:

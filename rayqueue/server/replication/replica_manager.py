@@ -464,7 +464,7 @@ class ReplicaManager:
         affects_all = is_snapshot or not self._started or any(isinstance(one, SettingsRecord) for one in records)
         if affects_all or any(isinstance(one, SchemaRecord) for one in records):
             self._update_schemas(state)
-        keys = self._all_keys(state) if affects_all else self._changed_keys(state, records)
+        keys = self._all_keys(state) if affects_all else self._changed_keys(records)
         # The latest change comes first, so that a failover does not wait for the creation of a large topic.
         self._state = state
         self._unapplied = dict.fromkeys(keys) | self._unapplied
@@ -523,7 +523,7 @@ class ReplicaManager:
         assigned = state.partitions_on(self.context.broker_id, self._slot)
         return list({**self.partitions, **{(topic.topic_id, record.partition): None for topic, record in assigned}})
 
-    def _changed_keys(self, state: ClusterState, records: Sequence[Record]) -> list[PartitionKey]:
+    def _changed_keys(self, records: Sequence[Record]) -> list[PartitionKey]:
         keys: dict[PartitionKey, None] = {}
         topic_ids = set()
         broker_ids = set()
