@@ -161,13 +161,8 @@ def crc_of(data: Bytes) -> int:
     return google_crc32c.value(data)
 
 
-def wire_crc(message: IpcMessage, body_crc: int) -> int:
+def wire_crc(message: pa.Buffer) -> int:
     """Returns the CRC32C that a producer sends with a message. It covers the body and then the producer's metadata."""
-    return google_crc32c.extend(body_crc, message.header)
-
-
-def wire_crc_of(message: pa.Buffer) -> int:
-    """Returns the `wire_crc` of a message that is in one piece."""
     body_start = PREFIX_SIZE + int.from_bytes(message[4:8], "little")
     return google_crc32c.extend(crc_of(message.slice(body_start)), message.slice(0, body_start).to_pybytes())
 

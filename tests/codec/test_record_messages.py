@@ -40,7 +40,7 @@ def test_pyarrow_and_the_reader_read_the_written_message(codec, rows):
     batch = pa.ipc.read_record_batch(message, DEFAULT_SCHEMA)
     batch.validate(full=True)
     assert batch == pa.record_batch(columns_of(rows), schema=DEFAULT_SCHEMA)
-    assert crc == ipc.wire_crc_of(pa.py_buffer(message))
+    assert crc == ipc.wire_crc(pa.py_buffer(message))
     assert as_rows(codec.read_message(message)) == rows
     keys, _, _, times = columns_of(rows)
     assert codec.check_message(message) == (len(rows), keys.count(None), min(times), max(times))

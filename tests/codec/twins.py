@@ -181,7 +181,7 @@ def check_json_parser(schema: LogSchema, payload: bytes, count: int, config: Top
     untyped = plain.from_kafka(*arguments)
     json_codec = schema.conversion(JsonCodec)
     expected = json_codec.to_batch(pa.ipc.read_record_batch(untyped.message, DEFAULT_SCHEMA), config)
-    assert converted.crc == ipc.wire_crc_of(pa.py_buffer(converted.message))
+    assert converted.crc == ipc.wire_crc(pa.py_buffer(converted.message))
     assert converted.optional_columns == schema.attributes_of(expected)
     assert (converted.min_timestamp, converted.max_timestamp) == (untyped.min_timestamp, untyped.max_timestamp)
     rows = pa.ipc.read_record_batch(converted.message, expected.schema)

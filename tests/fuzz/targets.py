@@ -369,7 +369,7 @@ def _leader_accepts(history: SchemaHistory, schema: LogSchema, attributes: int, 
         min_timestamp=min(times),
         max_timestamp=max(times),
         attributes=attributes,
-        crc=ipc.wire_crc_of(pa.py_buffer(data)),
+        crc=ipc.wire_crc(pa.py_buffer(data)),
         schema_version=schema.version,
     )
     try:

@@ -24,7 +24,7 @@ from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordF
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
 from rayqueue.format.batch_header import BatchHeader
-from rayqueue.format.ipc import split_message, wire_crc
+from rayqueue.format.ipc import split_message
 from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.net import framing
@@ -119,7 +119,7 @@ class Cluster:
 
     def _append(self, host: str, header: ProduceBatch, message: bytes) -> ProduceResult:
         parts = split_message(pa.py_buffer(message))
-        assert header.crc == wire_crc(parts, google_crc32c.value(parts.body))
+        assert header.crc == google_crc32c.extend(google_crc32c.value(parts.body), parts.header)
         batch = pa.ipc.read_record_batch(pa.ipc.read_message(message), DEFAULT_SCHEMA)
         values, times = batch["value"].to_pylist(), batch["timestamp"].cast(pa.int64()).to_pylist()
         assert (header.record_count, header.min_timestamp, header.max_timestamp) == (

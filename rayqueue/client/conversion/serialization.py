@@ -18,7 +18,7 @@ import pyarrow as pa
 from rayqueue.client.arguments import epoch_ms
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.format.codec.types import USUAL_TIMESTAMPS
-from rayqueue.format.ipc import wire_crc_of
+from rayqueue.format.ipc import wire_crc
 from rayqueue.format.log.batches import serialize_batch
 from rayqueue.format.schema.row_sizes import find_oversized_row
 from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
@@ -261,4 +261,4 @@ def encode_batch(batch: pa.RecordBatch, codec: str, memory: ClientMemory | None 
     message = memory.write(batch) if memory is not None and is_shared else None
     if message is None:
         message = serialize_batch(batch, codec)
-    return message, wire_crc_of(message)
+    return message, wire_crc(message)

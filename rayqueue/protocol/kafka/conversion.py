@@ -150,7 +150,7 @@ def _compress(records: ArrowBatch, schema: LogSchema, codec_name: str) -> Produc
     rows = pa.ipc.read_record_batch(records.message, schema.stored(records.optional_columns))
     message = serialize_batch(rows, STORED_CODECS[codec_name])
     attributes = records.optional_columns | CODEC_ATTRIBUTES[codec_name]
-    return ProducedBatch(records, message, ipc.wire_crc_of(message), attributes)
+    return ProducedBatch(records, message, ipc.wire_crc(message), attributes)
 
 
 def _uses_append_time(config: TopicConfig) -> bool:
@@ -174,7 +174,7 @@ def _parse_json(untyped: ArrowBatch, schema: LogSchema, config: TopicConfig) -> 
     columns = schema.attributes_of(rows)
     rescued_count = rows.num_rows - rows.column(schema.names.rescued_error).null_count if columns & HAS_RESCUED else 0
     return msgspec.structs.replace(
-        untyped, message=message, crc=ipc.wire_crc_of(message), optional_columns=columns, rescued_count=rescued_count
+        untyped, message=message, crc=ipc.wire_crc(message), optional_columns=columns, rescued_count=rescued_count
     )
 
 

@@ -172,7 +172,7 @@ class Producer(Client):
         is_idempotent = self.producer_id != NO_PRODUCER
         identity = (self.producer_id, self.epoch, self.sequence) if is_idempotent else (NO_PRODUCER, -1, -1)
         self.sequence += count
-        crc = ipc.wire_crc(message, ipc.crc_of(body))
+        crc = ipc.wire_crc(pa.py_buffer(message.header + body))
         attributes = COMPRESSION_CODES[codec] | self._schema.attributes_of(rows)
         description = rpc.ProduceBatch(
             TOPIC_ID, self.index, -1, *identity, count, now_ms, now_ms, attributes, crc, self._schema.version
