@@ -47,13 +47,11 @@ class BrokerSample:
     """The figures of a broker.
 
     Attributes:
-        rates: The traffic of its replica actors, without internal topics.
         log_bytes: The size of all its replicas.
         disk_free_bytes: The space that is available in the file system of its directory.
     """
 
     description: BrokerDescription
-    rates: Rates | None
     log_bytes: int | None
     disk_free_bytes: int | None
     disk_total_bytes: int | None

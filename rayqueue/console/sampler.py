@@ -198,15 +198,15 @@ class Sampler:
         status = add_groups(view.status(responses), described)
         rates = self._traffic.rates(responses)
         internal = {topic.topic_id for topic in view.topics.values() if topic.name.startswith(INTERNAL_PREFIX)}
-        totals = {
-            process: add_rates(one for topic_id, one in by_topic.items() if topic_id not in internal)
-            for process, by_topic in rates.items()
-        }
+        totals = [
+            add_rates(one for topic_id, one in by_topic.items() if topic_id not in internal)
+            for by_topic in rates.values()
+        ]
         return Sample(
             time_ms=time_ms,
             status=status,
             processes=responses,
-            brokers=[_broker_sample(broker, responses, totals) for broker in view.brokers],
+            brokers=[_broker_sample(broker, responses) for broker in view.brokers],
             topics=_topic_samples(view, status, logs, self._skipped, rates.values(), described, tiering),
             groups=groups,
             queues={
@@ -217,7 +217,7 @@ class Sampler:
             transactions=open_transactions,
             transactions_complete=transactions_complete,
             groups_complete=is_complete,
-            rates=add_rates(totals.values()) if totals else None,
+            rates=add_rates(totals) if totals else None,
             logs=logs,
             skipped=self._skipped,
             offline_replicas=view.offline_replicas,
@@ -401,15 +401,13 @@ class MetadataView:
         )
 
 
-def _broker_sample(broker: BrokerDescription, responses: Responses, rates: dict[Process, Rates]) -> BrokerSample:
+def _broker_sample(broker: BrokerDescription, responses: Responses) -> BrokerSample:
     own = {p: one for p, one in responses.items() if p.role != "coordinator" and p.member_id == broker.broker_id}
     responded = [metrics for metrics in own.values() if metrics is not None]
     replicas = [metrics.replica if metrics else None for process, metrics in own.items() if process.role == "replica"]
     disk = next((metrics.disk for metrics in responded if metrics.disk), None)
-    known_rates = [rates[process] for process in own if process in rates]
     return BrokerSample(
         description=broker,
-        rates=add_rates(known_rates) if known_rates else None,
         log_bytes=add_known(replica.log_bytes if replica else None for replica in replicas),
         disk_free_bytes=disk.free_bytes if disk else None,
         disk_total_bytes=disk.total_bytes if disk else None,

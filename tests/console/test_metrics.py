@@ -259,7 +259,7 @@ def test_rates_survive_a_restart_and_a_missing_coordinator_is_reported(own_env: 
     def has_traffic(sample: Sample) -> bool:
         env.produce("busy", [now_ms()] * 100, partition)
         assert sample.rates is None or min(sample.rates) >= 0
-        return sample.brokers[1].rates is not None and sample.brokers[1].rates.records_in > 0
+        return sample.rates is not None and sample.rates.records_in > 0
 
     env.sample_when(has_traffic)
     env.cluster.stop_replica(1)
