@@ -266,11 +266,11 @@ def test_stop_uses_ray_only_where_the_cluster_cannot_help(env: Env, cli: Cli, ra
     cli("stage", "stop", "embed", "-b", "127.0.0.1:1", status=1)
     assert ray_stops == []
 
-    commit_stage_progress({"bootstrap_servers": env.servers}, "old", env.topic(), 0, target="out", name="of-0.2")
+    commit_stage_progress({"bootstrap_servers": env.servers}, "old", env.topic(), 0, target="out", name="restored")
     cli("stage", "stop", "old", "--timeout", 5, "-b", env.servers)
     cli("stage", "stop", "before-its-first-commit", status=1)
     Cli("127.0.0.1:1")("stage", "stop", "unreachable", status=1)
-    assert ray_stops == [("of-0.2", 5, "old"), ("before-its-first-commit", 60), ("unreachable", 60)]
+    assert ray_stops == [("before-its-first-commit", 60), ("unreachable", 60)]
 
 
 def test_delete_needs_a_confirmation(env: Env, cli: Cli):

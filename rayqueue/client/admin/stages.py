@@ -9,6 +9,7 @@ the object store. Its description then uses only the offsets.
 from __future__ import annotations
 
 import contextlib
+import shlex
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -267,7 +268,8 @@ async def entry_of(core: AdminCore, stage: StageDescription) -> StageEntry:
     group = await core.group(stage.group_id)
     if group.stage is None:
         raise UnsupportedVersion(
-            f"The cluster stores only the offsets of the stage {stage.label!r}. Deploy it again with map_topic."
+            f"The cluster stores only the offsets of the stage {stage.label!r}. Deploy it again with map_topic, or run "
+            f"'rayqueue stage delete {shlex.quote(stage.label)}'."
         )
     return group.stage.entry
 

@@ -61,7 +61,8 @@ def test_topic_recreated_during_a_read(env: Env, mapped: bool, on_missing: OnMis
     topic = env.topic()
     env.fill(topic, 10_000, size=1000)
     offsets = resolved(env, topic)
-    tables = read_tables(env, offsets, on_missing, max_records=10, mapped_reads=mapped)
+    # A reader that has prefetched the whole range can return all of it before it notices the deletion.
+    tables = read_tables(env, offsets, on_missing, max_records=10, mapped_reads=mapped, fetch_max_bytes=1 << 20)
     next(tables)
     env.admin.delete_topic(topic)
     env.admin.create_topic(topic)
