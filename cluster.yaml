@@ -20,7 +20,8 @@
 # `rayqueue start` command to restore the cluster with its data.
 #
 # Ray 2.61 and later require a Ray authentication token on every node. `ray up` creates one in ~/.ray/auth_token if
-# you have none, and copies it to the nodes. The nodes install the latest Ray, so run `ray up` with Ray 2.61 or later.
+# you have none, and copies it to the nodes. The nodes install the version of Ray in constraints.txt, so run `ray up`
+# with that version. `make wheel` installs it in .venv.
 
 cluster_name: rayqueue
 
@@ -85,17 +86,22 @@ available_node_types:
 # Each node compiles the extension for its own platform. The extra `all` includes `ray[default]`, which the autoscaler needs.
 file_mounts:
   "~/rayqueue-dist": "dist"
+  "~/rayqueue-constraints.txt": "constraints.txt"
 
+# With the constraints, a node that starts months later gets the same version of every package as the first nodes.
 setup_commands:
   - sudo install -d -o ubuntu -g ubuntu /var/lib/rayqueue
   - sudo apt-get update -qq && sudo apt-get install -qq python3-venv python3-dev g++
   - python3 -m venv ~/rayqueue-venv
-  - ~/rayqueue-venv/bin/pip install --quiet --force-reinstall --no-deps ~/rayqueue-dist/*.tar.gz
-  - ~/rayqueue-venv/bin/pip install --quiet "$(echo ~/rayqueue-dist/*.tar.gz)[all]"
+  - PIP_CONSTRAINT=~/rayqueue-constraints.txt PIP_BUILD_CONSTRAINT=~/rayqueue-constraints.txt
+    ~/rayqueue-venv/bin/pip install --quiet --force-reinstall --no-deps ~/rayqueue-dist/*.tar.gz
+  - PIP_CONSTRAINT=~/rayqueue-constraints.txt PIP_BUILD_CONSTRAINT=~/rayqueue-constraints.txt
+    ~/rayqueue-venv/bin/pip install --quiet "$(echo ~/rayqueue-dist/*.tar.gz)[all]"
   - grep -q rayqueue-venv ~/.bashrc || echo 'export PATH="$HOME/rayqueue-venv/bin:$PATH"' >> ~/.bashrc
 
 head_setup_commands:
-  - ~/rayqueue-venv/bin/pip install --quiet boto3  # The autoscaler uses it to start instances.
+  - PIP_CONSTRAINT=~/rayqueue-constraints.txt PIP_BUILD_CONSTRAINT=~/rayqueue-constraints.txt
+    ~/rayqueue-venv/bin/pip install --quiet boto3  # The autoscaler uses it to start instances.
 
 # Ray runs its workers at a low CPU priority (nice 15). RAY_worker_niceness=0 gives the brokers normal priority.
 head_start_ray_commands:

@@ -6,8 +6,13 @@
 #
 #      FROM rayproject/ray:2.61.0-py311
 #      RUN sudo apt-get update && sudo apt-get install --yes g++
-#      COPY dist/*.tar.gz /tmp/
-#      RUN RAYQUEUE_CODEC=compiled pip install --no-cache-dir "$(echo /tmp/*.tar.gz)[all]"
+#      COPY dist/*.tar.gz constraints.txt /tmp/
+#      RUN { grep -v ^ray== /tmp/constraints.txt; pip list --format=freeze | grep ^ray==; } > /tmp/image-constraints.txt
+#      RUN PIP_CONSTRAINT=/tmp/image-constraints.txt PIP_BUILD_CONSTRAINT=/tmp/image-constraints.txt \
+#          RAYQUEUE_CODEC=compiled pip install --no-cache-dir "$(echo /tmp/*.tar.gz)[all]"
+#
+#    The image keeps its own version of Ray, and rayqueue's other dependencies get the versions in constraints.txt. If
+#    you start from another version of Ray, also change rayVersion below.
 #
 # 2. Set the image, the sizes, and the node selector of the GPU workers below. To use local disks, add a
 #    storageClassName to the claims. If the namespace is not `default`, change it in advertised.host below.

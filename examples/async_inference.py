@@ -1,6 +1,6 @@
 """Answers questions about documents with a pretrained model behind Ray Serve. The model scales from zero and back.
 
-    pip install '.[serve,tutorial]'
+    pip install -c constraints.txt '.[serve,tutorial]'
     python examples/async_inference.py
 
 An HTTP request puts a task into a queue and returns its id. Serve starts replicas of the model while tasks are waiting,

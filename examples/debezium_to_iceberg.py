@@ -1,6 +1,6 @@
 """Turns the Avro change events of Debezium into an Iceberg table with the columns of the database's table.
 
-    pip install '.[iceberg,registry]' 'confluent-kafka[avro]' duckdb
+    pip install -c constraints.txt '.[iceberg,registry]' 'confluent-kafka[avro]' duckdb
     python examples/debezium_to_iceberg.py
 
 A stage decodes the events and writes a typed topic, whose Parquet files are the table. The stage adds a column when

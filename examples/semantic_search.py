@@ -1,6 +1,6 @@
 """Embeds the documentation of Python's standard library with a pretrained model, and searches it by meaning.
 
-    pip install '.[tutorial]'
+    pip install -c constraints.txt '.[tutorial]'
     python examples/semantic_search.py "delete a folder and everything in it"
 
 Producers send docstrings to the topic `texts`. An autoscaling pool of actors embeds them and writes the vectors to the

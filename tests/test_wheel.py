@@ -164,7 +164,7 @@ def test_extension_that_cannot_be_loaded_is_an_error_only_if_it_is_required(chec
 def test_sdist_contains_tests_and_documentation(distributions: tuple[Path, Path]) -> None:
     with tarfile.open(distributions[1]) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
-    for name in ("Makefile", "README.md", "LICENSE", "cluster.yaml", "tests/test_wheel.py"):
+    for name in ("Makefile", "README.md", "LICENSE", "cluster.yaml", "constraints.txt", "tests/test_wheel.py"):
         assert name in names
     assert not [name for name in names if name.endswith((".cpp", ".so"))]
 

@@ -13,7 +13,13 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  checks:
+  parts:
+    name: ${{ matrix.part }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # tests/test_ci.py compares this list with that of `.ci/run --list`.
+        part: [lint, docs, types, test, slow-1, slow-2, slow-3, slow-4, asyncio, plain, multihost]
     runs-on: ubuntu-latest
     timeout-minutes: 40
     steps:
@@ -24,4 +30,25 @@ jobs:
         with:
           python-version: "3.11"
           cache: pip
-      - run: .ci/run
+          cache-dependency-path: constraints.txt
+      - if: matrix.part != 'multihost'
+        run: .ci/run ${{ matrix.part }}
+      - if: matrix.part == 'multihost' # This part needs root.
+        run: |
+          sudo apt-get update && sudo apt-get install --yes --no-install-recommends iproute2 nftables
+          make install
+          sudo --preserve-env env "PATH=$PATH" .ci/run multihost
+      - if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: junit-${{ matrix.part }}-attempt-${{ github.run_attempt }}
+          path: build/junit
+          if-no-files-found: ignore
+
+  # A branch protection rule needs to require only this job. It always runs, because a skipped job counts as passed.
+  checks:
+    if: always()
+    needs: parts
+    runs-on: ubuntu-latest
+    steps:
+      - run: test ${{ needs.parts.result }} = success

@@ -40,6 +40,7 @@ jobs:
         with:
           python-version: "3.11"
           cache: pip
+          cache-dependency-path: constraints.txt
       - if: matrix.packages
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends ${{ matrix.packages }}
       - if: matrix.make == 'compat'
@@ -55,6 +56,12 @@ jobs:
       - if: matrix.soak
         run: echo RAYQUEUE_SOAK=${{ matrix.soak }} >> "$GITHUB_ENV"
       - run: ${{ matrix.root && 'sudo --preserve-env env "PATH=$PATH"' || '' }} make ${{ matrix.make }}
+      - if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: junit-suite-${{ strategy.job-index }}-attempt-${{ github.run_attempt }}
+          path: build/junit
+          if-no-files-found: ignore
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
@@ -79,6 +86,7 @@ jobs:
         with:
           python-version: "3.11"
           cache: pip
+          cache-dependency-path: constraints.txt
       - run: make simulate SEED=$((GITHUB_RUN_NUMBER * 5000 + ${{ matrix.part }} * 1000)) SEEDS=1000
 
   # ci.yml uses the oldest supported version.
@@ -100,11 +108,48 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
           cache: pip
+          cache-dependency-path: constraints.txt
       # Each command starts with only the packages of the previous one, which checks the extras `demo` and `test`.
       - run: make demo
       - run: for command in start doctor upgrade shutdown; do .venv/bin/rayqueue $command; done
       - run: make test
       - run: make test-slow
+      - if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: junit-python-${{ matrix.python }}-attempt-${{ github.run_attempt }}
+          path: build/junit
+          if-no-files-found: ignore
+
+  # These jobs try both ends of the ranges in pyproject.toml, instead of the versions in constraints.txt.
+  dependency-versions:
+    name: The ${{ matrix.versions }} dependencies
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { versions: lowest, python: "3.11" }
+          - { versions: newest, python: "3.14" }
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    env:
+      RAYQUEUE_CODEC: compiled
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make install VERSIONS=${{ matrix.versions }}
+      - run: build/${{ matrix.versions }}/bin/python -m pip list
+      - run: make --keep-going test test-slow VERSIONS=${{ matrix.versions }}
+      - if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: junit-${{ matrix.versions }}-attempt-${{ github.run_attempt }}
+          path: build/junit
+          if-no-files-found: ignore
 
   # This job ignores the upper bound in pyproject.toml, so it shows whether that bound can be raised.
   newest-ray:
@@ -122,3 +167,9 @@ jobs:
       - run: .venv/bin/python -m pip install --upgrade --pre 'ray[default,data,serve]'
       - run: .venv/bin/ray --version
       - run: make test test-slow
+      - if: ${{ !cancelled() }}
+        uses: actions/upload-artifact@v4
+        with:
+          name: junit-newest-ray-attempt-${{ github.run_attempt }}
+          path: build/junit
+          if-no-files-found: ignore

@@ -42,6 +42,9 @@ jobs:
   pure:
     runs-on: ubuntu-latest
     timeout-minutes: 10
+    env:
+      PIP_CONSTRAINT: constraints.txt
+      PIP_BUILD_CONSTRAINT: constraints.txt
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

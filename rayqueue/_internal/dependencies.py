@@ -31,11 +31,11 @@ class Package(NamedTuple):
     @property
     def name(self) -> str:
         """The name of the distribution."""
-        return re.split(r"[\[<>]", self.requirement)[0]
+        return re.split(r"[\[<>=]", self.requirement)[0]
 
     def is_older(self, version: str) -> bool:
-        """Returns whether a version is below the lower bound of the requirement."""
-        minimum = self.requirement.partition(">=")[2]
+        """Returns whether a version is below the lower bound of the requirement, or below the version that it pins."""
+        minimum = re.split("[>=]=", self.requirement)[1]
         return _release(version) < _release(minimum)
 
     def can_be_found(self) -> bool:
@@ -148,9 +148,9 @@ _PROTOBUF = (
     Package("googleapis-common-protos>=1.63", "google.type.date_pb2"),
 )
 
-AVRO_DECODER = Dependency("Decoding Avro", "registry", (Package("pyruhvro>=0.4,<0.5", "pyruhvro"),))
+AVRO_DECODER = Dependency("Decoding Avro", "registry", (Package("pyruhvro==0.4.0", "pyruhvro"),))
 PROTOBUF_PARSER = Dependency("Parsing a Protobuf schema", "registry", _PROTOBUF)
-PROTOBUF_DECODER = Dependency("Decoding Protobuf", "registry", (*_PROTOBUF, Package("ptars>=0.0.25,<0.1", "ptars")))
+PROTOBUF_DECODER = Dependency("Decoding Protobuf", "registry", (*_PROTOBUF, Package("ptars==0.0.25", "ptars")))
 JSON_SCHEMA_PARSER = Dependency(
     "Parsing a JSON Schema",
     "registry",

@@ -86,7 +86,7 @@ def test_documented_command_installs_a_working_client(servers_on_ray: str, tmp_p
     clone, venv = tmp_path / "clone", tmp_path / "venv"
     for name in ("rayqueue", "actors"):
         shutil.copytree(ROOT / name, clone / name, ignore=shutil.ignore_patterns("__pycache__", "*.so", "*.cpp"))
-    for name in ("pyproject.toml", "setup.py", "requirements-client.txt", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "setup.py", "constraints.txt", "requirements-client.txt", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, clone)
     run(sys.executable, "-m", "venv", venv, cwd=tmp_path)
     variables = {"PATH": f"{venv}/bin{os.pathsep}{os.environ['PATH']}", "PYTHONPATH": "", "RAYQUEUE_CODEC": "plain"}

@@ -40,6 +40,14 @@ def test_versions_are_compared_as_numbers(version: str, is_older: bool) -> None:
     assert Package("protobuf>=6.32.0,<20", "google.protobuf").is_older(version) == is_older
 
 
+def test_pinned_version_is_the_lower_bound() -> None:
+    package = Package("ptars==0.0.25", "ptars")
+    assert package.name == "ptars"
+    assert package.is_older("0.0.24")
+    assert not package.is_older("0.0.25")
+    assert not package.is_older("0.0.26")
+
+
 def test_directory_with_the_name_of_a_package_is_not_that_package(tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "absent_package").mkdir()
     monkeypatch.syspath_prepend(tmp_path)
