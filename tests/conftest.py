@@ -14,7 +14,7 @@ import random
 import re
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,9 @@ if importlib.metadata.version("ray").startswith("2.60."):
     os.environ.setdefault("RAY_AUTH_MODE", "token")
 
 SOAK = max(1, int(os.environ.get("RAYQUEUE_SOAK", "1")))
+# pyproject.toml selects these tests by default.
+FAST_TESTS = "not slow and not soak and not multihost and not compat"
+MARKER_OF_ANOTHER_SUITE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(slow|soak|multihost|compat)\b", re.MULTILINE)
 
 # Examples have no deadline, because their duration depends on the load of the machine.
 settings.register_profile(
@@ -56,6 +59,25 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keeps the fast tests from importing a file that belongs to another suite as a whole. Each worker would do so."""
+    if config.option.markexpr != FAST_TESTS or not collection_path.match("test_*.py"):
+        return None
+    return True if MARKER_OF_ANOTHER_SUITE.search(collection_path.read_text()) else None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Lets each worker begin with another part of a directory, so that a first run compiles each file only once."""
+    report = yield
+    if isinstance(collector, pytest.Directory) and (worker := os.environ.get("PYTEST_XDIST_WORKER")):
+        first = len(report.result) * int(worker.removeprefix("gw")) // int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
+        report.result = report.result[first:] + report.result[:first]
+    return report
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Orders the tests so that unit tests fail early and parallel workers finish at about the same time.
 
@@ -72,7 +94,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             return 0
         return 1 if item.path in with_timeout else 2
 
-    items.sort(key=cost)
+    items.sort(key=lambda item: (cost(item), item.path))
 
 
 def pytest_collection_finish() -> None:

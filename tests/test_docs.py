@@ -36,6 +36,8 @@ import rayqueue
 from rayqueue.cli.main import cli
 from rayqueue.testing import wait_until
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
@@ -127,7 +129,6 @@ def empty_cluster() -> str:
     return cluster.bootstrap_servers
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", pages_with(RUNNABLE))
 @pytest.mark.usefixtures("default_cluster_environment")

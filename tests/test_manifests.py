@@ -117,6 +117,7 @@ def manifest() -> dict[str, list[dict[str, Any]]]:
     return found
 
 
+@pytest.mark.slow
 def test_documents_match_the_schema(manifest: dict[str, list[dict[str, Any]]]) -> None:
     for kind, documents in manifest.items():
         for document in documents:

@@ -16,6 +16,8 @@ from rayqueue.testing import wait_until
 from tests.acceptance.conftest import env, shared_cluster
 from tests.acceptance.test_serve_adapter import TIMEOUT_S, Application, decide
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["env", "shared_cluster"]
 
 
@@ -25,7 +27,6 @@ def application(env):
         yield lambda **options: Application(env.servers, stack, **options)
 
 
-@pytest.mark.slow
 def test_resending_leaves_foreign_items_and_survives_an_interruption(application, monkeypatch):
     app, other, divisors = application(), application(), [0]
     app.consume(lambda: 1 // divisors[0])
@@ -63,7 +64,6 @@ def test_handler_does_not_run_again_because_its_result_could_not_be_stored(appli
     assert (calls, failures) == (["task"], [])
 
 
-@pytest.mark.slow
 def test_delayed_task_keeps_its_status_and_needs_no_replica(env, application):
     app, calls = application(result_ttl=1), []
     app.consume(calls.append)

@@ -80,6 +80,7 @@ def test_exist_ok_accepts_only_an_identical_topic(admin, topic):
             admin.create_topic(topic, exist_ok=True, **{"partitions": 3, **difference})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
@@ -182,6 +183,7 @@ def test_partitions_can_be_added_but_not_removed(admin, topic):
             admin.create_partitions(topic, count)
 
 
+@pytest.mark.slow
 def test_describe_cluster(admin, topic):
     described = admin.describe_cluster()
     assert [(broker.broker_id, broker.alive) for broker in described.brokers] == [(0, True), (1, True)]

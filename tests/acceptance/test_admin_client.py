@@ -108,6 +108,7 @@ def test_both_clients_have_the_same_methods():
 
 
 # The test's timeout is shorter than the time that a change may take on a reachable cluster.
+@pytest.mark.slow
 @pytest.mark.timeout(25)
 def test_every_blocking_call_times_out(unavailable):
     with rayqueue.AdminClient(unavailable, request_timeout_ms=200) as admin, ThreadPoolExecutor(len(CALLS)) as pool:
@@ -139,6 +140,7 @@ def test_close_ends_a_call_in_another_thread(listener, name):
         admin.list_topics()
 
 
+@pytest.mark.slow
 def test_asyncio_client_manages_topics_and_groups_without_threads(env, group):
     topic = unique_name("t")
 
@@ -198,6 +200,7 @@ def test_clients_are_pickled_as_their_settings(env):
     assert topic in asyncio.run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_inherited_clients_work_in_a_forked_child(env):
     first, second = unique_name("t"), unique_name("t")
@@ -216,6 +219,7 @@ def test_inherited_clients_work_in_a_forked_child(env):
     asyncio.run(async_admin.close())
 
 
+@pytest.mark.slow
 def test_garbage_collected_client_stops_its_thread(env):
     before = set(threading.enumerate())
     admin = rayqueue.AdminClient(env.servers)

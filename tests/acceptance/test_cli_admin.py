@@ -25,6 +25,7 @@ def all_commands(command=root_command, path=()):
         yield from all_commands(child, (*path, name))
 
 
+@pytest.mark.slow
 def test_every_command_and_option_has_help(cli):
     for path, command in all_commands():
         assert command.help and cli(*path, "--help").stdout, path
@@ -92,6 +93,7 @@ def test_topic_lifecycle(cli, env):
     assert name not in env.admin.list_topics()
 
 
+@pytest.mark.slow
 def test_lag_includes_partitions_without_a_commit(cli, env):
     topic = group = env.topic(3)
     for partition, count in enumerate([3, 2, 2]):
@@ -105,6 +107,7 @@ def test_lag_includes_partitions_without_a_commit(cli, env):
     assert [line.split()[-1] for line in cli.lines("group", "list") if group in line] == ["6"]
 
 
+@pytest.mark.slow
 def test_group_seek_and_delete(cli, env):
     topic = group = env.topic(2)
     env.fill(topic, 2, timestamp=1_600_000_000_000)
@@ -181,6 +184,7 @@ def test_reassign_and_elect_leaders(start_cluster):
     assert env.partition(topic).replicas == [1, 2]
 
 
+@pytest.mark.slow
 def test_log_dump_and_verify_report_corruption(single):
     cli, topic = Cli(single.servers), single.topic()
     single.fill_batches(topic, 3, key=b"k")

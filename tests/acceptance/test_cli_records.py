@@ -46,6 +46,7 @@ def test_produce_splits_lines_at_the_key_separator(cli, env):
     assert [(r.key, r.value) for r in env.read(topic)] == [(b"a", b"1\t2"), (b"default", b"plain"), (b"b", b"3")]
 
 
+@pytest.mark.slow
 def test_json_output_can_be_produced_again(cli, env):
     source, copy = env.topic(2), env.topic(2)
     producer = env.producer()
@@ -70,6 +71,7 @@ def test_json_input_loses_nothing(cli, env):
     assert [record.value for record in env.read(topic)] == [b'{"price": 0.12345678901234567890}']
 
 
+@pytest.mark.slow
 def test_typed_topic(cli, env):
     source = unique_name("typed")
     cli("topic", "create", source, "--schema", "id:string,delay:double,day:date32", "--key-column", "id")
@@ -111,6 +113,7 @@ def test_consume_range(cli, topic, arguments, expected):
     assert cli.lines("topic", "consume", topic, *arguments) == list(expected)
 
 
+@pytest.mark.slow
 def test_consume_from_a_time(cli, env):
     topic = env.topic()
     env.fill(topic, 1, timestamp=1_600_000_000_000)
@@ -129,6 +132,7 @@ def test_consume_format(cli, env):
     assert result.stdout_bytes == topic.encode() + b" 0 0 7 [] -1 42 42 2 a=1 100%\t\xff\\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "status"),
     [
@@ -153,6 +157,7 @@ def test_invalid_arguments(cli, topic, arguments, status):
     assert result.stdout == "" and result.stderr != ""
 
 
+@pytest.mark.slow
 def test_extra_arguments_are_topics_and_never_files(cli, env, topic, tmp_path, monkeypatch):
     other = env.topic()
     env.fill(other, 1, start=5)
@@ -162,6 +167,7 @@ def test_extra_arguments_are_topics_and_never_files(cli, env, topic, tmp_path, m
     assert (tmp_path / other).read_text() == "precious"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "read"),
     [
@@ -183,6 +189,7 @@ def test_output_file_is_overwritten_only_with_force(cli, env, topic, tmp_path, n
     assert os.listdir(tmp_path) == [name]
 
 
+@pytest.mark.slow
 def test_exported_parquet_file_provides_the_schema(cli, env, tmp_path):
     schema = pa.schema([("id", pa.int64())])
     topic, copy = env.topic(schema=schema), unique_name("copy")
@@ -194,6 +201,7 @@ def test_exported_parquet_file_provides_the_schema(cli, env, tmp_path):
     assert env.admin.describe_topic(copy).schema == schema
 
 
+@pytest.mark.slow
 def test_group_resumes_after_the_printed_records(cli, topic):
     assert cli.lines("topic", "consume", topic, "-g", topic, "-n", 2) == ["0", "1"]
     assert cli.lines("topic", "consume", topic, "-g", topic, "-e") == ["2", "3", "4"]
@@ -239,6 +247,7 @@ def test_interrupted_parquet_export_is_complete_and_committed(cli, env, topic, t
     assert exported and exported + cli.lines("topic", "consume", topic, "-g", topic, "-e") == list("01234")
 
 
+@pytest.mark.slow
 def test_closed_pipe_is_not_an_error(cli, topic):
     with cli.process("topic", "consume", topic) as process:
         process.stdout.close()
@@ -255,6 +264,7 @@ def test_group_does_not_overwrite_records_that_it_has_committed(cli, topic, tmp_
     assert exported and path.read_bytes() == exported
 
 
+@pytest.mark.slow
 def test_interrupted_parquet_export_keeps_the_earlier_file(cli, topic, tmp_path):
     path = tmp_path / "out.parquet"
     path.write_text("earlier")

@@ -35,6 +35,7 @@ def write_rescued(env, topic, **options):
     env.write_table(topic, pa.table(row), **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key_type", "key"),
     [(None, b"\xff"), (pa.string(), "é"), (pa.int32(), 0), (pa.binary(), b"\xff"), (pa.uuid(), uuid.UUID(int=7))],
@@ -64,6 +65,7 @@ def test_consume_and_produce_copy_whole_records(cli, env, key_type, key, tmp_pat
     assert contents(env, from_file) == contents(env, source)
 
 
+@pytest.mark.slow
 def test_text_output_and_options_work_as_for_an_untyped_topic(cli, env):
     topic, untyped = env.topic(schema=RIDES, config=LENIENT), env.topic()
     cli("topic", "produce", topic, "-K", "|", "-k", "b", "-H", "h=1", input='a|{"city":"Oslo"}\n{"city":"Rome"}\n')
@@ -148,6 +150,7 @@ def test_alter_schema_and_history(cli, env, tmp_path):
     cli("topic", "schema", env.topic(), status=FAILURE)
 
 
+@pytest.mark.slow
 def test_drop_needs_confirmation(cli, env):
     topic = env.topic(schema=RIDES.append(pa.field("note", pa.string())))
     env.write_table(topic, pa.table({"city": ["Oslo"]}))
@@ -186,6 +189,7 @@ def test_inferred_schema_accepts_the_records_of_an_untyped_topic(cli, env, tmp_p
     assert env.admin.describe_topic(edited).schema == env.admin.describe_topic(typed).schema
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key_column", [None, "city"])
 def test_log_tools_with_several_layouts(single, key_column):
     cli, topic = Cli(single.servers), single.topic(schema=RIDES, key_column=key_column, config=LENIENT)
@@ -233,6 +237,7 @@ def test_dump_skips_the_gap_in_a_salvaged_log(single):
     assert cli.lines("log", "dump", directory, "-f", r"%o\n") == ["0", "2"]
 
 
+@pytest.mark.slow
 def test_salvage_does_not_read_a_batch_with_the_schema_of_another_version(single):
     cli, topic = Cli(single.servers), single.topic(schema=RIDES)
     cli("topic", "produce", topic, input='{"city": "Oslo", "km": 1}')

@@ -13,6 +13,8 @@ from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import FAILURE, USAGE_ERROR, Cli
 from tests.acceptance.support import TIMEOUT, Env
 
+pytestmark = pytest.mark.slow
+
 DAY_MS = 86_400_000
 TOKEN = "a-secret-of-sufficient-length"
 QUICK_RETENTION = {"log.retention.check.interval.ms": 20}
@@ -51,7 +53,6 @@ def test_restart_keeps_the_settings_and_the_records_that_depend_on_them(tmp_path
         assert env.partition(kept).records == 5
 
 
-@pytest.mark.slow
 def test_start_changes_only_the_settings_that_it_names(tmp_path):
     with running(tmp_path, {"retention.ms": 9 * DAY_MS, "num.partitions": 2, "max.partitions": 50}):
         pass
@@ -70,7 +71,6 @@ def test_restarted_coordinator_does_not_undo_a_later_change(start_cluster):
     assert changed(env.admin) == {"retention.ms": "-1"}
 
 
-@pytest.mark.slow
 def test_start_cannot_shorten_retention_or_remove_a_protection(tmp_path):
     stored = {"retention.ms": "90d", "flush.messages": 1, "console.read.only": True}
     with running(tmp_path, stored) as env:
@@ -96,7 +96,6 @@ def test_start_cannot_shorten_retention_or_remove_a_protection(tmp_path):
         assert changed(env.admin) == before
 
 
-@pytest.mark.slow
 def test_start_cannot_lower_min_insync_replicas_of_a_topic_with_more_replicas_than_the_default(tmp_path):
     with running(tmp_path, {"default.replication.factor": 2}, brokers=3) as env:
         env.admin.create_topic("important", replication_factor=3)
@@ -136,7 +135,6 @@ def test_entries_have_a_source_and_a_scope(single):
     assert described["port"] == ("0", "default", "node")
 
 
-@pytest.mark.slow
 def test_status_lists_the_changes_that_wait_for_a_restart(tmp_path):
     with running(tmp_path) as env:
         env.admin.alter_cluster_config({"num.standby.replica.actors": 2, "console.port": 8000, "num.partitions": 2})
@@ -147,7 +145,6 @@ def test_status_lists_the_changes_that_wait_for_a_restart(tmp_path):
         assert Cli(env.servers).json("status")["pending_settings"] == {}
 
 
-@pytest.mark.slow
 def test_topic_defaults_apply_to_existing_topics_that_do_not_override_them(start_cluster):
     env = start_cluster(config={"retention.ms": -1})
     inheriting, overriding = env.topic(), env.topic(config={"retention.ms": -1, "max.message.bytes": "1MiB"})
@@ -192,7 +189,6 @@ def test_higher_request_limit_applies_to_running_processes(start_cluster):
     assert env.partition(topic).records == 1
 
 
-@pytest.mark.slow
 def test_groups_work_after_the_request_limit_is_lowered(start_cluster):
     env = start_cluster()
     topic = env.topic(partitions=100)
@@ -205,7 +201,6 @@ def test_groups_work_after_the_request_limit_is_lowered(start_cluster):
     assert [one.offset for one in consumer.committed(partitions)] == [5] * 100
 
 
-@pytest.mark.slow
 def test_changing_the_session_timeout_causes_no_failover(replicated):
     topic = replicated.topic()
     epoch = replicated.partition(topic).leader_epoch

@@ -72,6 +72,7 @@ def test_metadata_columns_are_renamed(env: Env, topic: str) -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TABLE.column_names)
 @pytest.mark.parametrize("source", ["table", "frame", "dicts", "row"])
 def test_single_column_round_trips(env: Env, name: str, source: str) -> None:
@@ -93,6 +94,7 @@ def test_messages_have_the_record_metadata(env: Env, topic: str) -> None:
     assert env.consumer().offsets_for_times({partition: TIME_MS + 1})[partition].offset == 1
 
 
+@pytest.mark.slow
 def test_consumed_table_can_be_produced_again(env: Env, topic: str) -> None:
     copy = env.topic(schema=TABLE.schema)
     env.write_table(copy, read_table(env, topic))
@@ -134,6 +136,7 @@ def test_column_that_the_topic_lacks_is_not_dropped(env: Env, name: str) -> None
         env.write_table(topic, pa.table({"id": [1], name: [0.5]}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shuffle", [False, True])
 def test_train_iterator(env: Env, topic: str, shuffle: bool) -> None:
     options = {"columns": TABLE.column_names, "shuffle": shuffle, "bootstrap_servers": env.servers}

@@ -52,6 +52,7 @@ def test_the_samples_include_every_arrow_type():
     assert all_ids <= {kind.id for kind in kinds}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", UNSUPPORTED, ids=str)
 def test_unsupported_type_is_rejected_at_creation(env: Env, kind):
     with pytest.raises(errors.SchemaMismatch):
@@ -84,6 +85,7 @@ def test_type_round_trips_as_tables_rows_and_json(env: Env, name):
         assert_same(actual, pa.concat_tables([expected] * copies))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SUPPORTED)
 def test_type_survives_a_training_iterator(env: Env, name):
     table, connection = pa.table(nested(SUPPORTED[name])), {"bootstrap_servers": env.servers}
@@ -94,6 +96,7 @@ def test_type_survives_a_training_iterator(env: Env, name):
     assert len(next(env.consumer(source).iter_batches("pandas"))) == 3
 
 
+@pytest.mark.slow
 def test_all_types_survive_compaction(start_cluster):
     env = start_cluster(config={"log.retention.check.interval.ms": 50})
     table = pa.table({"id": [0, 1, 2], **SUPPORTED})
@@ -120,6 +123,7 @@ def test_unregistered_type_stays_in_the_field_metadata(env: Env):
     assert env.read(topic)[0].value == {"x": 1, "nested": {"x": 2}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("storage", "name", "metadata"),
     [(pa.int8(), "tests.length", b"m"), (pa.float64(), "tests.length", b"\xff"), (pa.int8(), "arrow.json", b"")],
@@ -140,6 +144,7 @@ def test_parameters_of_an_extension_type_must_match(env: Env):
         env.admin.create_topic(topic, schema=pa.schema({"x": Length("km")}), exist_ok=True)
 
 
+@pytest.mark.slow
 def test_dictionary_can_outgrow_its_indices(env: Env):
     kind = pa.dictionary(pa.int8(), pa.string())
     topic, words = env.topic(schema=pa.schema({"x": kind})), [f"word {number}" for number in range(300)]
@@ -149,6 +154,7 @@ def test_dictionary_can_outgrow_its_indices(env: Env):
     assert next(env.consumer(topic).iter_batches("pandas"))["x"].tolist() == words
 
 
+@pytest.mark.slow
 def test_uuid_is_a_key(env: Env):
     topic, key = env.topic(partitions=4, schema=pa.schema({"id": pa.uuid()}), key_column="id"), uuid.uuid4()
     env.default_producer.produce(topic, {"id": key}, key=key).result(TIMEOUT)
@@ -170,6 +176,7 @@ ARRAY_TYPES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ARRAY_TYPES)
 def test_arrays_convert_between_all_layouts(env: Env, target):
     topic = env.topic(schema=pa.schema({"x": ARRAY_TYPES[target]}))
@@ -188,6 +195,7 @@ def test_arrays_convert_between_all_layouts(env: Env, target):
         assert values[0].dtype == np.uint8 and values[0].flags.writeable
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TENSORS)
 def test_rows_and_dataframes_contain_numpy_arrays(env: Env, name):
     table = pa.table({"x": TENSORS[name]})
@@ -205,6 +213,7 @@ def test_rows_and_dataframes_contain_numpy_arrays(env: Env, name):
             np.testing.assert_array_equal(values[row], expected, strict=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ARRAY_TYPES)
 @pytest.mark.parametrize(
     "value",
@@ -219,6 +228,7 @@ def test_array_that_would_change_is_rejected(env: Env, target, value):
         env.write_table(topic, {"x": value[np.newaxis]})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "column",
     [
@@ -237,6 +247,7 @@ def test_values_of_another_shape_are_rejected(env: Env, column):
         env.default_producer.produce(topic, {"x": column[0].as_py()})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ARRAY_TYPES)
 def test_array_can_be_reused_after_produce(env: Env, target):
     topic, image = env.topic(schema=pa.schema({"x": ARRAY_TYPES[target]})), IMAGES[0].copy()
@@ -271,6 +282,7 @@ def test_arrows_variable_shape_tensor(env: Env):
     np.testing.assert_equal([message.value for message in env.read(topic)], rows * 2)
 
 
+@pytest.mark.slow
 def test_training_batches_contain_stacked_tensors(env: Env):
     kinds = {name: kind for name, kind in ARRAY_TYPES.items() if name != "lists"}
     topic = env.topic(schema=pa.schema({**kinds, "box": ArrowPythonObjectType()}))
@@ -295,6 +307,7 @@ def test_numpy_serializer(env: Env):
             producer.produce(topic, invalid)
 
 
+@pytest.mark.slow
 def test_command_line_shows_extension_types(env: Env, tmp_path):
     names = {"image": "Ray tensor", "ragged": "Ray ragged vector", "id": "UUID", "length": "user-defined"}
     table = pa.table({column: EXTENSIONS[name] for column, name in names.items()})

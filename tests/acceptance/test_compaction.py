@@ -56,6 +56,7 @@ def topic(env: Env) -> str:
     return name
 
 
+@pytest.mark.slow
 def test_records_keep_their_offsets(env: Env, topic, mapped_reads):
     assert_compacted(env.read(topic, mapped_reads=mapped_reads))
     consumer = env.consumer(topic, mapped_reads=mapped_reads)
@@ -65,6 +66,7 @@ def test_records_keep_their_offsets(env: Env, topic, mapped_reads):
     assert consumer.position(TopicPartition(topic, 0)) == RECORDS
 
 
+@pytest.mark.slow
 def test_seeking_to_a_removed_offset_returns_the_next_record(env: Env, topic, mapped_reads):
     consumer = env.consumer(mapped_reads=mapped_reads)
     consumer.assign([TopicPartition(topic, 0, 1)])
@@ -91,6 +93,7 @@ def test_tombstone_removes_its_key(env: Env):
     wait_until(is_removed)
 
 
+@pytest.mark.slow
 def test_typed_topic_is_compacted_by_its_key_column(env: Env):
     topic = env.topic(config=COMPACT, schema=pa.schema([("id", pa.int64()), ("name", pa.string())]), key_column="id")
     for first in range(0, RECORDS, KEYS):
@@ -140,6 +143,7 @@ def test_idempotent_producer_continues_after_compaction_and_a_restart(start_clus
     assert producer.produce(topic, b"next", key=key_of(0)).result(TIMEOUT).offset == RECORDS + 1
 
 
+@pytest.mark.slow
 def test_replica_that_missed_a_removed_tombstone_does_not_restore_its_key(start_cluster):
     env = start_cluster(brokers=2, config=FREQUENT_CHECKS)
     topic = env.topic(config={**COMPACT, "min.insync.replicas": 1, "delete.retention.ms": 0})

@@ -23,6 +23,7 @@ def test_malformed_bootstrap_servers_are_rejected(client):
             client(bootstrap_servers=servers)
 
 
+@pytest.mark.slow
 def test_bootstrap_servers_can_be_a_list(env: Env):
     topic = env.topic()
     for servers in (env.servers.split(","), tuple(env.servers.split(","))):
@@ -38,6 +39,7 @@ def test_dead_bootstrap_server_is_skipped(env: Env):
             assert topic in admin.list_topics()
 
 
+@pytest.mark.slow
 def test_refused_connection_raises_and_names_the_address():
     with (
         AdminClient(CLOSED_PORT, request_timeout_ms=200) as admin,
@@ -46,6 +48,7 @@ def test_refused_connection_raises_and_names_the_address():
         admin.list_topics()
 
 
+@pytest.mark.slow
 def test_request_to_a_silent_server_times_out():
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
@@ -96,6 +99,7 @@ def test_idle_connections_disturb_no_client(env: Env):
             connection.close()
 
 
+@pytest.mark.slow
 def test_address_of_an_unsupported_family_is_skipped(env: Env, monkeypatch):
     resolve = socket.getaddrinfo
 

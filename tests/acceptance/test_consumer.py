@@ -44,6 +44,7 @@ def test_waiting_poll_returns_when_a_record_arrives(env: Env, mapped_reads):
         assert polling.result().offset == 0
 
 
+@pytest.mark.slow
 def test_consume_keeps_the_order_of_each_partition(env: Env, mapped_reads):
     topic = env.topic(3)
     for partition in range(3):
@@ -88,6 +89,7 @@ def test_consume_arrow_has_the_same_schema_with_and_without_rows(env: Env, mappe
     assert table["timestamp"].cast(pa.int64()).to_pylist() == [TIME]
 
 
+@pytest.mark.slow
 def test_consume_arrow_and_poll_can_be_mixed(env: Env, mapped_reads):
     topic = env.topic()
     env.fill(topic, 100)
@@ -142,6 +144,7 @@ def test_topics_with_different_schemas_are_returned_in_separate_tables(env: Env)
     assert found == {plain: (2, False), typed: (1, True)}
 
 
+@pytest.mark.slow
 def test_stop_at_latest_uses_the_end_at_the_start_of_each_iteration(env: Env, mapped_reads):
     topic = env.topic(2)
     env.fill(topic, 30)
@@ -265,6 +268,7 @@ def test_watermarks_timestamp_lookup_and_lag(env: Env):
             consumer.get_watermark_offsets(unknown)
 
 
+@pytest.mark.slow
 def test_log_append_time_and_topic_compression(env: Env, mapped_reads):
     topic = env.topic(config={"message.timestamp.type": "LogAppendTime", "compression.type": "zstd"})
     env.fill(topic, 50, size=500, timestamp=TIME)
@@ -275,6 +279,7 @@ def test_log_append_time_and_topic_compression(env: Env, mapped_reads):
     assert table["timestamp"].cast(pa.int64())[0].as_py() == messages[0].timestamp
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("deserializer", "raw", "expected"),
     [("json", b'{"a": 1}', {"a": 1}), ("utf-8", "ä".encode(), "ä"), (len, b"four", 4)],
@@ -306,6 +311,7 @@ def test_value_outside_pythons_range_affects_only_its_record(env: Env):
     assert (first.value["at"].second, last.value["at"].second) == (0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "position"), [({}, 6), ({"auto_offset_reset": "latest"}, 10)])
 @pytest.mark.parametrize("resumes", [False, True], ids=["seek", "group"])
 def test_overtaken_consumer_continues_at_the_oldest_record_by_default(
@@ -350,6 +356,7 @@ def test_topic_with_an_unknown_time_zone_is_rejected(env: Env):
         env.topic(schema=pa.schema([("at", pa.list_(pa.timestamp("s", "Europe/Berln")))]))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="The test reads /proc/self/maps.")
 def test_mapped_reads_return_values_without_copying_them(env: Env, mapped_reads):
     topic = env.topic()
@@ -431,6 +438,7 @@ def test_auto_offset_reset_none_raises_until_a_valid_seek(env: Env):
         consumer.poll(TIMEOUT)
 
 
+@pytest.mark.slow
 def test_auto_offset_reset_by_duration_skips_older_records(env: Env, group):
     topic, now_ms = env.topic(), int(time.time() * 1000)
     for age_s in (7200, 5400, 1800, 60):

@@ -80,6 +80,7 @@ def at_random_times(action: Callable[[], None], max_interval_s: float) -> Iterat
 # Other threads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["poll", "consume", "consume_arrow"])
 def test_wakeup_interrupts_a_waiting_call_once(env: Env, method):
     topic, consumer = env.topic(), env.consumer()
@@ -99,6 +100,7 @@ def test_wakeup_before_a_poll_interrupts_that_poll(env: Env):
     assert consumer.poll(0.01) is None
 
 
+@pytest.mark.slow
 def test_wakeups_at_random_times_lose_no_record(env: Env, mapped_reads):
     topic = env.topic()
     consumer, messages = env.consumer(topic, mapped_reads=mapped_reads), []
@@ -111,6 +113,7 @@ def test_wakeups_at_random_times_lose_no_record(env: Env, mapped_reads):
     assert numbers(messages) == list(range(200))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("read", "expected"),
     [
@@ -141,6 +144,7 @@ def test_concurrent_closes_both_return_after_the_final_commit(env: Env, topic, g
         assert list(pool.map(close, range(2))) == [[4], [4]]
 
 
+@pytest.mark.slow
 def test_close_can_skip_the_final_commit(env: Env, topic, group):
     consumer = env.consumer(topic, group_id=group, auto_commit_interval_ms=3_600_000)
     take(consumer, 4)
@@ -196,6 +200,7 @@ def test_store_offsets_requires_its_setting_and_an_assigned_partition(env: Env, 
 # Callbacks
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_only
 @pytest.mark.parametrize("method", ["commit", "commit asynchronously", "store_offsets"])
 def test_delivery_callback_can_commit_while_a_poll_waits(env: Env, topic, group, method):
@@ -217,6 +222,7 @@ def test_delivery_callback_can_commit_while_a_poll_waits(env: Env, topic, group,
     copying.result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("auto_commit", [False, True])
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("ending", ["close", "unsubscribe"])
@@ -228,6 +234,7 @@ def test_commit_in_on_revoke_is_the_final_commit(env: Env, topic, group, auto_co
     assert committed(env, group) == [2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["commit", "store_offsets", "seek"])
 def test_next_owner_starts_where_on_revoke_decided(env: Env, group, method):
     topic = env.topic(2)
@@ -249,6 +256,7 @@ def test_next_owner_starts_where_on_revoke_decided(env: Env, group, method):
     assert numbers(second.messages) == [3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "first_offset"), [("seek", 6), ("seek_to_beginning", 0), ("commit", 6)])
 def test_seek_or_commit_in_on_assign_determines_the_first_record(env: Env, topic, group, method, first_offset):
     env.consumer(group_id=group).commit(offsets={(topic, 0): 2})
@@ -262,6 +270,7 @@ def test_seek_or_commit_in_on_assign_determines_the_first_record(env: Env, topic
     assert consumer.poll(TIMEOUT).offset == first_offset
 
 
+@pytest.mark.slow
 def test_on_assign_can_query_and_pause_its_partitions(env: Env, topic, group):
     env.consumer(group_id=group).commit(offsets={(topic, 0): 2})
     consumer, seen = env.consumer(group_id=group), []
@@ -278,6 +287,7 @@ def test_on_assign_can_query_and_pause_its_partitions(env: Env, topic, group):
     assert consumer.poll(TIMEOUT).offset == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("callback", ["on_assign", "on_revoke"])
 def test_rebalance_callback_can_close_the_consumer(env: Env, group, callback):
     topic, closed = env.topic(2), []
@@ -292,6 +302,7 @@ def test_rebalance_callback_can_close_the_consumer(env: Env, group, callback):
 # Signal handlers
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_only
 @pytest.mark.parametrize("method", ["close", "wakeup"])
 def test_signal_handler_can_end_a_waiting_loop(env: Env, topic, group, method):
@@ -321,6 +332,7 @@ def test_signal_handler_that_closes_and_exits_does_not_skip_the_current_record(e
     assert (committed(env, group), member_count(env, group), len(revoked)) == ([4], 0, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_only
 def test_close_in_a_signal_handler_at_a_random_time_skips_no_record(env: Env, group, soak):
     topic, total, random = env.topic(), 20_000, seeded_random(0)
@@ -346,6 +358,7 @@ def test_close_in_a_signal_handler_at_a_random_time_skips_no_record(env: Env, gr
         assert revoked == [TopicPartition(topic, 0)]
 
 
+@pytest.mark.slow
 @pytest.mark.blocking_only
 def test_commits_in_signal_handlers_at_random_times_do_not_disturb_polling(env: Env, group):
     topic = env.topic()

@@ -20,6 +20,7 @@ def run_script(script: str, *arguments: str) -> None:
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.slow
 def test_broker_restarts_cause_no_gap_and_no_duplicate(single: Env, mapped_reads):
     topic = single.topic(2)
     for partition in (0, 1):
@@ -64,6 +65,7 @@ def test_known_partitions_can_be_assigned_while_the_cluster_is_down(single: Env,
     assert numbers(messages + take(consumer, 7 - len(messages))) == list(range(3, 10))
 
 
+@pytest.mark.slow
 def test_new_consumer_waits_for_a_broker(single: Env):
     topic = single.topic()
     single.fill(topic, 5)
@@ -76,6 +78,7 @@ def test_new_consumer_waits_for_a_broker(single: Env):
         restart.join()
 
 
+@pytest.mark.slow
 def test_offset_outside_the_log_is_reset_by_the_policy(env: Env, mapped_reads):
     topic = env.topic()
     env.fill(topic, 20)
@@ -87,6 +90,7 @@ def test_offset_outside_the_log_is_reset_by_the_policy(env: Env, mapped_reads):
     assert numbers(take(consumer, 8)) == list(range(12, 20))
 
 
+@pytest.mark.slow
 def test_deleted_topic_raises_until_the_subscription_changes(env: Env, mapped_reads):
     topic, other = env.topic(), env.topic()
     env.fill(topic, 3)

@@ -12,6 +12,8 @@ import pytest
 
 from tests.acceptance.support import Env
 
+pytestmark = pytest.mark.slow
+
 
 def run_script(script: str, *arguments: object, soak: int = 1) -> None:
     command = [sys.executable, "-c", script, *map(str, arguments)]
@@ -84,7 +86,6 @@ assert interrupts > 20, interrupts
 """
 
 
-@pytest.mark.slow
 def test_interrupts_at_random_times_lose_and_duplicate_no_record(env: Env, mapped_reads, soak):
     topic, total = env.topic(2), 5_000 * soak
     for partition in (0, 1):
@@ -120,7 +121,6 @@ admin.close()
 """
 
 
-@pytest.mark.slow
 def test_interrupted_requests_leave_the_clients_usable(env: Env):
     topic = env.topic()
     env.fill(topic, 3)
@@ -162,7 +162,6 @@ consumer.close()
 """
 
 
-@pytest.mark.slow
 def test_forked_workers_create_their_own_clients(env: Env):
     topic = env.topic()
     env.fill(topic, 3)
@@ -199,7 +198,6 @@ assert [reader.get(timeout=20) for reader in readers] == [[], []]
 """
 
 
-@pytest.mark.slow
 def test_clients_cooperate_with_gevent(env: Env, group, mapped_reads):
     run_script(GREEN_THREADS, env.servers, group, mapped_reads)
 

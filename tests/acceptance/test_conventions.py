@@ -96,6 +96,7 @@ def test_address_in_the_wrong_place_is_explained_before_any_connection(address):
             call(address)
 
 
+@pytest.mark.slow
 def test_every_client_finds_the_cluster_through_the_environment(env, monkeypatch):
     monkeypatch.setenv("RAYQUEUE_BOOTSTRAP", env.servers)
     topic, group = unique_name("t"), unique_name("g")
@@ -132,6 +133,7 @@ def test_explicit_cluster_wins_over_all_variables(env, monkeypatch):
         assert NOWHERE not in repr(admin)
 
 
+@pytest.mark.slow
 def test_failed_connection_names_the_variable(monkeypatch):
     monkeypatch.setenv("RAYQUEUE_BOOTSTRAP", NOWHERE)
     with AdminClient(request_timeout_ms=300) as admin, pytest.raises(RayQueueError, match="RAYQUEUE_BOOTSTRAP"):
@@ -238,6 +240,7 @@ async def finish(result):
     return await result if inspect.isawaitable(result) else result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("short", "long"), [(0.01, 120), (timedelta(milliseconds=10), timedelta(minutes=2)), ("10ms", "2m")]
 )
@@ -276,6 +279,7 @@ def test_every_duration_option_takes_a_number_or_a_unit():
 # Positions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "last"), [("earliest", "latest"), ("start", "end")])
 def test_both_names_of_the_ends_of_a_log_work_everywhere(env, numbers_topic, first, last):
     topic, group, cli = numbers_topic, unique_name("g"), Cli(env.servers)
@@ -381,6 +385,7 @@ RIDE = pa.schema(
 RIDE_AS_DICT = {field.name: field.type for field in RIDE} | {"city": str, "fare": "decimal(8, 2)", "stops": list[Stop]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schema", [Ride, RIDE_AS_DICT], ids=["dataclass", "dict"])
 def test_schema_can_be_a_dataclass_or_a_dict(env, schema):
     topic, untyped = env.topic(schema=schema, key_column="city"), env.topic()

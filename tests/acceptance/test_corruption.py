@@ -89,6 +89,7 @@ def test_consumer_reads_all_records_when_the_running_leader_is_damaged(env: Env,
     assert env.read_numbers(topic, mapped_reads=mapped_reads) == [*ALL, RECORDS]
 
 
+@pytest.mark.slow
 def test_timestamp_lookup_succeeds_when_the_leaders_copy_is_corrupt(env: Env):
     topic = filled_topic(env)
     env.cluster.corrupt_record(env.leader(topic), topic, offset=7)
@@ -96,6 +97,7 @@ def test_timestamp_lookup_succeeds_when_the_leaders_copy_is_corrupt(env: Env):
     assert found.offset == 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [flip_bit, delete_middle_segment])
 def test_new_replica_gets_all_records_although_the_leader_is_damaged(env: Env, damage):
     topic = filled_topic(env, replication_factor=2)
@@ -139,6 +141,7 @@ def test_committed_offsets_survive_a_corrupt_replica_of_the_offsets_topic(start_
     assert env.read_numbers(topic, group_id=group) == [3, 4]
 
 
+@pytest.mark.slow
 def test_corrupt_batch_of_the_only_replica_raises_and_can_be_skipped(single: Env, mapped_reads):
     topic = filled_topic(single)
     single.cluster.corrupt_record(0, topic, offset=7)
@@ -154,6 +157,7 @@ def test_corrupt_batch_of_the_only_replica_raises_and_can_be_skipped(single: Env
     assert single.stored_bytes(0, topic) == stored
 
 
+@pytest.mark.slow
 def test_check_crcs_can_be_disabled(single: Env):
     topic, value = single.topic(), bytes(10_000)
     single.producer().produce(topic, value).result(TIMEOUT)

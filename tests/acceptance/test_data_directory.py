@@ -50,6 +50,7 @@ def unsupported(request, tmp_path):
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_in_process_cluster_and_log_tools_reject_the_directory(unsupported):
     with pytest.raises(errors.UnsupportedVersion) as raised:
         InProcessCluster(unsupported).start()
@@ -90,6 +91,7 @@ def test_directory_at_level_1_is_rejected_on_ray(at_level_1):
         rayqueue.status("level-1")
 
 
+@pytest.mark.slow
 def test_status_shows_the_release_and_the_level(env: Env):
     status = env.admin.describe_health()
     assert {process.release for process in status.processes} == {rayqueue.__version__}

@@ -43,6 +43,7 @@ def test_follower_with_a_hanging_disk_leaves_the_isr_and_rejoins(start_cluster):
         env.wait_for_isr(topic)
 
 
+@pytest.mark.slow
 def test_write_to_a_hanging_disk_is_acknowledged_only_after_it_completes(single: Env):
     topic, producer = single.topic(), single.producer()
     producer.produce(topic, b"0").result(TIMEOUT)
@@ -53,6 +54,7 @@ def test_write_to_a_hanging_disk_is_acknowledged_only_after_it_completes(single:
     assert single.read_numbers(topic) == [0, 1]
 
 
+@pytest.mark.slow
 def test_replica_whose_disk_failed_does_not_lead_after_a_restart(replicated: Env):
     """After a write error, the kernel may have dropped acknowledged records from the page cache."""
     env, cluster = replicated, replicated.cluster
@@ -94,6 +96,7 @@ def test_full_disk_of_the_only_replica_raises_storage_error_until_there_is_space
     assert single.read_numbers(topic) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["retention", "delete_records"])
 def test_deleting_records_on_a_full_disk_frees_a_part_of_the_active_segment(start_cluster, action):
     env = start_cluster(config={"log.retention.check.interval.ms": 50})
@@ -108,6 +111,7 @@ def test_deleting_records_on_a_full_disk_frees_a_part_of_the_active_segment(star
         assert env.read_numbers(topic) == list(range(15, 20))
 
 
+@pytest.mark.slow
 def test_segments_have_at_most_half_of_the_current_reserve(start_cluster):
     env = start_cluster()
     topic = env.topic()
@@ -116,6 +120,7 @@ def test_segments_have_at_most_half_of_the_current_reserve(start_cluster):
     assert [int(path.stem) for path in env.cluster.segment_files(0, topic)] == [0, 3, 6, 9]
 
 
+@pytest.mark.slow
 def test_groups_and_metadata_work_on_a_full_disk(single: Env):
     topic = single.topic()
     single.fill(topic, 3)

@@ -22,6 +22,7 @@ def topic(env: Env) -> str:
     return name
 
 
+@pytest.mark.slow
 def test_active_group_is_described_with_its_members_and_lag(env: Env, topic, group):
     consumer = env.consumer(topic, group_id=group, client_id="reader", enable_auto_commit=False)
     take(consumer, 20)
@@ -36,6 +37,7 @@ def test_active_group_is_described_with_its_members_and_lag(env: Env, topic, gro
     assert described.lag == 6
 
 
+@pytest.mark.slow
 def test_only_an_empty_group_can_be_reset_or_deleted(env: Env, topic, group):
     with env.consumer(topic, group_id=group) as consumer:
         take(consumer, 20)
@@ -51,6 +53,7 @@ def test_only_an_empty_group_can_be_reset_or_deleted(env: Env, topic, group):
         env.admin.describe_group(group)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "offset"),
     [
@@ -99,6 +102,7 @@ def test_invalid_arguments_are_rejected(env: Env, topic, group):
     assert group not in {summary.group for summary in admin.list_groups()}
 
 
+@pytest.mark.slow
 def test_offsets_topic_is_hidden_and_protected(env: Env, topic, group):
     env.admin.reset_group_offsets(group, {(topic, 0): 5})
     assert "__consumer_offsets" in set(env.admin.list_topics(internal=True)) - set(env.admin.list_topics())

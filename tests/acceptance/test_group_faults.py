@@ -104,6 +104,7 @@ def test_committed_offset_never_goes_back_during_failovers(env: Env, group):
         committing.result()
 
 
+@pytest.mark.slow
 def test_member_keeps_reading_without_a_coordinator_and_commits_when_it_returns(env: Env, group):
     topic = env.topic()
     member = Member(env, group, topic, enable_auto_commit=False)
@@ -182,6 +183,7 @@ for message in consumer:
 """
 
 
+@pytest.mark.slow
 def test_killed_members_partitions_move_and_only_uncommitted_records_are_repeated(start_cluster, group):
     env = start_cluster(config={**ONE_SHARD, "group.disconnect.grace.ms": 200})
     topic = env.topic()

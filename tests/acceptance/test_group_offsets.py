@@ -32,6 +32,7 @@ def committed(env: Env, group: str, topic: str, partition: int = 0) -> int | Non
         return consumer.committed((topic, partition))
 
 
+@pytest.mark.slow
 def test_committing_a_message_resumes_after_it(env: Env, topic, group):
     with env.consumer(topic, group_id=group, enable_auto_commit=False) as consumer:
         messages = take(consumer, 8)

@@ -15,6 +15,7 @@ from tests.acceptance.support import Env, numbers, take, unique_name
 from tests.seeds import seeded_random
 
 
+@pytest.mark.slow
 def test_each_record_goes_to_one_member(env: Env, group):
     topic = env.topic(6)
     members = [Member(env, group, topic) for _ in range(3)]
@@ -25,6 +26,7 @@ def test_each_record_goes_to_one_member(env: Env, group):
     assert [len(member.messages) for member in members] == [100, 100, 100]
 
 
+@pytest.mark.slow
 def test_rebalance_moves_only_the_necessary_partitions(env: Env, group):
     topic = env.topic(100)
     members = [Member(env, group, topic) for _ in range(4)]
@@ -41,6 +43,7 @@ def test_rebalance_moves_only_the_necessary_partitions(env: Env, group):
     assert all(old < set(member.partitions) for old, member in zip(before, members, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leave", ["close", "unsubscribe"])
 def test_leaving_member_commits_and_the_others_continue_there(env: Env, group, leave):
     topic = env.topic(2)
@@ -56,6 +59,7 @@ def test_leaving_member_commits_and_the_others_continue_there(env: Env, group, l
     assert consumed(leaving, staying) == list(range(50))
 
 
+@pytest.mark.slow
 def test_moved_partition_continues_after_the_last_returned_record(env: Env, group):
     topic = env.topic(2)
     fill_partitions(env, topic, 2, each=100)
@@ -69,6 +73,7 @@ def test_moved_partition_continues_after_the_last_returned_record(env: Env, grou
     assert consumed(first, second) == list(range(200))
 
 
+@pytest.mark.slow
 def test_concurrent_members_with_stop_at_latest_read_everything_once(env: Env, group):
     topic = env.topic(4)
     fill_partitions(env, topic, 4, each=25)
@@ -77,6 +82,7 @@ def test_concurrent_members_with_stop_at_latest_read_everything_once(env: Env, g
     assert sorted(first + second) == list(range(100))
 
 
+@pytest.mark.slow
 def test_static_member_gets_its_partitions_back_without_a_rebalance(env: Env, group):
     topic = env.topic(4)
     other, static = Member(env, group, topic), Member(env, group, topic, group_instance_id="one")
@@ -88,6 +94,7 @@ def test_static_member_gets_its_partitions_back_without_a_rebalance(env: Env, gr
     assert other.events == events
 
 
+@pytest.mark.slow
 def test_newer_member_with_the_same_instance_id_fences_the_older_one(env: Env, group):
     topic = env.topic(2)
     older = Member(env, group, topic, group_instance_id="one")
@@ -116,6 +123,7 @@ def test_slow_consumer_stays_in_the_group_by_default(env: Env, group):
     slow.consumer.commit()
 
 
+@pytest.mark.slow
 def test_slow_consumer_leaves_and_rejoins_if_configured(env: Env, group):
     topic = env.topic(2)
     other = Member(env, group, topic)
@@ -127,6 +135,7 @@ def test_slow_consumer_leaves_and_rejoins_if_configured(env: Env, group):
     wait_for_balance(slow, other, partitions=2)
 
 
+@pytest.mark.slow
 def test_new_topics_that_match_a_pattern_are_read_from_their_beginning(env: Env, group):
     prefix = unique_name("p")
     env.topic(prefix=prefix)
@@ -139,6 +148,7 @@ def test_new_topics_that_match_a_pattern_are_read_from_their_beginning(env: Env,
     poll_until([member], lambda: consumed(member) == list(range(7)))
 
 
+@pytest.mark.slow
 def test_added_partitions_are_read_from_their_beginning(env: Env, group):
     topic = env.topic()
     member = Member(env, group, topic, auto_offset_reset="latest")
@@ -161,6 +171,7 @@ def test_deleted_topic_is_unassigned_and_its_replacement_is_read_from_the_beginn
     poll_until([member], lambda: consumed(member) == [0, 1, 2])
 
 
+@pytest.mark.slow
 def test_changed_subscription_keeps_the_common_topics(env: Env, group):
     old, common, new = (env.topic() for _ in range(3))
     member = Member(env, group, old, common)
@@ -170,6 +181,7 @@ def test_changed_subscription_keeps_the_common_topics(env: Env, group):
     assert member.events == [("assign", [0, 0]), ("revoke", [0]), ("assign", [0])]
 
 
+@pytest.mark.slow
 def test_group_uses_the_assignor_that_most_members_request(env: Env, group):
     topics = env.topic(3), env.topic(3)
     members = [Member(env, group, *topics, partition_assignment="range") for _ in range(2)]
@@ -189,6 +201,7 @@ def test_on_assign_can_choose_the_start_offset(env: Env, group, in_group):
     assert consumer.subscription() == [topic]
 
 
+@pytest.mark.slow
 def test_exception_in_on_revoke_propagates_and_the_rebalance_completes(env: Env, group):
     topic, failures = env.topic(2), [ZeroDivisionError()]
 
@@ -205,6 +218,7 @@ def test_exception_in_on_revoke_propagates_and_the_rebalance_completes(env: Env,
     wait_for_balance(first, second, partitions=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leave", ["close", "unsubscribe"])
 @pytest.mark.parametrize("callback", ["on_assign", "on_revoke"])
 def test_rebalance_callback_can_leave_the_group(env: Env, group, callback, leave):

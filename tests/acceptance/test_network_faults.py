@@ -13,6 +13,7 @@ from tests.acceptance.support import TIMEOUT, Env, continuous_traffic, numbers, 
 SHORT_LAG = {"replica.lag.time.max.ms": 1000}
 
 
+@pytest.mark.slow
 def test_follower_cut_off_from_its_leader_leaves_the_isr_and_rejoins(start_cluster):
     env = start_cluster(brokers=3, config=SHORT_LAG)
     topic = env.topic()
@@ -87,6 +88,7 @@ def test_unreachable_follower_leaves_the_isr_long_before_the_lag_limit(start_clu
         traffic.wait_for_progress()
 
 
+@pytest.mark.slow
 def test_write_that_loses_its_isr_does_not_block_other_topics_of_the_producer(start_cluster):
     env = start_cluster(brokers=2, config={"replica.socket.timeout.ms": 300})
     blocked = env.topic(config={"min.insync.replicas": 2})

@@ -64,6 +64,7 @@ def test_index_that_is_not_a_column_of_the_topic_is_ignored(env: Env):
     assert read_frame(env, topic, ["value"])["value"].tolist() == [b"a", b"b"] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nested", [False, True])
 def test_time_of_day_with_nanoseconds_is_not_rounded(env: Env, nested):
     times = pa.array([1000, 1001], pa.time64("ns"))

@@ -39,6 +39,7 @@ def test_produce_at_a_rate_uses_an_existing_topic_and_varies_keys_and_sizes(env:
     assert summary["bytes"] == sum(len(message.value) for message in messages)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [("--api", "rows"), ("--api", "arrow"), ("--no-mapping",)])
 def test_consume_reads_the_whole_topic_or_the_requested_records(run: Cli, options: tuple[str, ...]) -> None:
     topic = unique_name("perf")
@@ -73,6 +74,7 @@ def test_typed_and_compacted_topics_are_rejected_unchanged(env: Env, run: Cli, c
         assert env.admin.describe_topic(topic).records == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [("--api", "arrow"), ("--size", "4")])
 def test_rate_rejects_options_that_it_cannot_support(run: Cli, options: tuple[str, ...]) -> None:
     run("perf", "produce", "--rate", 100, *options, status=USAGE_ERROR)

@@ -104,6 +104,7 @@ def test_followers_flush_the_state_before_it_is_acknowledged(start_cluster):
         commit.result(TIMEOUT)
 
 
+@pytest.mark.slow
 def test_acknowledgements_and_dead_letters_of_a_flushed_queue_survive(start_cluster, restart):
     env = start_cluster(config=SETTINGS)
     with open_queue(name="jobs", bootstrap_servers=env.servers) as queue:
@@ -117,6 +118,7 @@ def test_acknowledgements_and_dead_letters_of_a_flushed_queue_survive(start_clus
             assert (queue.get(timeout=TIMEOUT), queue.qsize()) == (expected, 0)
 
 
+@pytest.mark.slow
 def test_unflushed_queue_delivers_the_items_that_reuse_lost_offsets(start_cluster, restart):
     env = start_cluster(config=SETTINGS)
     env.topic(config=FLUSHED)  # The queue's acknowledgements now outlast its items.
@@ -129,6 +131,7 @@ def test_unflushed_queue_delivers_the_items_that_reuse_lost_offsets(start_cluste
         assert [queue.get(timeout=TIMEOUT) for _ in range(3)] == ["c", "d", "e"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("brokers", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_group_of_an_unflushed_topic_reads_the_records_that_reuse_lost_offsets(start_cluster, restart, brokers):
     env = start_cluster(brokers=brokers, config=SETTINGS)
@@ -144,6 +147,7 @@ def test_group_of_an_unflushed_topic_reads_the_records_that_reuse_lost_offsets(s
     assert env.read_numbers(topic, group_id="group") == [10, 11, 12]
 
 
+@pytest.mark.slow
 def test_nothing_waits_for_the_disk_without_a_flushed_topic(start_cluster):
     env = start_cluster(config=SETTINGS)
     topic, flushed = env.topic(2), env.topic(config=FLUSHED)
@@ -159,6 +163,7 @@ def test_nothing_waits_for_the_disk_without_a_flushed_topic(start_cluster):
 # Hanging transactions
 
 
+@pytest.mark.slow
 def test_hanging_transaction_is_reported_and_aborted_by_its_id(start_cluster, restart):
     env = start_cluster(config=SETTINGS)
     topic = env.topic(2, config=WRITTEN_BACK)
@@ -231,6 +236,7 @@ def test_later_transaction_does_not_decide_one_whose_marker_was_lost(start_clust
     assert values(env, topic) == [b"z"]
 
 
+@pytest.mark.slow
 def test_leader_names_a_transaction_whose_id_the_coordinator_has_lost(start_cluster):
     env = start_cluster(brokers=2, config=SETTINGS | {"default.replication.factor": 1})
     topic = env.topic()

@@ -70,6 +70,7 @@ def test_log_append_time_replaces_the_producers_timestamp(env: Env):
     assert env.read(topic)[0].timestamp == result.timestamp > 1_700_000_000_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["none", "lz4", "zstd"])
 def test_compressed_batches_are_stored_compressed(env: Env, codec):
     topic, value = env.topic(), b"same" * 1000
@@ -129,6 +130,7 @@ def test_typed_rows_are_routed_by_the_partition_by_column(env: Env):
     assert all(m.partition == kafka_partition(m.value["carrier"].encode(), 4) for m in messages)
 
 
+@pytest.mark.slow
 def test_invalid_records_raise_and_the_producer_continues(env: Env):
     plain, typed = env.topic(config={"max.message.bytes": 1000}), env.topic(schema=pa.schema([("n", pa.int32())]))
     producer = env.producer()
@@ -148,12 +150,14 @@ def test_invalid_records_raise_and_the_producer_continues(env: Env):
     assert producer.produce(typed, {"n": 1}).result(TIMEOUT).offset == 0
 
 
+@pytest.mark.slow
 def test_topic_is_created_automatically_if_enabled(start_cluster):
     env = start_cluster(config={"auto.create.topics.enable": True, "num.partitions": 3})
     env.producer().produce("new", b"v").result(TIMEOUT)
     assert len(env.admin.describe_topic("new").partitions) == 3
 
 
+@pytest.mark.slow
 def test_threads_share_a_producer_and_keep_their_order(env: Env):
     topic, producer = env.topic(4), env.producer(linger_ms=1)
 
@@ -192,6 +196,7 @@ def test_broker_restarts_lose_and_duplicate_no_pending_record(single: Env):
     assert_futures_match_the_log(single, topic, futures)
 
 
+@pytest.mark.slow
 def test_close_counts_and_fails_undelivered_records(single: Env):
     topic, producer = single.topic(), single.producer()
     producer.produce(topic, b"0").result(TIMEOUT)
@@ -210,6 +215,7 @@ def test_producing_to_a_deleted_topic_fails(env: Env):
         producer.produce(topic, b"v").result(TIMEOUT)
 
 
+@pytest.mark.slow
 def test_producer_notices_changed_and_recreated_topics(env: Env):
     topic, producer = env.topic(config={"max.message.bytes": 1000}), env.producer()
 
@@ -232,6 +238,7 @@ def test_producer_notices_changed_and_recreated_topics(env: Env):
     assert [message.value for message in env.read(topic)] == [{"number": 1}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "last_line"), [("linger_ms=60_000", "pass"), ("acks=0", "pass"), ("acks=0", "producer.close()")]
 )

@@ -27,6 +27,7 @@ LINGER = {"linger_ms": 100_000}
 PATIENT = {"request_timeout_ms": 600_000, "delivery_timeout_ms": 600_000, "socket_connection_setup_timeout_ms": 600_000}
 
 
+@pytest.mark.slow
 def test_records_and_tables_keep_their_order(env: Env):
     topic, producer = env.topic(), env.producer()
     for start in range(0, 600, 6):
@@ -196,6 +197,7 @@ def test_table_larger_than_the_buffer_has_one_outcome(env: Env):
     assert env.read_numbers(topic) == list(range(1000))
 
 
+@pytest.mark.slow
 def test_large_tables_survive_restarts_of_the_leader(single: Env):
     topic, producer, count = single.topic(2), single.producer(), 0
     for _ in range(3):
@@ -211,6 +213,7 @@ def test_large_tables_survive_restarts_of_the_leader(single: Env):
     assert stored.count(-1) == 60
 
 
+@pytest.mark.slow
 def test_threads_wait_for_a_small_buffer(env: Env):
     topic, producer = env.topic(), env.producer(buffer_memory=4000, **LINGER)
     with ThreadPoolExecutor(4) as pool:
@@ -265,6 +268,7 @@ def test_blocked_or_failed_callback_does_not_affect_other_records(env: Env, capl
     assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [ZeroDivisionError]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [7, 600])
 def test_callbacks_of_a_batch_get_their_metadata_in_order_even_if_some_fail(env: Env, count):
     topic, producer, calls, futures = env.topic(2), env.producer(**LINGER), [], []
@@ -327,6 +331,7 @@ def test_close_during_produce_accounts_for_every_record(env: Env):
     assert sorted(future.result(0).offset for future in futures) == list(range(env.partition(topic).end_offset))
 
 
+@pytest.mark.slow
 def test_garbage_collected_producer_warns_delivers_and_ends_its_threads(env: Env):
     topic, threads = env.topic(), set(threading.enumerate())
     producer = Producer(bootstrap_servers=env.servers, **LINGER)
@@ -354,6 +359,7 @@ def test_new_records_reach_a_recreated_topic_with_other_partitions(env: Env):
 # Timeouts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("listening", [False, True], ids=["dead", "frozen"])
 def test_max_block_ms_limits_the_wait_for_metadata(listening):
     with socket.socket() as server:
@@ -378,6 +384,7 @@ def test_metadata_arrives_in_the_background_if_max_block_ms_is_zero(env: Env):
     assert wait_until(try_produce).result(TIMEOUT).offset == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["dead", "frozen"])
 def test_timeouts_are_honored_after_the_cluster_fails(single: Env, fault):
     topic, producer = single.topic(), single.producer(max_block_ms=50, buffer_memory=32 << 20, **PATIENT)

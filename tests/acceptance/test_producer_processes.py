@@ -10,6 +10,8 @@ import pytest
 
 from tests.acceptance.support import Env
 
+pytestmark = pytest.mark.slow
+
 PRELUDE = """
 import gc, multiprocessing, os, random, signal, sys, time
 import rayqueue
@@ -76,7 +78,6 @@ for _ in range(37):
 """
 
 
-@pytest.mark.slow
 def test_exit_fails_and_counts_records_that_cannot_be_delivered(single: Env):
     topic = single.topic()
     single.cluster.stop_replica(0)
@@ -145,7 +146,6 @@ print(*accepted)
 """
 
 
-@pytest.mark.slow
 def test_random_interrupts_never_lose_duplicate_or_reorder_records(env: Env):
     topic = env.topic()
     accepted = set(map(int, run_script(env, topic, INTERRUPTS).stdout.split()))
@@ -178,7 +178,6 @@ print(len({future.result(20).offset for future in futures}), len(futures))
 """
 
 
-@pytest.mark.slow
 def test_signal_handler_can_produce_flush_and_close(env: Env):
     topic = env.topic()
     counts = run_script(env, topic, SIGNAL_HANDLERS).stdout.split()
@@ -248,7 +247,6 @@ assert len(unclosed) == 1
 """
 
 
-@pytest.mark.slow
 def test_producer_cooperates_with_gevent(env: Env):
     topic = env.topic()
     run_script(env, topic, GREEN_THREADS, before="from gevent import monkey; monkey.patch_all()\n")
@@ -273,7 +271,6 @@ with producer() as shared:
 """
 
 
-@pytest.mark.slow
 def test_polling_loop_lets_the_producer_deliver_under_gevent(env: Env):
     topic = env.topic()
     run_script(env, topic, POLLING_LOOP, before="from gevent import monkey; monkey.patch_all()\n")
@@ -289,7 +286,6 @@ child.join()
 """
 
 
-@pytest.mark.slow
 def test_producer_that_is_passed_to_a_child_of_the_fork_server_delivers_at_exit(env: Env):
     topic = env.topic()
     run_script(env, topic, FORK_SERVER)
@@ -316,7 +312,6 @@ with producer(max_block_ms=5000) as shared:  # The producer logs a warning about
 """
 
 
-@pytest.mark.slow
 def test_log_handler_can_wait_for_a_producer_that_logs(env: Env):
     assert run_script(env, "logs", LOG_HANDLER).stdout.split() == ["unavailable", "warned"]
 
@@ -338,7 +333,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
 def test_asyncio_producer_does_not_import_pandas_on_the_loop(env: Env):
     topic = env.topic(schema=pa.schema([("number", pa.int64())]))
     assert run_script(env, topic, TYPED_RECORD_ON_THE_LOOP).stdout == ""

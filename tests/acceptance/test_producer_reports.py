@@ -103,6 +103,7 @@ def test_close_logs_the_failure_once_and_returns_zero(env: Env, caplog):
     assert topic in message
 
 
+@pytest.mark.slow
 def test_block_does_not_raise_for_records_that_close_has_counted(single: Env):
     topic = single.topic()
     with single.producer() as producer:
@@ -112,6 +113,7 @@ def test_block_does_not_raise_for_records_that_close_has_counted(single: Env):
         assert producer.close(0) == 1
 
 
+@pytest.mark.slow
 def test_block_raises_delivery_timeout_if_any_record_may_have_been_written(single: Env):
     topic = single.topic()
     with (
@@ -136,6 +138,7 @@ def test_expired_records_cause_one_warning_for_each_topic(env: Env, caplog):
         assert topic in message and "retention.ms" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "timestamp"),
     [

@@ -44,6 +44,7 @@ def test_all_errors_share_a_base_class():
     assert all(issubclass(getattr(rayqueue.errors, name), rayqueue.RayQueueError) for name in dir(rayqueue.errors))
 
 
+@pytest.mark.slow
 def test_clients_with_an_address_import_neither_the_server_nor_the_actors(shared_cluster):
     program = f"""if True:
         import sys, rayqueue
@@ -64,6 +65,7 @@ def test_clients_with_an_address_import_neither_the_server_nor_the_actors(shared
     assert [name for name in result.stdout.split() if name.startswith(("rayqueue.server", "rayqueue.actors"))] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "unwanted"),
     [
@@ -79,6 +81,7 @@ def test_import_does_not_load_unneeded_libraries(statement, unwanted):
     assert unwanted & set(result.stdout.split()) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("modules", "unwanted"),
     [
@@ -96,6 +99,7 @@ def test_start_imports_only_what_each_process_needs(modules, unwanted):
     assert {*never, *unwanted.split()} & set(result.stdout.split()) == set()
 
 
+@pytest.mark.slow
 def test_actors_cannot_be_imported_as_a_top_level_package():
     """Two names for one module would break pickling."""
     result = run_python("import actors")

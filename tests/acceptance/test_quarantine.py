@@ -11,6 +11,8 @@ from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, Env
 
+pytestmark = pytest.mark.slow
+
 RECORDS = 20
 ALL = list(range(RECORDS))
 
@@ -45,7 +47,6 @@ def test_corrupt_leader_is_replaced_and_keeps_its_files_until_it_is_in_sync_agai
     assert [partition.leader for partition in env.admin.describe_topic(bystander).partitions] == leaders
 
 
-@pytest.mark.slow
 def test_replica_recovers_from_a_failed_write_without_a_restart(replicated: Env):
     env, topic = replicated, filled_topic(replicated)
     victim = env.leader(topic)
@@ -95,7 +96,6 @@ def test_corrupt_sole_leader_hands_over_once_another_replica_is_in_sync(start_cl
     assert env.read_numbers(topic) == [*ALL, RECORDS]
 
 
-@pytest.mark.slow
 def test_reassignment_keeps_a_replica_whose_records_the_new_one_cannot_copy(start_cluster):
     env = start_cluster(brokers=2)
     topic = filled_topic(env, replication_factor=1)

@@ -117,6 +117,7 @@ def test_batches_are_all_or_nothing(open_queue):
     assert queue.get_nowait_batch(14_997) == list(range(3, 15_000))
 
 
+@pytest.mark.slow
 def test_bounded_queue_delivers_each_item_once_to_concurrent_threads(open_queue):
     queue = open_queue(3)
 

@@ -115,6 +115,7 @@ def give_up_all(env, group, topic, count):
         wait_until(lambda: env.admin.describe_group(group).dead == before + count)
 
 
+@pytest.mark.slow
 def test_groups_that_share_a_dead_letter_topic_resend_only_their_own_records(env):
     topic, admin = env.topic(partitions=2), env.admin
     letters = env.topic(partitions=2, config={"errors.deadletterqueue.group.enable": True})
@@ -348,6 +349,7 @@ def test_dead_letter_queue_remains_while_another_queue_uses_it(env, queue):
     assert f"dlq.{queue.name}" in env.admin.list_topics()
 
 
+@pytest.mark.slow
 def test_cluster_defaults_apply_to_running_groups_and_cannot_harm_a_queue(single):
     env, admin = single, single.admin
     queue = Queue(name="jobs", format="bytes", retry_delay=0, bootstrap_servers=env.servers)

@@ -63,6 +63,7 @@ def test_reader_waits_for_the_open_transactions_in_its_range(env: Env, monkeypat
     assert [batch.num_rows for batch in reading.result()] == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shuffle", [False, True])
 def test_training_batches_are_full_and_resumable(env: Env, shuffle: bool, monkeypatch) -> None:
     monkeypatch.setattr("rayqueue.server.replication.apis.MAX_INTERVALS", 1)
@@ -85,6 +86,7 @@ def test_training_batches_are_full_and_resumable(env: Env, shuffle: bool, monkey
     assert sorted(seen) == list(range(total))
 
 
+@pytest.mark.slow
 def test_training_state_does_not_grow_with_the_transactions(env: Env) -> None:
     topic = env.topic()
     fill_with_gaps(env, topic)

@@ -23,7 +23,7 @@ from rayqueue.errors import ConfigError, OffsetOutOfRange, RangeChanged, SchemaM
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 SCHEMA = pa.schema([("id", pa.int64()), ("name", pa.string())])
 
@@ -67,7 +67,6 @@ def filled(shared_cluster: InProcessCluster) -> str:
 EVERYTHING = [(partition, offset) for partition in (1, 2) for offset in range(400 * partition)]
 
 
-@pytest.mark.slow
 def test_count_schema_and_size_match_the_data(env: Env, filled: str) -> None:
     dataset = read(env, filled)
     assert dataset.count() == 1200 and dataset.schema() is not None and dataset.size_bytes() > 0
@@ -120,7 +119,6 @@ def test_saved_range_ignores_later_records(env: Env, tmp_path: Path) -> None:
         rayqueue.topic_range(topic, {0: 5}, {0: 7, 1: 9}, bootstrap_servers=env.servers)
 
 
-@pytest.mark.slow
 def test_column_selection(env: Env) -> None:
     topic = env.topic(schema=SCHEMA)
     env.write_table(topic, pa.table({"id": range(100), "name": ["x" * 50] * 100}, schema=SCHEMA))
@@ -178,7 +176,6 @@ def test_unknown_topic_column_and_setting_are_rejected(env: Env, filled: str) ->
         read(env, filled, maped_reads=False)
 
 
-@pytest.mark.slow
 def test_deleted_records_raise_or_are_skipped(env: Env) -> None:
     topic = env.topic()
     env.fill(topic, 40)
@@ -193,7 +190,6 @@ def test_deleted_records_raise_or_are_skipped(env: Env) -> None:
     assert places(lenient) == [(0, offset) for offset in range(10, 40)]
 
 
-@pytest.mark.slow
 def test_deleted_topic_raises(env: Env) -> None:
     topic = env.topic()
     env.fill(topic, 40)
@@ -203,7 +199,6 @@ def test_deleted_topic_raises(env: Env) -> None:
         dataset.materialize()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mapped", [True, pytest.param(False, marks=pytest.mark.soak)], ids=["mapped", "streamed"])
 def test_killed_workers_cause_no_loss_or_duplicates(
     env: Env, filled: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mapped: bool
@@ -273,7 +268,6 @@ def fail_once(dataset: ray.data.Dataset, marker: Path, before: Callable[[], None
     return dataset
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "config", "kill"),
     [
@@ -294,7 +288,6 @@ def test_retry_after_records_were_removed_raises(
         dataset.materialize()
 
 
-@pytest.mark.slow
 def test_error_at_the_start_of_a_retry_does_not_truncate_the_dataset(env: Env, tmp_path: Path) -> None:
     topic = create_updated_topic(env, {})
     remove = partial(remove_first_records, env.servers, topic, "retention")
@@ -303,7 +296,6 @@ def test_error_at_the_start_of_a_retry_does_not_truncate_the_dataset(env: Env, t
         dataset.materialize()
 
 
-@pytest.mark.slow
 def test_retry_succeeds_if_records_were_removed_before_the_first_attempt(env: Env, tmp_path: Path) -> None:
     topic = create_updated_topic(env, COMPACTION_PAUSED)
     dataset = read(env, topic, override_num_blocks=1)

@@ -25,6 +25,7 @@ def wait_for_reassignments(env: Env) -> None:
     wait_until(lambda: not env.admin.list_partition_reassignments(), TIMEOUT, "the reassignments to finish")
 
 
+@pytest.mark.slow
 def test_partition_moves_under_traffic_and_the_old_files_are_deleted(env: Env):
     topic, old, new = create_topic(env)
     with continuous_traffic(env, topic):
@@ -51,6 +52,7 @@ def test_replication_factor_can_be_raised_and_lowered(env: Env):
     assert [p.replicas for p in env.admin.describe_topic(topic).partitions] == [[1], [1]]
 
 
+@pytest.mark.slow
 def test_stopped_replica_is_replaced_and_deletes_its_files_after_a_restart(env: Env):
     topic, (leader, stopped), (new, _) = create_topic(env)
     env.fill(topic, 1)
@@ -76,6 +78,7 @@ def test_reassignment_finishes_after_the_leader_fails(env: Env):
     assert env.partition(topic).replicas == new
 
 
+@pytest.mark.slow
 def test_pending_reassignment_is_listed_and_can_be_cancelled(env: Env):
     topic, (leader, follower), (new, _) = create_topic(env)
     env.cluster.stop_replica(new)

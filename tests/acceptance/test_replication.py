@@ -18,6 +18,7 @@ def env(replicated: Env) -> Env:
     return replicated
 
 
+@pytest.mark.slow
 def test_acknowledged_records_are_stored_identically_on_every_replica(env: Env):
     topic = env.topic(config={"segment.bytes": 16384})
     producer = env.producer(batch_size=4096)
@@ -99,6 +100,7 @@ def test_restarted_follower_catches_up(env: Env):
     assert env.stored_bytes(follower, topic) == env.stored_bytes(leader, topic)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("delete_before", "start"), [(43, 43), (OFFSET_END, 60)])
 def test_follower_behind_the_log_start_restarts_from_the_leaders_start(env: Env, delete_before, start):
     topic = env.topic(config={"segment.bytes": 4096})
@@ -146,6 +148,7 @@ def test_restarted_cluster_has_all_records(env: Env):
     assert sorted(env.read_numbers(topic)) == list(range(401))
 
 
+@pytest.mark.slow
 def test_preferred_leader_is_elected_once_it_is_in_sync(env: Env):
     topic = env.topic()
     preferred, followers = env.leader(topic), env.followers(topic)
@@ -203,6 +206,7 @@ def test_longest_log_leads_after_a_power_loss_on_all_brokers(env: Env, longest_s
     assert env.read_numbers(topic) == list(range(10))
 
 
+@pytest.mark.slow
 def test_only_replica_leads_again_after_a_power_loss(single: Env):
     topic = single.topic()
     single.fill_batches(topic, 3)

@@ -36,8 +36,6 @@ from tests.acceptance.tiering_support import (
 )
 from tests.acceptance.transaction_support import open_transaction
 
-pytestmark = pytest.mark.slow
-
 # Only the first upload of a leader and the shutdown upload anything.
 RARELY_UPLOADED = {"remote.storage.enable": True, "remote.upload.interval.ms": "1h"}
 
@@ -91,6 +89,7 @@ def test_restore_brings_back_offsets_schemas_settings_and_groups(start_tiered, s
     new.wait_for_isr(topic)
 
 
+@pytest.mark.slow
 def test_restore_keeps_the_retention_that_was_a_default_of_the_old_cluster(start_tiered, start_cluster, store):
     old = start_tiered()
     topic = old.topic(config=TIERED)
@@ -124,6 +123,7 @@ def test_forced_restore_fences_the_old_cluster(start_tiered):
     assert new.read_numbers(topic) == list(range(10))
 
 
+@pytest.mark.slow
 def test_rejected_restore_leaves_the_owner_alone(start_tiered):
     old, new = start_tiered(), start_tiered()
     topic = old.topic(config=TIERED)
@@ -160,6 +160,7 @@ def test_restored_producer_ids_are_not_given_out_again(start_tiered):
     assert len(ids) == 4 and min(ids[2:]) > max(ids[:2])
 
 
+@pytest.mark.slow
 def test_restore_finds_the_records_of_a_lost_manifest(start_tiered):
     old, new = start_tiered(), start_tiered()
     topic = old.topic(config=TIERED)
@@ -174,6 +175,7 @@ def test_restore_finds_the_records_of_a_lost_manifest(start_tiered):
     assert new.read_numbers(topic) == list(range(20))
 
 
+@pytest.mark.slow
 def test_restore_refuses_to_drop_the_files_after_a_gap(start_tiered, store):
     old, new = start_tiered(), start_tiered()
     topic = old.topic(config=TIERED)
@@ -188,6 +190,7 @@ def test_restore_refuses_to_drop_the_files_after_a_gap(start_tiered, store):
     assert contents(store) == before
 
 
+@pytest.mark.slow
 def test_mark_shows_that_a_store_has_lost_its_last_upload(start_tiered):
     old, new = start_tiered(), start_tiered()
     topic = old.topic(config=TIERED)
@@ -211,6 +214,7 @@ def test_mark_shows_that_a_store_has_lost_its_last_upload(start_tiered):
 # The owner
 
 
+@pytest.mark.slow
 def test_restore_needs_consent_unless_the_owner_has_shut_down(start_tiered, store):
     old, new = start_tiered(), start_tiered()
     topic = tiered_topic(old)
@@ -260,6 +264,7 @@ DAMAGES = {
 }
 
 
+@pytest.mark.slow
 def test_restore_from_an_unusable_store_changes_nothing(start_tiered, store, tmp_path):
     old, new = start_tiered(), start_tiered()
     topic = old.topic(2, config=TIERED)
@@ -285,6 +290,7 @@ def test_restore_from_an_unusable_store_changes_nothing(start_tiered, store, tmp
     assert new.admin.list_topics() == []
 
 
+@pytest.mark.slow
 def test_command_restores_all_topics_and_can_be_repeated(start_tiered, store):
     old, new = start_tiered(), start_tiered()
     topics, command = sorted(tiered_topic(old) for _ in range(3)), Cli(new.servers)
@@ -304,6 +310,7 @@ def test_command_restores_all_topics_and_can_be_repeated(start_tiered, store):
     assert "may be running" in command("topic", "list-stored").stdout
 
 
+@pytest.mark.slow
 def test_asyncio_client_lists_restores_and_rebuilds(start_tiered):
     old, new = start_tiered(), start_tiered()
     topic = tiered_topic(old)
@@ -322,6 +329,7 @@ def test_asyncio_client_lists_restores_and_rebuilds(start_tiered):
 # Read-only topics
 
 
+@pytest.mark.slow
 def test_read_only_topic_never_changes_the_store(start_tiered, store, group):
     old, new = start_tiered(), start_tiered()
     topic = old.topic(schema=pa.schema({"n": pa.int64()}), config=TIERED)
@@ -356,6 +364,7 @@ def test_read_only_topic_never_changes_the_store(start_tiered, store, group):
     assert contents(store) == before
 
 
+@pytest.mark.slow
 def test_kafka_producer_cannot_write_to_a_read_only_topic(start_tiered):
     old, new = start_tiered(), start_tiered()
     topic = tiered_topic(old)
@@ -376,6 +385,7 @@ def test_kafka_producer_cannot_write_to_a_read_only_topic(start_tiered):
     assert [message.offset() for message in read_with_kafka(new, topic, 5)] == list(range(5))
 
 
+@pytest.mark.slow
 def test_read_only_topic_follows_its_owner(start_tiered):
     old, new = start_tiered(), start_tiered(brokers=3)
     topic = old.topic(schema=pa.schema({"n": pa.int64()}), config=TIERED)
@@ -399,6 +409,7 @@ def test_read_only_topic_follows_its_owner(start_tiered):
     wait_until(lambda: "no longer has the topic" in problems(new), TIMEOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deletion", ["merge", "delete_records"])
 def test_read_of_a_deleted_file_moves_on_to_the_newer_manifest(start_tiered, deletion):
     old, new = start_tiered(), start_tiered()
@@ -432,6 +443,7 @@ def copy_in_transactions(env: Env, source: str, target: str, is_done: Any) -> No
                     producer.produce(target, message.value, partition=message.offset % 2).result(TIMEOUT)
 
 
+@pytest.mark.slow
 def test_planned_move_is_exact_while_producers_and_transactions_are_running(start_tiered, store, tmp_path, caplog):
     old, new = start_tiered(brokers=3), start_tiered()
     source, target = old.topic(config=RARELY_UPLOADED), old.topic(2, config=RARELY_UPLOADED)
@@ -461,6 +473,7 @@ def test_planned_move_is_exact_while_producers_and_transactions_are_running(star
     assert sorted(new.read_numbers(target)) == records[: committed(new, "copy", source)]
 
 
+@pytest.mark.slow
 def test_shutdown_reports_what_it_could_not_upload(start_tiered, caplog, group):
     old, new = start_tiered(), start_tiered()
     complete, paused, blocked, consumed = (tiered_topic(old) for _ in range(4))
@@ -483,6 +496,7 @@ def test_shutdown_reports_what_it_could_not_upload(start_tiered, caplog, group):
     assert set(have_shut_down(new).values()) == {True}
 
 
+@pytest.mark.slow
 def test_shutdown_ends_at_its_timeout_while_the_store_is_down(start_tiered, store, caplog):
     old, new = start_tiered(), start_tiered()
     idle, busy = tiered_topic(old), tiered_topic(old)
@@ -493,6 +507,7 @@ def test_shutdown_ends_at_its_timeout_while_the_store_is_down(start_tiered, stor
     assert have_shut_down(new) == {idle: False, busy: False}
 
 
+@pytest.mark.slow
 def test_shutdown_stores_a_recent_deletion_of_records(start_tiered):
     old, new = start_tiered(), start_tiered()
     topic = old.topic(config=RARELY_UPLOADED)
@@ -506,6 +521,7 @@ def test_shutdown_stores_a_recent_deletion_of_records(start_tiered):
 # The loss of a cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["pause", "transaction"])
 def test_offsets_are_not_published_before_their_results(start_tiered, store, tmp_path, obstacle):
     old, new = start_tiered(), start_tiered()
@@ -539,6 +555,7 @@ def test_offsets_are_not_published_before_their_results(start_tiered, store, tmp
     wait_until(lambda: not problems(old), TIMEOUT)
 
 
+@pytest.mark.slow
 def test_restore_reports_a_group_whose_records_have_expired(start_tiered, caplog, group):
     old, new = start_tiered(), start_tiered()
     topic = tiered_topic(old, 10)
@@ -550,6 +567,7 @@ def test_restore_reports_a_group_whose_records_have_expired(start_tiered, caplog
     wait_until(lambda: f"6 offsets of group {group}" in caplog.text, TIMEOUT)  # A client logs on another thread.
 
 
+@pytest.mark.slow
 def test_new_group_is_published_before_the_interval_has_passed(start_tiered, group):
     env = start_tiered()
     topic = env.topic(config=RARELY_UPLOADED)

@@ -15,6 +15,7 @@ FREQUENT_CHECKS = {"log.retention.check.interval.ms": 50}
 YEAR_2020_MS = 1_600_000_000_000
 
 
+@pytest.mark.slow
 def test_size_retention_deletes_the_oldest_segments_on_every_replica(start_cluster):
     env = start_cluster(brokers=3, config=FREQUENT_CHECKS)
     topic = env.topic(config={"segment.bytes": 4096})
@@ -27,6 +28,7 @@ def test_size_retention_deletes_the_oldest_segments_on_every_replica(start_clust
     assert remaining == list(range(remaining[0], 40))
 
 
+@pytest.mark.slow
 def test_time_retention_deletes_only_expired_segments(start_cluster):
     env = start_cluster(config=FREQUENT_CHECKS)
     topic = env.topic(config={"segment.bytes": 4096, "retention.ms": -1})
@@ -37,6 +39,7 @@ def test_time_retention_deletes_only_expired_segments(start_cluster):
     assert env.read_numbers(topic)[-3:] == [10, 11, 12]
 
 
+@pytest.mark.slow
 def test_delete_records_advances_the_log_start(env: Env):
     topic = env.topic(3)
     env.fill(topic, 10, partition=0)
@@ -49,6 +52,7 @@ def test_delete_records_advances_the_log_start(env: Env):
     assert env.admin.delete_records([(topic, 0, 9)]) == {first: 9}
 
 
+@pytest.mark.slow
 def test_each_deletion_is_logged_with_its_offsets_and_its_reason(start_cluster, caplog):
     env = start_cluster(config=FREQUENT_CHECKS)
     topic = env.topic()
@@ -98,6 +102,7 @@ def test_delete_records_waits_for_the_followers_so_that_a_failover_cannot_undo_i
     assert env.read_numbers(topic) == [10, 11]
 
 
+@pytest.mark.slow
 def test_deleted_topic_is_removed_from_running_and_restarted_replicas(replicated: Env):
     env, topic = replicated, replicated.topic()
     env.fill(topic, 1)

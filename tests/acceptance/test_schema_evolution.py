@@ -48,6 +48,7 @@ def values(env: Env, topic: str, **settings: Any) -> list[Any]:
     return [message.value for message in env.read(topic, **settings)]
 
 
+@pytest.mark.slow
 def test_old_records_appear_in_the_current_schema(env: Env, mapped_reads: bool) -> None:
     topic = env.topic(schema=RIDES)
     env.write_table(topic, pa.Table.from_pylist([RIDE] * 1000, RIDES))
@@ -192,6 +193,7 @@ def test_change_reports_that_a_column_takes_the_name_of_a_metadata_column(env: E
     assert "_key" in consequence
 
 
+@pytest.mark.slow
 def test_key_column_and_partition_by_follow_their_fields(env: Env) -> None:
     schema = pa.schema({"id": pa.int16(), "city": pa.string()})
     by_key = env.topic(5, schema=schema, key_column="id")
@@ -244,6 +246,7 @@ def test_incompatible_change_is_rejected_with_its_field(env: Env, change: dict[s
     assert env.admin.describe_topic(topic).schema_version == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "value"),
     [
@@ -325,6 +328,7 @@ def test_number_of_fields_is_bounded(env: Env) -> None:
         env.admin.alter_topic_schema(topic, drop=["first"], add={"second": wide})
 
 
+@pytest.mark.slow
 def test_wide_new_column_does_not_multiply_the_memory_for_narrow_records(env: Env) -> None:
     topic, table = (
         env.topic(schema=pa.schema({"a": pa.int8()})),

@@ -91,6 +91,7 @@ def gate():
     event.set()
 
 
+@pytest.mark.slow
 def test_result_is_readable_by_a_client_that_did_not_enqueue_the_task(application):
     app = application()
     task = app.client.enqueue_task_sync("run", [2], {"b": 3})
@@ -129,6 +130,7 @@ def test_invalid_input_is_rejected(application):
     assert app.client.get_metrics_sync()["waiting"] == 0
 
 
+@pytest.mark.slow
 def test_task_is_retried_and_then_moves_to_the_failed_queue(application):
     app, attempts = application(max_retries=2), []
 
@@ -302,6 +304,7 @@ def test_full_disk_does_not_use_the_time_limit_of_a_task(single, application):
     assert (app.client.wait_for_result(task_id, TIMEOUT_S).status, calls) == ("SUCCESS", ["called"])
 
 
+@pytest.mark.slow
 def test_task_fails_although_the_queue_for_failures_was_deleted(application, env):
     app = application()
     app.consume(lambda: 1 / 0)
@@ -318,6 +321,7 @@ def test_client_and_consumer_continue_with_a_queue_that_was_created_again(applic
     assert app.wait_for(app.enqueue(2), "SUCCESS") == 2
 
 
+@pytest.mark.slow
 def test_first_of_cancellation_and_result_wins(application, gate):
     app, calls = application(), []
     running, waiting, finished = app.enqueue("running"), app.enqueue("waiting"), app.enqueue("finished")
@@ -346,6 +350,7 @@ def test_consumer_holds_as_many_tasks_as_it_runs_and_keeps_their_locks(applicati
     assert sorted(calls) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_stop_waits_for_running_tasks(application, gate):
     app = application()
     task_id = app.enqueue()
@@ -360,6 +365,7 @@ def test_stop_waits_for_running_tasks(application, gate):
     assert (app.status(task_id), app.status(later)) == ("SUCCESS", "PENDING")
 
 
+@pytest.mark.slow
 def test_stop_gives_an_unfinished_task_back_without_using_its_only_attempt(application, gate):
     app = application(shutdown_timeout=0)
     task_id = app.enqueue()

@@ -222,6 +222,7 @@ def test_invalid_settings_are_rejected(new_group, env):
         ShareConsumer("missing", group_id=group.id, **group.address)
 
 
+@pytest.mark.slow
 def test_asyncio_consumer_gives_back_the_records_of_a_cancelled_call(new_group):
     group = new_group()
 

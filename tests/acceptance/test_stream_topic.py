@@ -23,7 +23,7 @@ from rayqueue.testing import wait_until
 from tests.acceptance.members import fill_partitions
 from tests.acceptance.support import TIMEOUT, Env, unique_name
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
 
 Records = list[tuple[int, int]]  # (partition, offset)
 
@@ -83,7 +83,6 @@ class Worker:
         self._executor.shutdown()
 
 
-@pytest.mark.slow
 def test_datasets_contain_the_records(env: Env, group):
     topic = env.topic(partitions=2)
     fill_partitions(env, topic, 2, 500)
@@ -296,7 +295,6 @@ for number, _ in enumerate(stream):
 """
 
 
-@pytest.mark.slow
 def test_dataset_of_a_killed_process_is_repeated_with_the_same_range(start_cluster, group, ray_address):
     env = start_cluster(config={"group.disconnect.grace.ms": 300})
     topic = env.topic(partitions=3)
@@ -315,7 +313,6 @@ def test_dataset_of_a_killed_process_is_repeated_with_the_same_range(start_clust
     assert [one.offsets for one in ranges] == [30, 90]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("session_expires", [False, True])
 def test_stream_continues_after_a_group_coordinator_outage(single: Env, group, session_expires, caplog):
     topic = single.topic(partitions=3)

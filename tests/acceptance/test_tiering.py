@@ -146,6 +146,7 @@ def test_store_has_only_committed_records(env: Env):
     assert env.partition(topic).records == 4
 
 
+@pytest.mark.slow
 def test_search_by_time_includes_the_store(env: Env):
     topic = env.topic(config=TIERED)
     for number, timestamp in enumerate([1000, 3000, 2000]):
@@ -158,6 +159,7 @@ def test_search_by_time_includes_the_store(env: Env):
     assert found == [0, 1, 3]
 
 
+@pytest.mark.slow
 def test_share_group_reads_from_the_store(env: Env, group):
     topic = env.topic(config=TIERED)
     env.fill(topic, 20)
@@ -268,6 +270,7 @@ def wait_for_retention(env: Env) -> None:
         wait_until(lambda end=end: env.partition(probe).start_offset == end, TIMEOUT)
 
 
+@pytest.mark.slow
 def test_pausing_the_uploads_deletes_nothing(env: Env):
     topic = env.topic(config=TIERED | {"retention.bytes": 20_000, "segment.bytes": 5_000})
     env.fill(topic, 5, size=1000)
@@ -282,6 +285,7 @@ def test_pausing_the_uploads_deletes_nothing(env: Env):
     assert env.read_numbers(topic) == list(range(45))
 
 
+@pytest.mark.slow
 def test_paused_topic_expires_its_records_in_their_order(env: Env):
     topic = env.topic(config=TIERED)
     env.fill(topic, 5)
@@ -295,6 +299,7 @@ def test_paused_topic_expires_its_records_in_their_order(env: Env):
     wait_until(lambda: env.partition(topic).start_offset == 10, TIMEOUT)
 
 
+@pytest.mark.slow
 def test_future_timestamp_does_not_keep_an_uploaded_segment_on_the_disk(env: Env):
     settings = {"local.retention.bytes": -1, "local.retention.ms": 1, "message.timestamp.after.max.ms": 2**62}
     topic = env.topic(config=TIERED | settings)

@@ -61,6 +61,7 @@ def topic(settings):
     return name
 
 
+@pytest.mark.slow
 def test_blocking_clients(settings, topic, group, mapped_reads):
     with rayqueue.Producer(settings) as producer:
         assert producer.produce(topic, b"small").result(TIMEOUT).offset == 0
@@ -72,6 +73,7 @@ def test_blocking_clients(settings, topic, group, mapped_reads):
         assert admin.describe_group(group).lag == 0
 
 
+@pytest.mark.slow
 def test_asyncio_clients(settings, topic, group):
     async def main():
         async with aio.Producer(settings) as producer:
@@ -104,12 +106,14 @@ def test_clients_reconnect_after_a_failover(cluster, settings, topic):
             cluster.start_replica(leader)
 
 
+@pytest.mark.slow
 def test_range_reader(settings, topic):
     with rayqueue.Producer(settings) as producer:
         producer.produce(topic, b"a")
     assert [batch.num_rows for batch in rayqueue.train_iterator(topic, **settings)] == [1]
 
 
+@pytest.mark.slow
 def test_command_line(cluster, config, topic, group):
     cli = Cli(cluster.bootstrap_servers)
     cli("doctor", "--security-protocol", "SSL", status=FAILURE)
@@ -164,6 +168,7 @@ def test_missing_ca_file_is_a_config_error(connect, settings, tmp_path):
         connect({**settings, "ssl.ca.location": tmp_path / "missing.pem"})
 
 
+@pytest.mark.slow
 @every_client
 def test_error_of_a_plaintext_client_names_the_setting(connect, cluster):
     with pytest.raises(errors.RayQueueError, match=r"security\.protocol"):

@@ -15,6 +15,8 @@ from rayqueue.testing import wait_until
 from tests.acceptance.members import Member, consumed, fill_partitions, poll_until, wait_for_balance
 from tests.acceptance.support import TIMEOUT, Env, numbers, take, unique_name
 
+pytestmark = pytest.mark.slow
+
 # These members never commit, so only the group's knowledge of new partitions can keep them from skipping records.
 LATEST = {"auto_offset_reset": "latest", "enable_auto_commit": False}
 
@@ -170,7 +172,6 @@ def test_bounded_loop_ends_although_its_topic_is_replaced_by_a_shorter_one(env: 
 # Retention
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="The test reads /proc/self/maps.")
 @pytest.mark.usefixtures("fast_garbage_collection")
 @pytest.mark.parametrize("state", ["polling", "paused", "not polling", "topic deleted"])
@@ -202,7 +203,6 @@ def test_consumer_unmaps_deleted_segments(start_cluster, state):
     wait_until(is_unmapped, TIMEOUT, "the consumer to unmap the deleted segments")
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="The test reads /proc/self/maps.")
 @pytest.mark.usefixtures("fast_garbage_collection")
 def test_idle_consumer_and_its_last_message_do_not_keep_a_deleted_topic_mapped(env: Env):

@@ -51,6 +51,7 @@ def test_every_kind_of_position(env: Env):
     assert list(resolve(env, topic, "committed", group_id=group)) == [(0, 0, 10), (1, 6, 10)]
 
 
+@pytest.mark.slow
 def test_deleted_start_raises_or_is_skipped(env: Env, caplog):
     topic = env.topic()
     env.fill(topic, 20)
@@ -84,6 +85,7 @@ def offsets(topic_range: TopicRange) -> set[tuple[int, int]]:
     return {(partition, offset) for partition, start, end in topic_range for offset in range(start, end)}
 
 
+@pytest.mark.slow
 @given(ranges, ranges)
 def test_range_behaves_as_a_set_of_offsets(one: TopicRange, other: TopicRange) -> None:
     assert one.offsets == len(offsets(one)) and bool(one) == bool(offsets(one))
@@ -123,6 +125,7 @@ def test_numpy_offsets_are_accepted(tmp_path: Path) -> None:
     assert TopicRange.load(tmp_path / "range") == created == TopicRange("t", {0: [(3, 9)]})
 
 
+@pytest.mark.slow
 def test_repr_is_short() -> None:
     assert repr(TopicRange("t", {1: [(0, 5), (7, 9)]})) == "TopicRange('t', 7 offsets: 1: 0-5, 1: 7-9)"
     assert "and 93 more" in repr(TopicRange("t", {number: [(0, 1)] for number in range(100)}))

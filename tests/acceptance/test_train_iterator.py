@@ -41,6 +41,7 @@ def filled(env: Env, *counts: int) -> tuple[str, TopicRange]:
     return topic, rayqueue.topic_range(topic, bootstrap_servers=env.servers)
 
 
+@pytest.mark.slow
 def test_resume_with_a_different_number_of_workers(env: Env) -> None:
     _, whole = filled(env, 500, 0, 301)
     seen: list[Place] = []
@@ -81,6 +82,7 @@ def test_shuffle_differs_by_epoch_and_is_resumable(env: Env) -> None:
         assert [places(batch) for batch in batches] == first[100:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shuffle", [False, True])
 @pytest.mark.parametrize(("count", "world_size"), [(5, 1), (39, 1), (70, 2), (65, 2), (2, 3)])
 def test_epoch_omits_fewer_records_than_there_are_workers_and_warns(
@@ -95,6 +97,7 @@ def test_epoch_omits_fewer_records_than_there_are_workers_and_warns(
     assert bool(logged_warnings(caplog)) == (len(seen) < count)
 
 
+@pytest.mark.slow
 def test_range_without_a_topic_id_does_not_continue_in_a_recreated_topic(env: Env) -> None:
     topic, _ = filled(env, 10)
     (batches,) = workers(env, TopicRange(topic, {0: [(0, 10)]}), 1, 5)
@@ -124,6 +127,7 @@ def test_epochs_and_early_exit(env: Env) -> None:
         assert [places(batch) for batch in batches] == first[1:]
 
 
+@pytest.mark.slow
 def test_prefetched_batches_are_not_in_the_state(env: Env) -> None:
     _, whole = filled(env, 100)
     made = threading.Semaphore(0)
@@ -140,6 +144,7 @@ def test_prefetched_batches_are_not_in_the_state(env: Env) -> None:
         assert TopicRange.from_dict(batches.state_dict()["left"]).offsets == 90
 
 
+@pytest.mark.slow
 def test_formats(env: Env) -> None:
     columns = {"x": pa.array([1.5, None, 3.5]), "n": pa.array([1, 2, 3]), "at": pa.array([1, 2, 3], pa.timestamp("us"))}
     columns["v"] = pa.array([[1, 2], [3, 4], [5, 6]], pa.list_(pa.float32(), 2))
@@ -181,6 +186,7 @@ def test_tensors(env: Env) -> None:
         next(iter(batches))
 
 
+@pytest.mark.slow
 def test_iteration_continues_after_an_error(env: Env, caplog: pytest.LogCaptureFixture) -> None:
     topic, whole = filled(env, 100)
     broken = {"now": True}
@@ -210,6 +216,7 @@ def test_iteration_continues_after_an_error(env: Env, caplog: pytest.LogCaptureF
     assert len(logged_warnings(caplog)) == 1
 
 
+@pytest.mark.slow
 def test_prefetch_thread_ends_with_the_iterator(env: Env) -> None:
     def readers() -> set[threading.Thread]:
         return {thread for thread in threading.enumerate() if thread.name == "rayqueue-prefetch"} - others
@@ -236,6 +243,7 @@ def test_prefetch_thread_ends_with_the_iterator(env: Env) -> None:
     assert readers() == set()
 
 
+@pytest.mark.slow
 def test_invalid_arguments_are_rejected(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     topic, whole = filled(env, 10)
     with pytest.raises(ConfigError):

@@ -49,6 +49,7 @@ def test_open_transaction_is_described_and_aborted(env):
         admin.describe_transaction("unknown")
 
 
+@pytest.mark.slow
 def test_lookups_do_not_create_the_state_topic(start_cluster):
     admin = start_cluster().admin
     assert admin.list_transactions() == admin.list_stages() == []
@@ -93,6 +94,7 @@ def test_counts_stay_exact_when_the_leader_remembers_parts_of_them(env):
             assert env.admin.describe_group(group).lag == lag
 
 
+@pytest.mark.slow
 def test_lag_counts_the_records_that_can_be_read(env, topic):
     group, consumer, uncommitted = (
         unique_name("group"),
@@ -113,6 +115,7 @@ def test_lag_counts_the_records_that_can_be_read(env, topic):
     assert (env.admin.describe_group(group).lag, env.admin.describe_topic(topic).records) == (1, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_transactional", [False, True])
 def test_group_commits_a_position_after_trailing_markers(env, topic, is_transactional):
     group, producer = unique_name("group"), env.producer(transactional_id=unique_name("txn"))
@@ -131,6 +134,7 @@ def test_group_commits_a_position_after_trailing_markers(env, topic, is_transact
     wait_until(lambda: committed() == 10)
 
 
+@pytest.mark.slow
 def test_backlog_of_a_share_group_has_only_records(env, topic):
     group = share_group(env)
     open_transaction(env, topic, unique_name("txn"))
@@ -143,6 +147,7 @@ def test_backlog_of_a_share_group_has_only_records(env, topic):
         assert env.admin.describe_group(group).lag_s == 0
 
 
+@pytest.mark.slow
 def test_consume_command_follows_the_isolation_level(env, topic):
     def consume(*options):
         return Cli(env.servers).lines("topic", "consume", topic, "-e", *options)
@@ -164,6 +169,7 @@ def test_log_commands_show_markers(env, topic):
     assert cli.json("log", "verify", path)["records"] == 6
 
 
+@pytest.mark.slow
 def test_stage_is_described_from_its_group(env, topic):
     group, name, cli = unique_name("group"), unique_name("stage"), Cli(env.servers)
     env.admin.reset_group_offsets(group, topics=[topic])

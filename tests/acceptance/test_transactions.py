@@ -42,6 +42,7 @@ def values(env: Env, topic: str, **settings: Any) -> list[Any]:
     return [message.value for message in env.read(topic, **settings)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mapped", [True, False])
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 def test_readers_see_only_committed_records(env: Env, mapped: bool, compression: str) -> None:
@@ -134,6 +135,7 @@ def test_new_producer_fences_the_old_one(env: Env) -> None:
     assert values(env, topic) == [b"successor"]
 
 
+@pytest.mark.slow
 def test_timeout_frees_the_partition_and_the_producer_continues(env: Env) -> None:
     topic, producer = env.topic(), transactional(env, transaction_timeout_ms=1000)
     with pytest.raises(errors.TransactionAbortable), producer.transaction():
@@ -219,6 +221,7 @@ def test_block_that_is_cancelled_while_it_begins_leaves_no_open_transaction(env:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_next_member_waits_for_the_offsets_of_an_open_transaction(env: Env) -> None:
     topic, group_id, producer = env.topic(), unique_name("g"), transactional(env)
     env.fill(topic, 3)
@@ -245,6 +248,7 @@ def test_transaction_fails_if_its_consumer_loses_a_partition(env: Env) -> None:
     assert len(values(env, target)) == 1
 
 
+@pytest.mark.slow
 def test_commit_survives_the_loss_of_its_coordinator_and_a_restart(start_cluster: Callable[..., Env]) -> None:
     env = start_cluster(config={"offsets.topic.num.partitions": 1})
     topic, producer = env.topic(), transactional(env)

@@ -22,6 +22,7 @@ def read_table(env: Env, topic: str, columns: list[str] | None = None, **setting
         return pa.concat_tables(consumer.iter_batches(stop_at="latest", columns=columns), promote_options="default")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["none", "zstd"])
 def test_records_keep_their_key_headers_and_tombstone(env: Env, mapped_reads: bool, codec: str) -> None:
     topic, producer = env.topic(schema=USERS), env.producer(compression_type=codec)
@@ -49,6 +50,7 @@ def test_records_keep_their_key_headers_and_tombstone(env: Env, mapped_reads: bo
     assert table["rescued_value"].null_count == table["rescued_error"].null_count == len(table)
 
 
+@pytest.mark.slow
 def test_table_that_was_read_can_be_written_with_its_keys_headers_and_tombstones(env: Env) -> None:
     for key_column in (None, "id"):
         source, target = (env.topic(schema=USERS, key_column=key_column) for _ in range(2))
@@ -69,6 +71,7 @@ def test_row_of_nulls_is_not_a_tombstone(env: Env) -> None:
     assert read_table(env, topic, ["key", "id"]).to_pylist() == [{"key": (7).to_bytes(8, "big"), "id": 7}] * 2
 
 
+@pytest.mark.slow
 def test_key_chooses_the_same_partition_as_in_an_untyped_topic(env: Env) -> None:
     typed, untyped, producer = env.topic(7, schema=USERS), env.topic(7), env.default_producer
     keys = [b"key-%d" % number for number in range(20)]
@@ -122,6 +125,7 @@ def test_metadata_columns_avoid_the_names_of_the_topic(env: Env) -> None:
     assert table.to_pylist() == [row | {"_key": b"k", "_headers": [("a", b"b")], "_tombstone": False}]
 
 
+@pytest.mark.slow
 def test_table_never_has_nulls_in_a_required_column(env: Env) -> None:
     plain, compacted = (
         env.topic(schema=USERS, key_column="id", config={"cleanup.policy": policy}) for policy in ("delete", "compact")
@@ -143,6 +147,7 @@ def test_unused_system_columns_take_no_space(env: Env) -> None:
     assert env.partition(topic).size < 1.002 * rows * (1 + 8)  # A record has its column and its timestamp.
 
 
+@pytest.mark.slow
 def test_producers_with_and_without_headers_share_a_segment(env: Env) -> None:
     topic = env.topic(schema=USERS)
     for number in range(20):
@@ -153,6 +158,7 @@ def test_producers_with_and_without_headers_share_a_segment(env: Env) -> None:
     assert segments[-1].column_names == ["id", "age", "timestamp", "key", "headers"]
 
 
+@pytest.mark.slow
 def test_topic_without_a_key_column_is_compacted_by_the_record_key(start_cluster) -> None:
     env = start_cluster(config={"log.retention.check.interval.ms": 20})
     config = {"cleanup.policy": "compact", "segment.ms": 10, "min.cleanable.dirty.ratio": 0, "delete.retention.ms": 0}

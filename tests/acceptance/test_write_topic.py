@@ -23,7 +23,7 @@ from rayqueue.errors import ConfigError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT, Env
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 ROWS = 4000
 START_MS = int(time.time() * 1000)
@@ -54,7 +54,6 @@ def numbered(then: Callable[[int], None], tasks: int) -> ray.data.Dataset:
     return ray.data.range(ROWS, override_num_blocks=tasks).map_batches(make, batch_size=100)
 
 
-@pytest.mark.slow
 def test_expired_rows_cause_one_warning_in_the_driver(env: Env, caplog: pytest.LogCaptureFixture) -> None:
     topic = env.topic(config={"retention.ms": "7d"})
     table = pa.table({"value": [b"1"], "timestamp": pa.array([1_357_000_000_000], pa.timestamp("ms"))})
@@ -63,7 +62,6 @@ def test_expired_rows_cause_one_warning_in_the_driver(env: Env, caplog: pytest.L
     assert topic in message and "retention.ms" in message
 
 
-@pytest.mark.slow
 def test_killed_worker_causes_no_duplicates(env: Env, tmp_path: Path) -> None:
     topic, servers, mark = env.topic(3), env.servers, tmp_path / "killed"
 
@@ -82,7 +80,6 @@ def test_killed_worker_causes_no_duplicates(env: Env, tmp_path: Path) -> None:
     assert result.written == rayqueue.topic_range(topic, bootstrap_servers=servers)
 
 
-@pytest.mark.slow
 def test_records_of_a_failed_write_can_be_found(env: Env) -> None:
     topic, servers = env.topic(2), env.servers
     env.fill(topic, 10, start=ROWS)
@@ -105,7 +102,6 @@ def test_records_of_a_failed_write_can_be_found(env: Env) -> None:
     wait_until(lambda: found() == len(values(env, topic)) - 10 < ROWS, TIMEOUT)
 
 
-@pytest.mark.slow
 def test_each_write_has_its_own_id_and_range(env: Env) -> None:
     schema = pa.schema([pa.field("id", pa.int64()), pa.field("name", pa.string())])
     topic, servers = env.topic(2, schema=schema, key_column="name"), env.servers
@@ -161,7 +157,6 @@ def test_pandas_blocks(env: Env) -> None:
     assert np.array_equal(np.sort(values(env, topic)), np.arange(50))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["pyarrow", "pandas", "numpy", "rows"])
 def test_values_survive_a_transformation_in_every_batch_format(env: Env, how: str) -> None:
     same: Any = lambda batch: batch  # noqa: E731
@@ -203,7 +198,6 @@ def test_integers_rounded_by_numpy_are_rejected(env: Env) -> None:
         rayqueue.write_topic(wide, topic, bootstrap_servers=env.servers)
 
 
-@pytest.mark.slow
 def test_numpy_arrays_are_written_to_lists_and_tensors(env: Env) -> None:
     def embed(batch: dict[str, Any]) -> dict[str, Any]:
         vectors = batch["id"].astype("float32")[:, None] * np.ones(4, "float32")
@@ -227,7 +221,6 @@ def test_numpy_arrays_are_written_to_lists_and_tensors(env: Env) -> None:
 # Copies
 
 
-@pytest.mark.slow
 def test_copy_from_kafka_keeps_the_partitions_and_their_order(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     source, target = env.topic(3), env.topic(3)
     # librdkafka hashes keys with CRC32, so most of these keys are not in the partition that murmur2 selects.
@@ -253,7 +246,6 @@ def test_copy_from_kafka_keeps_the_partitions_and_their_order(env: Env, monkeypa
     assert rayqueue.write_topic(dataset, smaller, keep_partitions=False, bootstrap_servers=env.servers).records == ROWS
 
 
-@pytest.mark.slow
 def test_keep_partitions_needs_its_column_and_one_task_at_a_time(env: Env) -> None:
     topic, settings = env.topic(2), {"keep_partitions": True, "bootstrap_servers": env.servers}
     table = pa.table({"key": [b"same"] * 3, "value": [b"a", b"b", b"c"], "partition": [1, 0, 1]})

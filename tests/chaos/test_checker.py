@@ -284,11 +284,13 @@ INVALID_HISTORIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VALID_HISTORIES)
 def test_valid_history_has_no_anomalies(name: str) -> None:
     assert check(VALID_HISTORIES[name]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "name"), [(kind, name) for kind, cases in INVALID_HISTORIES.items() for name in cases]
 )

@@ -96,6 +96,7 @@ def test_proxy_forwards_all_data_and_a_half_close(echo_port: int) -> None:
         sender.join(TIMEOUT_S)
 
 
+@pytest.mark.slow
 def test_cut_link_delays_data_until_it_is_restored(proxy: Proxy, echo_port: int) -> None:
     with connect(echo_port) as before, connect(echo_port) as other:
         before.sendall(b"a")
@@ -110,6 +111,7 @@ def test_cut_link_delays_data_until_it_is_restored(proxy: Proxy, echo_port: int)
         assert receive(before, 1) == b"b"
 
 
+@pytest.mark.slow
 def test_cut_applies_to_an_ipv6_socket_with_a_mapped_address(proxy: Proxy, echo_port: int) -> None:
     with socket.socket(socket.AF_INET6) as sock:  # gRPC opens such sockets.
         sock.settimeout(TIMEOUT_S)
@@ -118,6 +120,7 @@ def test_cut_applies_to_an_ipv6_socket_with_a_mapped_address(proxy: Proxy, echo_
             assert wait_until(lambda: count() == 1, TIMEOUT_S)
 
 
+@pytest.mark.slow
 def test_cut_does_not_affect_other_processes_or_ports(proxy: Proxy, echo_port: int) -> None:
     with connect(echo_port) as sock:
         for cut in (lambda pid, port: pid == 1, lambda pid, port: port == echo_port + 1):

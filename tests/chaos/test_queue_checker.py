@@ -158,11 +158,13 @@ def kinds(history: list[list[Event]]) -> set[str]:
     return {anomaly.kind for anomaly in check(one for events in [put("x"), *history] for one in events)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VALID_HISTORIES)
 def test_valid_history_has_no_anomalies(name: str) -> None:
     assert kinds(VALID_HISTORIES[name]) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "name"), [(kind, name) for kind, cases in INVALID_HISTORIES.items() for name in cases]
 )

@@ -69,6 +69,7 @@ def test_valid_history_has_no_anomaly(name: str) -> None:
     assert check(INPUT_EVENTS + VALID_HISTORIES[name]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", INVALID_HISTORIES)
 def test_invalid_history_has_its_anomaly(name: str) -> None:
     kind, events = INVALID_HISTORIES[name]

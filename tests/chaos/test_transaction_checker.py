@@ -127,11 +127,13 @@ def kinds(parts: list[list[Event]], timeouts_are_fatal: bool = False) -> set[str
     return {anomaly.kind for anomaly in check(events, timeouts_are_fatal)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VALID_HISTORIES)
 def test_valid_history_has_no_anomaly(name: str) -> None:
     assert kinds(VALID_HISTORIES[name]) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", INVALID_HISTORIES)
 def test_invalid_history_has_its_anomaly(name: str) -> None:
     kind, parts = INVALID_HISTORIES[name]

@@ -41,6 +41,7 @@ def parse(schema: LogSchema, values, keys=None, headers=None) -> pa.RecordBatch 
     return check_json_parser(schema, kafka_payload(keys, values, headers), len(values), CONFIG)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "texts"), SAMPLES, ids=lambda value: str(value)[:40])
 def test_extension_converts_the_usual_forms_in_both_directions(kind, texts):
     schema = typed_schema({"x": kind, "items": pa.list_(kind), "inner": pa.struct({"x": kind})})
@@ -52,6 +53,7 @@ def test_extension_converts_the_usual_forms_in_both_directions(kind, texts):
     assert check_json_writer(rows.slice(1), schema, schema) == len(values) - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "texts"), SAMPLES, ids=lambda value: str(value)[:40])
 def test_extension_accepts_a_changed_text_only_with_the_same_result(kind, texts, soak):
     rng, schema = seeded_random(str(kind)), typed_schema({"x": kind})
@@ -64,6 +66,7 @@ def batch_of(schema: LogSchema, *columns: pa.Array) -> pa.RecordBatch:
     return pa.record_batch([*columns, pa.array([0] * len(columns[0]), TIMESTAMP_TYPE)], schema=schema.stored())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [
@@ -82,6 +85,7 @@ def test_random_bits_are_written_alike(kind, soak):
     assert check_json_writer(rows, schema, schema) == count
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(), min_size=1, max_size=20), st.integers(-12, 22))
 def test_floats_are_written_and_parsed_alike(numbers, exponent):
     schema, numbers = typed_schema({"x": pa.float64()}), [*numbers, 10.0**exponent, 1.25 * 10.0**exponent]
@@ -91,6 +95,7 @@ def test_floats_are_written_and_parsed_alike(numbers, exponent):
         parse(schema, [text])
 
 
+@pytest.mark.slow
 @given(st.text(), st.binary(), st.booleans())
 def test_any_string_and_any_bytes_are_converted_alike(text, content, escapes):
     schema = typed_schema({"text": pa.string(), "content": pa.binary()})

@@ -68,6 +68,7 @@ class Topic:
         return caught.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SUPPORTED)
 def test_every_supported_type_survives_json(name):
     for declared in nested(SUPPORTED[name]).values():
@@ -84,6 +85,7 @@ FIXED_WIDTH = [
 ]
 
 
+@pytest.mark.slow
 @given(st.sampled_from(FIXED_WIDTH), st.binary(min_size=48, max_size=48) | st.just((bytes(7) + b"\x80") * 6))
 def test_any_bits_survive_json(kind, data):
     topic = Topic({"x": kind})
@@ -95,6 +97,7 @@ def test_any_bits_survive_json(kind, data):
         assert back.equals(column)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "sent", "received"),
     [
@@ -146,6 +149,7 @@ def test_columns_hold_the_values_that_the_json_describes():
     assert tensor.wrap_array(batch["image"]).to_numpy_ndarray().tolist() == [[[1, 2], [3, 4], [5, 6]]]
 
 
+@pytest.mark.slow
 @given(
     st.from_regex(
         r"20[0-9]{2}-[01][0-9]-[0-3][0-9]T[0-2][04]:[056]0:[056]0(\.[0-9]{1,4})?(Z|-[01]9:30)", fullmatch=True
@@ -197,6 +201,7 @@ def test_value_that_would_change_is_rejected_with_its_field_and_position(kind, s
     assert error.index == 2 and "my_field" in str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "value",
     [
@@ -366,6 +371,7 @@ JSON_VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(JSON_VALUES)
 def test_json_column_takes_any_value(value):
     topic, row = Topic({"x": pa.json_(), "y": pa.list_(pa.json_())}), {"x": value, "y": [value]}

@@ -61,6 +61,7 @@ def encode(rows) -> bytes:
     return bytes(builder.build())
 
 
+@pytest.mark.slow
 @given(rows, st.data())
 def test_records_survive_the_conversion_to_arrow_and_back(codec, rows, data):
     start = data.draw(st.integers(0, len(rows) - 1))
@@ -73,6 +74,7 @@ def test_records_survive_the_conversion_to_arrow_and_back(codec, rows, data):
     assert [record.offset for record in parse_records(encoded)] == offsets[start:]
 
 
+@pytest.mark.slow
 def test_large_batch_is_converted_in_both_directions(codec):
     rows = [(b"k%d" % row, bytes(row % 300), [("h", b"v")] * (row % 3), row) for row in range(3000)]
     assert as_rows(parse_records(write(codec, read(codec, encode(rows)), range(3000))[0])) == rows
@@ -215,6 +217,7 @@ def test_declared_number_of_headers_is_limited(codec):
         codec.from_kafka(plain._varint(len(record)) + record, 1, 0, NOW_MS, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["none", "gzip", "snappy", "xerial", "lz4", "zstd"])
 def test_mutated_batch_with_a_valid_crc_is_converted_or_rejected_alike(compression, soak):
     rng = seeded_random(compression)

@@ -15,7 +15,7 @@ from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT
 from tests.codec.twins import compiled
 
-pytestmark = pytest.mark.skipif(compiled is None, reason="The extension is not built.")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(compiled is None, reason="The extension is not built.")]
 
 # A cluster that runs until its standard input ends. For each line, it copies a topic with its own clients.
 OTHER_PROCESS = """

@@ -30,6 +30,7 @@ def test_hash_matches_kafkas_test_vectors(codec, key: bytes) -> None:
     assert set(_column(codec, [key] * 20).tolist()) == {KAFKA[key] & 0xFFFFFFFF}
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=40), max_size=60))
 def test_column_hashes_match_the_reference_implementation(codec, keys: list[bytes]) -> None:
     expected = [murmurhash2.murmurhash2(key, 0x9747B28C) & 0xFFFFFFFF for key in keys]

@@ -61,6 +61,7 @@ usual = st.fixed_dictionaries(
 changes = st.just({}) | st.just({}) | st.sampled_from(UNUSUAL)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(usual, changes), max_size=20), st.integers(0, 1000))
 def test_twins_accept_and_decline_the_same_records(records, room):
     check_record_buffer([arguments(**{**record, **change}) for record, change in records], room)
@@ -128,6 +129,7 @@ def test_finalizer_can_append_while_a_record_is_declined(codec):
     assert set(buffer.to_table()["value"].to_pylist()) == {bytes(100)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("actions", [["append"], ["seal"], ["append", "seal"], ["seal", "append"]], ids="-".join)
 def test_another_thread_can_run_at_any_instruction_of_the_plain_append(actions):
     for moment in itertools.count():

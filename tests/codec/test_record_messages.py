@@ -34,6 +34,7 @@ def as_rows(read) -> list[tuple]:
     return list(zip(read.keys, read.values, lists, read.times, strict=True))
 
 
+@pytest.mark.slow
 @given(records)
 def test_pyarrow_and_the_reader_read_the_written_message(codec, rows):
     message, crc = codec.write_message(*columns_of(rows))
@@ -55,6 +56,7 @@ def test_late_null_and_omitted_columns_are_written(codec, count):
     assert codec.read_message(message) == ([None] * count, values, None, list(range(count)))
 
 
+@pytest.mark.slow
 @given(records, st.data())
 def test_slice_that_pyarrow_has_written_is_read(codec, rows, data):
     start = data.draw(st.integers(0, len(rows) - 1))
@@ -75,6 +77,7 @@ def changed(message: bytes, at: int, layout: str, value: int) -> bytes:
     return message[:at] + struct.pack(layout, value) + message[at + struct.calcsize(layout) :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [-1, 1 << 20, 2**63 - 1])
 @pytest.mark.parametrize("field", [0, 8], ids=["position", "length"])
 @pytest.mark.parametrize("buffer", [0, 1, 2, 4, 5, 6, 7, 10, 11, 12, 13, 14, 16])
@@ -85,6 +88,7 @@ def test_buffer_outside_the_body_is_rejected(codec, buffer, field, value):
         codec.read_message(message)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [-1, 100, 2**31 - 1])
 @pytest.mark.parametrize("buffer", [1, 4, 7, 10, 13])
 def test_invalid_offset_is_rejected(codec, buffer, value):
@@ -103,6 +107,7 @@ def test_header_name_with_invalid_utf8_is_rejected(codec):
         codec.read_message(message)
 
 
+@pytest.mark.slow
 def test_implementations_agree_on_every_changed_byte():
     message, _ = plain.write_message(*SAMPLE)
     accepted = 0
@@ -124,6 +129,7 @@ def test_batches_are_intact_up_to_the_first_changed_byte(codec):
         assert codec.count_intact_batches(data, changed(entries, at, "B", entries[at] ^ 1)) == at // ENTRY_SIZE
 
 
+@pytest.mark.slow
 def test_implementations_agree_on_corrupt_stored_batches(soak):
     rng, message = seeded_random(0), encode_batch(pa.record_batch(list(SAMPLE), schema=DEFAULT_SCHEMA))
     data, entries = store((message, header_of(0, 3)), (message, header_of(3, 3)))

@@ -19,6 +19,7 @@ def api(secure: SecureEnv) -> Api:
     return Api(secure.cluster.console_url, TOKEN)
 
 
+@pytest.mark.slow
 def test_user_is_created_changed_and_deleted(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     name, anonymous = unique_name("team/a b"), Api(api.url)
     on_loop, salt_password = set(), ScramMechanism.salt_password
@@ -68,6 +69,7 @@ def test_change_that_deletes_records_of_a_hidden_topic_needs_a_confirmation(secu
     assert values["retention.ms"] == "3600000" and TOKEN not in values.values()
 
 
+@pytest.mark.slow
 def test_read_only_console_rejects_administration(secure: SecureEnv, api: Api) -> None:
     user = secure.user("all cluster")
     assert api.request("PATCH", "/api/settings", {"settings": {"console.read.only": "true"}}).status == 200

@@ -21,6 +21,8 @@ from tests.acceptance.cli_support import FAILURE, Cli
 from tests.console.support import Api
 from tests.console.test_metrics import Monitored
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def env(tmp_path: Path) -> Iterator[Monitored]:
@@ -42,7 +44,6 @@ def assert_verdict(env: Monitored, subjects: set[str]) -> None:
     assert {check["name"] for check in checks if check["result"] == "fail"} == subjects
 
 
-@pytest.mark.slow
 def test_full_disk_is_reported_until_space_is_back(env: Monitored) -> None:
     env.admin.create_topic("events", 1, 1)
     leader = env.admin.describe_topic("events").partitions[0].leader
@@ -57,7 +58,6 @@ def test_full_disk_is_reported_until_space_is_back(env: Monitored) -> None:
     assert_verdict(env, set())  # No producer has written since.
 
 
-@pytest.mark.slow
 def test_member_that_does_not_poll_is_reported_while_records_wait(env: Monitored) -> None:
     env.admin.create_topic("events", 1, 1)
     settings = {"max_poll_interval_ms": 200, "heartbeat_interval_ms": 50, "enable_auto_commit": False}
@@ -76,7 +76,6 @@ def test_member_that_does_not_poll_is_reported_while_records_wait(env: Monitored
     assert_verdict(env, set())
 
 
-@pytest.mark.slow
 def test_stopped_processes_are_reported(env: Monitored) -> None:
     env.cluster.stop_replica(1)  # The broker itself keeps running, and no partition is affected.
     assert_verdict(env, {"brokers"})
@@ -105,7 +104,6 @@ def rejected(env: Monitored) -> dict[tuple[str, str], int]:
     return {(one.topic, one.error): one.count for one in env.admin.describe_health().rejections}
 
 
-@pytest.mark.slow
 def test_missing_topic_of_a_kafka_producer_is_shown_until_it_is_created(env: Monitored) -> None:
     producer = confluent_kafka.Producer({**env.servers, "client.id": "connector"})
     producer.produce("orders", b"x")
@@ -153,7 +151,6 @@ def test_rejections_of_both_protocols_are_counted_once(env: Monitored) -> None:
     assert env.admin.describe_health().healthy
 
 
-@pytest.mark.slow
 def test_normal_operation_and_a_failover_reject_nothing(env: Monitored) -> None:
     for _ in range(2):
         env.admin.create_topic("events", 2, 2, config={"min.insync.replicas": 1}, exist_ok=True)

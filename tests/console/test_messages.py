@@ -93,6 +93,7 @@ def failure(api: Api, path: str, **query: Any) -> str:
     return body["error"]["type"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["oldest", "newest"])
 def test_pages_merge_the_partitions_by_time_without_gaps_or_repeats(api: Api, order: str) -> None:
     expected = sorted(range(NUMBERS), reverse=order == "newest")
@@ -101,6 +102,7 @@ def test_pages_merge_the_partitions_by_time_without_gaps_or_repeats(api: Api, or
     assert numbers(api, order=order, limit=13, filter=sevens) == [n for n in expected if "7" in str(n)]
 
 
+@pytest.mark.slow
 def test_range_by_time_offset_and_partition(api: Api) -> None:
     assert numbers(api, order="oldest", start_ms=1100, end_ms=1110) == list(range(100, 110))
     assert numbers(api, start_ms=5000) == numbers(api, partition=3) == numbers(api, start_offset=10**6) == []
@@ -150,6 +152,7 @@ def test_invalid_request_fails(api: Api, query: dict[str, Any]) -> None:
     assert failure(api, "/api/topics/orders/messages", **query) == "ConfigError"
 
 
+@pytest.mark.slow
 def test_reading_does_not_create_a_topic(api: Api, admin: rayqueue.AdminClient) -> None:
     assert failure(api, "/api/topics/missing/messages") == "UnknownTopicOrPartition"
     assert failure(api, "/api/topics/missing/tail") == "UnknownTopicOrPartition"
@@ -159,6 +162,7 @@ def test_reading_does_not_create_a_topic(api: Api, admin: rayqueue.AdminClient) 
     assert "missing" not in admin.list_topics()
 
 
+@pytest.mark.slow
 def test_untyped_records_are_text_json_or_binary_and_truncated(api: Api) -> None:
     records, _ = page(api, "raw", order="oldest")
     formats = [record["value"] and record["value"]["format"] for record in records]
@@ -192,6 +196,7 @@ def test_exports_contain_the_filtered_range(api: Api) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_export_of_untyped_and_empty_ranges(api: Api) -> None:
     lines = api.get("/api/topics/raw/export", format="jsonl").body.splitlines()
     assert json.loads(lines[2])["value"] == {"base64": "/wBuZWVkbGU="}
@@ -199,6 +204,7 @@ def test_export_of_untyped_and_empty_ranges(api: Api) -> None:
     assert pq.read_table(io.BytesIO(api.get("/api/topics/numbers/export", partition=3).body)).num_rows == 0
 
 
+@pytest.mark.slow
 def test_produce_and_tail(api: Api, admin: rayqueue.AdminClient, cluster: InProcessCluster) -> None:
     admin.create_topic("live", partitions=2)
     api.post("/api/topics/live/messages", {"value": "old match"})
@@ -227,6 +233,7 @@ def test_produce_typed_record(api: Api, admin: rayqueue.AdminClient) -> None:
     assert response.error == (400, "SchemaMismatch") and b"address.city" in response.body
 
 
+@pytest.mark.slow
 def test_readers_are_limited_and_end_when_their_clients_disconnect(api: Api) -> None:
     def is_served() -> bool:
         return api.get("/api/topics/raw/messages/0/0").status == 200
@@ -247,6 +254,7 @@ def test_readers_are_limited_and_end_when_their_clients_disconnect(api: Api) -> 
     tails[-1].close()
 
 
+@pytest.mark.slow
 def test_extension_types_are_never_resolved(api: Api, admin: rayqueue.AdminClient, monkeypatch: Any) -> None:
     from tests.acceptance.pickles import PickledParameters
 
@@ -286,6 +294,7 @@ def test_every_column_type_can_be_shown_searched_exported_and_queried(tmp_path: 
         assert len(response.json().get("rows", ())) == table.num_rows + 1, response.body
 
 
+@pytest.mark.slow
 def test_records_before_1970_can_be_selected_by_time(cluster: InProcessCluster, api: Api) -> None:
     with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
         for timestamp in (-(10**12), -2, -1, 0):

@@ -81,6 +81,7 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+@pytest.mark.slow
 def test_figures_agree_with_the_admin_client(env: Monitored) -> None:
     group_id = 'a "group"\\\nname'
     env.admin.create_topic("orders", 3, 2, config={"flush.messages": 1})
@@ -137,6 +138,7 @@ def test_lag_in_seconds_is_the_age_of_the_first_uncommitted_record(env: Monitore
         assert (group.offsets[1].lag, group.offsets[1].lag_s) == (1, 0)
 
 
+@pytest.mark.slow
 def test_idle_consumer_has_no_lag_in_seconds(env: Monitored) -> None:
     topics = ("uncommitted", "expired", "abandoned", "behind")
     for topic in topics:
@@ -153,6 +155,7 @@ def test_idle_consumer_has_no_lag_in_seconds(env: Monitored) -> None:
     assert [[age // 3600 for age in ages] for ages in found] == [[], [], [], [5]]
 
 
+@pytest.mark.slow
 def test_sampling_does_not_write_to_the_offsets_topic(env: Monitored) -> None:
     env.admin.create_topic("quiet")
     env.admin.reset_group_offsets("quiet", {("quiet", 0): 0})
@@ -160,6 +163,7 @@ def test_sampling_does_not_write_to_the_offsets_topic(env: Monitored) -> None:
     assert env.sample().topics["__consumer_offsets"].records == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mapped", [False, True])
 def test_native_traffic_and_client_metrics(env: Monitored, mapped: bool) -> None:
     topic = f"native-{mapped}"
@@ -300,6 +304,7 @@ def test_metrics_and_overview_show_the_releases_and_the_feature_level(env: Monit
     }
 
 
+@pytest.mark.slow
 def test_schema_registry_reports_its_size_and_its_requests(env: Monitored) -> None:
     rest = Rest(env.cluster.schema_registry_url)
     for schema in ('"int"', '"long"'):

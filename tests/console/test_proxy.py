@@ -24,6 +24,7 @@ def api(secure: SecureEnv) -> Iterator[Api]:
         yield Api(url)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("view", ["/", "/topics?search=a/b", "/topics/", "/topics/orders"])
 def test_page_finds_its_files_under_the_prefix(api: Api, view: str) -> None:
     references = re.findall(r'(?:href|src)="([^"]+)"', api.get(PREFIX + view).body.decode())
@@ -38,6 +39,7 @@ def test_ticket_redirects_to_the_prefix(api: Api) -> None:
     assert urljoin(path, api.get(path).headers["Location"]) == f"{PREFIX}/"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has all of 127.0.0.0/8.")
 def test_only_a_trusted_proxy_can_name_the_address_of_the_browser(secure: SecureEnv, api: Api) -> None:
     user, browser = secure.user(), "127.0.0.9"

@@ -60,6 +60,7 @@ def command_line(process: psutil.Process) -> list[str]:
         return []
 
 
+@pytest.mark.slow
 def test_query_over_a_filtered_range(cluster: InProcessCluster) -> None:
     small = [{"field": "column", "name": "amount", "op": "<", "value": "4"}]
     result = post(cluster, "SELECT shop, sum(amount) AS total FROM sales GROUP BY 1 ORDER BY 1", filter=small).json()
@@ -76,6 +77,7 @@ def test_read_only_console_allows_queries_but_no_writes(cluster: InProcessCluste
     assert api.post("/api/topics/raw/query", {}).error == (400, "ConfigError")
 
 
+@pytest.mark.slow
 def test_records_can_be_scanned_twice(cluster: InProcessCluster) -> None:
     sql = "SELECT count(*) FROM records a JOIN records b ON a.amount = b.amount + 1 WHERE a.shop = 'a'"
     assert run(cluster, sql)["rows"] == [(999,)]
@@ -86,11 +88,13 @@ def test_rows_are_limited(cluster: InProcessCluster) -> None:
     assert (len(result["rows"]), result["truncated"]) == (query_worker.MAX_ROWS, True)
 
 
+@pytest.mark.slow
 def test_untyped_topic_has_text_and_bytes(cluster: InProcessCluster) -> None:
     sql = "SELECT key, hex(key_bytes), value ->> 'n', headers, 9007199254740993 FROM records"
     assert run(cluster, sql, "raw")["rows"] == [(None, "FF", "5", [{"name": "h", "value": "v"}], "9007199254740993")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sql",
     [
@@ -119,6 +123,7 @@ def test_escape_is_rejected(cluster: InProcessCluster, tmp_path: Path, sql: str)
     assert list(tmp_path.iterdir()) == [secret]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [None, "1.5.2"])
 def test_missing_or_old_duckdb_is_refused(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, version: str | None

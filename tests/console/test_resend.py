@@ -44,6 +44,7 @@ def content(api: Api, topic: str, offset: int) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if name not in ("topic", "offset", "timestamp")}
 
 
+@pytest.mark.slow
 def test_bytes_are_resent_unchanged_with_a_new_time(secure: SecureEnv, api: Api, producer: rayqueue.Producer) -> None:
     source, target = secure.topic(), secure.topic()
     records = [(b"\x00\xfe", b"\xff" * 5000, HEADERS), (b"", b"", None), (None, b"{ }\r\n", None), (b"k", None, None)]
@@ -55,6 +56,7 @@ def test_bytes_are_resent_unchanged_with_a_new_time(secure: SecureEnv, api: Api,
     assert resent[0].timestamp > read(secure, source, 1)[0].timestamp
 
 
+@pytest.mark.slow
 def test_rows_tombstones_and_rescued_records_are_resent(
     secure: SecureEnv, api: Api, producer: rayqueue.Producer
 ) -> None:
@@ -89,6 +91,7 @@ def test_json_becomes_a_row_of_a_typed_topic(secure: SecureEnv, api: Api, produc
     assert resend(api, source, target, "0/1").error == (400, "SchemaMismatch")
 
 
+@pytest.mark.slow
 def test_row_is_rejected_if_it_would_lose_a_column(secure: SecureEnv, api: Api, producer: rayqueue.Producer) -> None:
     value = pa.field("value", pa.binary())
     source = secure.topic(schema=pa.schema([value, ("offset", pa.int64())]))
@@ -97,6 +100,7 @@ def test_row_is_rejected_if_it_would_lose_a_column(secure: SecureEnv, api: Api, 
         assert resend(api, source, target).error == (400, "SchemaMismatch")
 
 
+@pytest.mark.slow
 def test_record_keeps_its_partition_in_its_own_topic(secure: SecureEnv, api: Api, producer: rayqueue.Producer) -> None:
     secure.admin.create_topic(topic := unique_name("t"), partitions=2)
     for partition in range(2):  # The key belongs to only one of them.
@@ -114,6 +118,7 @@ def test_missing_record_or_target_is_reported(secure: SecureEnv, api: Api) -> No
     assert resend(api, topic, topic, "0/1", partition=1).error == (404, "UnknownTopicOrPartition")
 
 
+@pytest.mark.slow
 def test_user_must_read_the_source_and_write_the_target(secure: SecureEnv) -> None:
     source, target = secure.topic(records=1), secure.topic(records=1)
     api = Api(secure.cluster.console_url).log_in(secure.user(f"read topic {source}", f"write topic {target}"), PASSWORD)

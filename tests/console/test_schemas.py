@@ -54,6 +54,7 @@ def rides(request: pytest.FixtureRequest, env: Env, api: Api) -> str:
     return topic
 
 
+@pytest.mark.slow
 def test_records_show_their_keys_headers_and_kind(api: Api, rides: str) -> None:
     row, tombstone, misfit = page(api, rides, order="oldest")[0]
     assert [record["key"]["text"] for record in (row, tombstone, misfit)] == ["7", "8", "raw"]
@@ -65,6 +66,7 @@ def test_records_show_their_keys_headers_and_kind(api: Api, rides: str) -> None:
     assert whole[1]["row"] is None and json.loads(whole[2]["rescued_value"]["pretty"]) == {"tip": "needle"}
 
 
+@pytest.mark.slow
 def test_filters(api: Api, rides: str) -> None:
     for condition, offsets in [
         ({"field": "key", "op": "=", "value": "8"}, [1]),
@@ -83,6 +85,7 @@ def test_filters(api: Api, rides: str) -> None:
         assert [record["offset"] for record in records] == offsets, condition
 
 
+@pytest.mark.slow
 def test_exports_contain_whole_records(env: Env, api: Api, rides: str) -> None:
     def export(kind: str) -> bytes:
         return api.get(f"/api/topics/{rides}/export", format=kind).body
@@ -103,6 +106,7 @@ def query_request(env: Env, topic: str, sql: str = "") -> query_worker.QueryRequ
     return query_worker.QueryRequest({"bootstrap.servers": env.servers}, topic, RecordSelection(), sql, 30)
 
 
+@pytest.mark.slow
 def test_sql_sees_whole_records(env: Env, rides: str) -> None:
     sql = "SELECT key, headers[1].value, tombstone, extra ->> 'n', rescued_value ->> 'tip' FROM records"
     assert query_worker.run(query_request(env, rides, sql))["rows"] == [
@@ -112,6 +116,7 @@ def test_sql_sees_whole_records(env: Env, rides: str) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_columns_keep_their_names_in_sql(env: Env) -> None:
     topic = env.topic(schema=pa.schema([("KEY", pa.int64()), ("headers", pa.int64())]))
     env.default_producer.produce(topic, {"KEY": 1, "headers": 2}, b"k").result()
@@ -120,6 +125,7 @@ def test_columns_keep_their_names_in_sql(env: Env) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_query_keeps_its_columns_during_a_schema_change(env: Env) -> None:
     topic = env.topic(schema=RIDES)
     env.write_table(topic, pa.table({"id": [1], "km": [2.5]}))
@@ -128,6 +134,7 @@ def test_query_keeps_its_columns_during_a_schema_change(env: Env) -> None:
     assert pa.table(source).select(["id", "km"]).to_pylist() == [{"id": 1, "km": 2.5}]
 
 
+@pytest.mark.slow
 def test_tail_and_its_filter_follow_a_schema_change(env: Env, api: Api) -> None:
     topic = env.topic(schema=RIDES)
     far = [{"field": "column", "name": "km", "op": ">", "value": "1"}]
@@ -145,6 +152,7 @@ def test_tail_and_its_filter_follow_a_schema_change(env: Env, api: Api) -> None:
     assert page(api, topic, limit=1)[0][0]["row"] == {"id": 4, "far": 5, "tip": None}
 
 
+@pytest.mark.slow
 def test_change_is_previewed_applied_and_listed(env: Env, api: Api) -> None:
     topic = env.topic(schema=RIDES)
     path = f"/api/topics/{topic}/schema"
@@ -192,6 +200,7 @@ def test_rescued_records_are_grouped_and_their_fields_can_be_added(env: Env, api
     assert api.get(path).json()["fields"] == []
 
 
+@pytest.mark.slow
 def test_scan_for_rescued_records_is_bounded(env: Env, api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = env.topic(2, schema=RIDES, config=LENIENT)
     for partition in (0, 1):

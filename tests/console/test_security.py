@@ -43,6 +43,7 @@ def session(api: Api) -> dict[str, str]:
     return cookie_of(api.post("/api/session", {"token": TOKEN}))
 
 
+@pytest.mark.slow
 def test_only_static_files_are_public(api: Api, cluster: InProcessCluster) -> None:
     member_token = (cluster.data_dir / "member-token").read_text().strip()
     for token in (None, "wrong", member_token):
@@ -76,6 +77,7 @@ def test_ticket_logs_in_once(api: Api, session: dict[str, str]) -> None:
     assert "Set-Cookie" not in api.get(path).headers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("headers", "status"),
     [

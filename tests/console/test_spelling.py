@@ -82,6 +82,7 @@ def matches(cluster: InProcessCluster, topic: str, **condition: str) -> list[int
     return sorted(record["offset"] for record in page(Api(cluster.console_url), topic, filter=[condition])[0])
 
 
+@pytest.mark.slow
 def test_every_column_has_a_name_of_its_own_in_sql(cluster: InProcessCluster) -> None:
     sql = """SELECT "Timestamp", _timestamp, "OFFSET", _offset, year(__timestamp) > 2000, id_2, ID_3, id_1, "é", "É",
         "a""b", _1, id_x_1, s.x_1, s.X_2, s."c.d", l[1].y_1, l[1].Y_2 FROM records"""
@@ -90,6 +91,7 @@ def test_every_column_has_a_name_of_its_own_in_sql(cluster: InProcessCluster) ->
     assert any("'ID'" in note and "'ID_3'" in note for note in result["notes"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["id", '"ID"', "s.x", "l[1].Y"])
 def test_ambiguous_name_fails_instead_of_reading_another_column(cluster: InProcessCluster, name: str) -> None:
     with pytest.raises(ConfigError):
@@ -101,11 +103,13 @@ def test_sql_neither_omits_nor_rounds_a_column(cluster: InProcessCluster) -> Non
     assert run(cluster, "values", sql)["rows"] == [(1.5, "0.0000000020", 1_500_000_001, [str(ID)])]
 
 
+@pytest.mark.slow
 def test_sql_reads_repeated_headers(cluster: InProcessCluster) -> None:
     sql = "SELECT list_transform(headers, lambda h: h.name || h.value) FROM records"
     assert run(cluster, "raw", sql, end_offset=1)["rows"] == [(["h1", "h2"],)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VALUES)
 def test_search_finds_a_value_as_it_is_shown(cluster: InProcessCluster, name: str) -> None:
     text = VALUES[name][1]
@@ -121,11 +125,13 @@ def test_search_finds_text_that_json_has_escaped(cluster: InProcessCluster, text
     assert matches(cluster, "raw", field="value", value=text) == [0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "value"), [("ID", "2"), ("", "7"), ("s.X", "10"), ("s.c.d", "11")])
 def test_search_selects_a_column_by_its_exact_name(cluster: InProcessCluster, name: str, value: str) -> None:
     assert matches(cluster, "Records", field="column", name=name, op="=", value=value) == [1]
 
 
+@pytest.mark.slow
 def test_column_without_a_name_is_not_exported_as_the_key(cluster: InProcessCluster) -> None:
     lines = Api(cluster.console_url).get("/api/topics/Records/export", format="jsonl").body.splitlines()
     assert [json.loads(line)["key"] for line in lines] == [None, None]

@@ -103,6 +103,7 @@ def sampled(url: str, topic: str, token: str | None = None) -> Api:
 # Findings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["failed", "retrying", "stalled", "waiting"])
 def test_problem_is_shown_everywhere_with_its_reason(env: Env, cli: Cli, state: str):
     stage = deploy(env)
@@ -126,6 +127,7 @@ def test_problem_is_shown_everywhere_with_its_reason(env: Env, cli: Cli, state: 
     assert metrics.value("rayqueue_stage_failed") == (state == "failed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["deploy", "stop", "delete"])
 @pytest.mark.parametrize("state", ["failed", "not running"])
 def test_each_advice_ends_the_finding(env: Env, cli: Cli, monkeypatch: pytest.MonkeyPatch, state: str, remedy: str):
@@ -144,6 +146,7 @@ def test_each_advice_ends_the_finding(env: Env, cli: Cli, monkeypatch: pytest.Mo
     assert [stage.state for stage in env.admin.list_stages()] == expected
 
 
+@pytest.mark.slow
 def test_unnamed_stage_that_is_not_running_is_reported_once_records_wait(env: Env, monkeypatch: pytest.MonkeyPatch):
     stage = deploy(env, name="")
     stage.commit(3)
@@ -154,6 +157,7 @@ def test_unnamed_stage_that_is_not_running_is_reported_once_records_wait(env: En
     assert advised(finding)["stop"] == ["stage", "stop", stage.group_id]
 
 
+@pytest.mark.slow
 def test_stopped_stage_is_reported_once_its_next_records_are_deleted(env: Env, cli: Cli):
     stage = deploy(env)
     stage.commit(1)
@@ -177,6 +181,7 @@ def test_failed_stage_without_an_entry_is_advised_only_what_works(env: Env, cli:
     assert findings(env) == []
 
 
+@pytest.mark.slow
 def test_advice_never_names_the_stage_that_has_taken_over_a_name(env: Env, cli: Cli):
     other_group, same_group = deploy(env), deploy(env, group_id="embed")
     for stage in (other_group, same_group):
@@ -198,6 +203,7 @@ def test_stuck_worker_is_reported_once(env: Env):
     assert [finding.subject for finding in findings(env)] == ["stages"]
 
 
+@pytest.mark.slow
 def test_texts_of_a_stage_cannot_control_the_terminal(env: Env, cli: Cli):
     hostile = "\x1b]0;title\x07\rtext"
     stage = deploy(env, f"name{hostile}", "group")
@@ -237,6 +243,7 @@ def test_inactive_or_missing_stage_cannot_be_scaled(env: Env):
         env.admin.scale_stage("missing", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_deployed_again", [False, True])
 def test_stop_waits_for_the_supervisor(env: Env, is_deployed_again: bool):
     stage = deploy(env)
@@ -252,6 +259,7 @@ def test_stop_waits_for_the_supervisor(env: Env, is_deployed_again: bool):
             assert stopping.result(TIMEOUT).state == "stopped"
 
 
+@pytest.mark.slow
 def test_stop_ends_although_the_supervisor_does_not_follow(env: Env, monkeypatch: pytest.MonkeyPatch):
     deploy(env)
     monkeypatch.setattr(stages, "STOP_MARGIN_MS", 0)
@@ -259,6 +267,7 @@ def test_stop_ends_although_the_supervisor_does_not_follow(env: Env, monkeypatch
         env.admin.stop_stage("embed", 0)
 
 
+@pytest.mark.slow
 def test_stop_uses_ray_only_where_the_cluster_cannot_help(env: Env, cli: Cli, ray_stops: list[tuple[Any, ...]]):
     deploy(env).report("failed")
     assert cli.json("stage", "stop", "embed")["state"] == "stopped"
@@ -273,6 +282,7 @@ def test_stop_uses_ray_only_where_the_cluster_cannot_help(env: Env, cli: Cli, ra
     assert ray_stops == [("before-its-first-commit", 60), ("unreachable", 60)]
 
 
+@pytest.mark.slow
 def test_delete_needs_a_confirmation(env: Env, cli: Cli):
     stage = deploy(env)
     stage.report("stopped")
@@ -283,6 +293,7 @@ def test_delete_needs_a_confirmation(env: Env, cli: Cli):
     assert env.admin.list_groups() == [] and stage.source in env.admin.list_topics()
 
 
+@pytest.mark.slow
 def test_resending_for_a_stopped_stage_stores_a_request(env: Env, cli: Cli):
     name = unique_name("embed")
     env.admin.create_queue(name)  # The commands of `rayqueue stage` must not take the queue for the stage.
@@ -311,6 +322,7 @@ def deploy_securely(env: SecureEnv, **topics: str) -> StoredStage:
     return stage
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden", ["source", "target", "dead_letter_topic"])
 def test_console_does_not_name_a_hidden_topic_of_a_stage(secure: SecureEnv, hidden: str):
     secret = unique_name("secret")
@@ -328,6 +340,7 @@ def test_console_does_not_name_a_hidden_topic_of_a_stage(secure: SecureEnv, hidd
     assert session.get("/api/stage", id=stage.group_id).status == (200 if hidden == "dead_letter_topic" else 404)
 
 
+@pytest.mark.slow
 def test_entry_is_returned_only_to_its_supervisor_and_to_users_who_see_the_source(secure: SecureEnv):
     stage = deploy_securely(secure)
     user = secure.user(f"read group {stage.group_id}")
@@ -361,6 +374,7 @@ def test_operator_of_a_stage_needs_only_the_documented_permissions(secure: Secur
         admin.delete_stage(stage.name)
 
 
+@pytest.mark.slow
 def test_user_who_cannot_see_the_target_cannot_resend_into_a_compacted_one(secure: SecureEnv):
     stage = deploy_securely(secure, target=secure.topic(config={"cleanup.policy": "compact"}))
     user = secure.user(

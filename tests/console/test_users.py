@@ -71,6 +71,7 @@ def test_session_has_the_user_and_ends_with_a_logout(secure: SecureEnv, api: Api
     assert (first.get("/api/topics").status, second.get("/api/topics").status) == (401, 200)
 
 
+@pytest.mark.slow
 def test_failed_logins_look_the_same(secure: SecureEnv, api: Api) -> None:
     user = secure.user()
     attempts = [(user, "wrong"), (user, ""), (user, member_token(secure)), ("unknown", PASSWORD), ("a\0b" * 500, "x")]
@@ -83,11 +84,13 @@ def test_token_as_a_password_does_not_become_the_named_user(secure: SecureEnv, a
     assert api.log_in(secure.user(), TOKEN).get("/api/session").json()["user"] is None
 
 
+@pytest.mark.slow
 def test_unknown_user_cannot_log_in_to_a_cluster_without_a_token(tmp_path: Path) -> None:
     with InProcessCluster(tmp_path, console=True) as cluster:
         assert Api(cluster.console_url).post("/api/session", {"user": "unknown", "password": "x"}).status == 401
 
 
+@pytest.mark.slow
 @needs_second_address
 def test_wrong_password_delays_only_that_address(secure: SecureEnv, api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     user, guesser = secure.user(), "127.0.0.11"
@@ -104,6 +107,7 @@ def test_wrong_password_delays_only_that_address(secure: SecureEnv, api: Api, mo
             delayed.getresponse()
 
 
+@pytest.mark.slow
 @needs_second_address
 def test_wrong_bearer_token_delays_the_next_guess_of_the_token(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     guesser = "127.0.0.10"
@@ -127,6 +131,7 @@ def test_oldest_session_ends_at_the_limit(secure: SecureEnv, api: Api, monkeypat
 # The end of access
 
 
+@pytest.mark.slow
 def test_new_password_and_deletion_end_the_sessions(secure: SecureEnv, api: Api) -> None:
     user = secure.user()
     session, other = api.log_in(user, PASSWORD), api.log_in(secure.user(), PASSWORD)
@@ -142,6 +147,7 @@ def test_new_password_and_deletion_end_the_sessions(secure: SecureEnv, api: Api)
     assert (session.get("/api/topics").status, other.get("/api/topics").status) == (401, 200)
 
 
+@pytest.mark.slow
 def test_revocation_ends_a_tail(secure: SecureEnv, api: Api) -> None:
     topic = secure.topic()
     user = secure.user(f"read topic {topic}")
@@ -155,6 +161,7 @@ def test_revocation_ends_a_tail(secure: SecureEnv, api: Api) -> None:
     assert last_error(retry) == "TopicAuthorizationFailed"
 
 
+@pytest.mark.slow
 def test_revocation_aborts_an_export(secure: SecureEnv, api: Api) -> None:
     topic = secure.topic()
     user = secure.user(f"read topic {topic}")
@@ -171,6 +178,7 @@ def test_revocation_aborts_an_export(secure: SecureEnv, api: Api) -> None:
 # Acting as the user
 
 
+@pytest.mark.slow
 def test_query_process_gets_only_the_permissions_of_the_user(secure: SecureEnv, api: Api, monkeypatch) -> None:
     topic, forbidden, requests = secure.topic(), secure.topic(), []
     user = secure.user(f"read topic {topic}")
@@ -192,6 +200,7 @@ def test_query_process_gets_only_the_permissions_of_the_user(secure: SecureEnv, 
     assert api.post("/api/session", {"user": user, "password": settings["sasl.password"]}).status == 401
 
 
+@pytest.mark.slow
 @needs_second_address
 def test_acls_apply_to_the_address_of_the_browser(secure: SecureEnv, api: Api) -> None:
     user, for_browser, for_console = secure.user(), secure.topic(records=1), secure.topic(records=1)
@@ -208,6 +217,7 @@ def test_acls_apply_to_the_address_of_the_browser(secure: SecureEnv, api: Api) -
     assert session.get(f"/api/topics/{for_console}/messages/0/0").error == (403, "TopicAuthorizationFailed")
 
 
+@pytest.mark.slow
 @needs_second_address
 def test_audit_log_has_the_user_and_the_browser(secure: SecureEnv, api: Api, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
@@ -234,6 +244,7 @@ def test_audit_log_has_the_user_and_the_browser(secure: SecureEnv, api: Api, cap
 # Sharing the console
 
 
+@pytest.mark.slow
 def test_one_user_cannot_take_all_readers(secure: SecureEnv, api: Api) -> None:
     topic = secure.topic(records=1)
     greedy, other = (api.log_in(secure.user(f"read topic {topic}"), PASSWORD) for _ in range(2))

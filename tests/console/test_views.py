@@ -70,6 +70,7 @@ def test_figures_agree_with_the_command_line(env, api):
     assert (node["brokers"][0]["leads"], node["brokers"][0]["replicas"]) == (broker.leads, broker.replicas)
 
 
+@pytest.mark.slow
 def test_topics_are_searched_sorted_and_paged(env, api, monkeypatch):
     monkeypatch.setattr(listing, "PAGE_SIZE", 2)
     names = [env.topic(partitions=count, prefix="paged") for count in (2, 3, 1)]
@@ -92,6 +93,7 @@ def test_change_that_deletes_records_needs_confirmation(env, api):
     assert env.admin.describe_topic(topic).configs["retention.ms"] == "3600000"
 
 
+@pytest.mark.slow
 def test_topic_is_created_changed_and_deleted(env, api):
     new = {"name": "made", "schema": "city:string not null, km:float64", "key_column": "city"}
     assert api.post("/api/topics", new).status == 200
@@ -107,6 +109,7 @@ def test_topic_is_created_changed_and_deleted(env, api):
     assert api.get("/api/topics/made").error == (404, "UnknownTopicOrPartition")
 
 
+@pytest.mark.slow
 def test_reset_commits_the_offsets_of_its_preview(env, api):
     topic, group = env.topic(), "a/../group?"
     env.fill(topic, 5)
@@ -189,6 +192,7 @@ def test_share_group_has_its_own_figures(env, api):
     assert scrape.values("kafka_consumergroup_lag", consumergroup=group) == []
 
 
+@pytest.mark.slow
 def test_readers_and_figures_end_at_an_open_transaction(env, api):
     topic, name, group = env.topic(), unique_name("txn"), unique_name("stage")
     write_mixed_transactions(env, topic)

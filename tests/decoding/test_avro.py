@@ -247,6 +247,7 @@ def test_many_bad_records_are_divided_into_steps() -> None:
     assert pa.concat_tables(tables)["a"].to_pylist() == [1 if row % 3 else None for row in range(300)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "kept", "changed"),
     [
@@ -283,6 +284,7 @@ def test_items_without_bytes_count_towards_the_memory_of_a_step(monkeypatch: pyt
     assert max(table.nbytes for table in tables) < limit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "named",
     [
@@ -299,6 +301,7 @@ def test_text_of_a_named_type_counts_for_each_use(named: Any) -> None:
     assert bad_rows([with_uses(2), with_uses(50)], [frame(0, bytes(2)), frame(1, bytes(50))]) == [1]
 
 
+@pytest.mark.slow
 def test_fields_without_bytes_are_limited_in_a_value_and_in_a_step() -> None:
     empty = record("Empty", **{f"f{number}": "null" for number in range(100)})
     few, many = (frame(0, encode_avro("long", count) + b"\0") for count in (5, 900))
@@ -323,6 +326,7 @@ def _renamed(alias: str, **more: Any) -> tuple[str, dict[str, Any]]:
     return "int", {"aliases": [alias], **more}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("versions", "expected"),
     [

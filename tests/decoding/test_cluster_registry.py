@@ -41,6 +41,7 @@ def serialize(client: SchemaRegistryClient, topic: str, language: str) -> list[b
     return [serializer(row, SerializationContext(topic, MessageField.VALUE)) for row in rows]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("language", ["avro", "protobuf", "json"])
 def test_values_of_each_serializer_are_decoded(env: Env, registry_client, language: str) -> None:
     topic, unknown = env.topic(), frame(2**32 - 1, b"")

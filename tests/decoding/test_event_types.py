@@ -44,6 +44,7 @@ FORMATS = {
 formats = pytest.mark.parametrize(("schemas", "values"), FORMATS.values(), ids=FORMATS)
 
 
+@pytest.mark.slow
 @formats
 @pytest.mark.parametrize("other_subjects", [False, True])
 @pytest.mark.parametrize("order", [1, -1])
@@ -78,6 +79,7 @@ def test_json_value_without_a_declared_type_selects_its_alternative() -> None:
     )
 
 
+@pytest.mark.slow
 def test_column_gets_alternatives_when_another_type_appears() -> None:
     schemas, (deposit, withdrawal) = FORMATS["Avro"]
     first, second = decode_steps(schemas, [deposit] * 8192 + [withdrawal, deposit], other_subjects=True)
@@ -110,6 +112,7 @@ def test_json_version_can_change_the_number_in_its_title(titles: tuple[str, str]
     assert decode(versions, [frame(0, b'{"n": 1}'), frame(1, b'{"n": 0.5}')]).to_pydict() == {"n": [1, 0.5]}
 
 
+@pytest.mark.slow
 def test_many_json_types_add_their_fields_together(monkeypatch: pytest.MonkeyPatch) -> None:
     calls, combine = [], event_types.combine
     monkeypatch.setattr(event_types, "combine", lambda first, second: calls.append(1) or combine(first, second))

@@ -42,6 +42,7 @@ def test_value_that_is_not_an_object_has_one_column() -> None:
     assert decode([json_schema({"type": "string"})], [frame(0, b'"a"')]).to_pydict() == {"value": ["a"]}
 
 
+@pytest.mark.slow
 def test_columns_of_plain_json_grow_and_keep_their_types() -> None:
     first = [b'{"a": 1, "b": null, "c": [], "d": 1}'] * 8192
     later = [b'{"a": 1.5, "b": "x", "c": [{"e": true}], "f": 2}', b'{"a": 2, "d": "text"}', b"not JSON", None]
@@ -86,6 +87,7 @@ def test_value_cannot_add_fields_next_to_its_one_column() -> None:
     assert bad_rows([json_schema({"type": "integer"})], values) == [1, 2]
 
 
+@pytest.mark.slow
 def test_work_for_many_alternatives_is_not_quadratic(monkeypatch: pytest.MonkeyPatch) -> None:
     merged_fields = []
     either = json_schemas._either
@@ -105,6 +107,7 @@ def _objects(*values: object, schema_id: int = 0) -> list[bytes]:
     return [frame(schema_id, json.dumps({"n": value}).encode()) for value in values]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keywords", "expected"),
     [
@@ -123,6 +126,7 @@ def test_integer_column_holds_the_declared_range(keywords: dict, expected: pa.Da
     assert decode([schema], _objects(1)).schema.types == [expected]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_schema", [True, False])
 def test_integer_column_widens_for_its_values(has_schema: bool) -> None:
     numbers = [1] * 8192 + [2**64 - 1] + [2] * 8191 + [-1, 2**64]
@@ -132,6 +136,7 @@ def test_integer_column_widens_for_its_values(has_schema: bool) -> None:
     assert [number for table in tables for number in table["n"].to_pylist()] == numbers
 
 
+@pytest.mark.slow
 def test_nested_integers_widen_and_stay_wide_in_a_new_version() -> None:
     integers = {"type": "object", "additionalProperties": {"type": "array", "items": {"type": "integer"}}}
     versions = [json_schema({"properties": {"n": integers, **more}}) for more in ({}, {"m": {"type": "string"}})]
@@ -140,6 +145,7 @@ def test_nested_integers_widen_and_stay_wide_in_a_new_version() -> None:
     assert [table["n"][0].as_py() for table in tables] == [[("a", [2**63])], [("a", [2**63 + 1])]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "text"), [(7, "007"), (7, "7"), (2**64, "7")])
 def test_string_is_a_number_only_in_columns_that_the_user_has_chosen(number: int, text: str) -> None:
     values = [value[5:] for value in _objects(*[[number]] * 8192, [text])]

@@ -118,6 +118,7 @@ def columns(schema: ResolvedSchema, payload: bytes) -> dict[str, Any]:
     return row
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ACCEPTED)
 def test_schema_is_stored_as_sent_and_decoded(env: Env, case: str) -> None:
     schema_type, text, payload, row = ACCEPTED[case]
@@ -158,6 +159,7 @@ TOO_LARGE = OVERSIZED | {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", TOO_LARGE)
 def test_values_of_a_hostile_schema_are_bad(case: str) -> None:
     schema_type, text = TOO_LARGE[case]
@@ -165,6 +167,7 @@ def test_values_of_a_hostile_schema_are_bad(case: str) -> None:
     assert bad_rows([ResolvedSchema(SchemaType(schema_type), text)], [frame(0, payload)]) == [0]
 
 
+@pytest.mark.slow
 def test_nested_avro_defaults_cannot_multiply() -> None:
     items: Any = record("R0", leaf=("int", {"default": 1}))
     for level in range(1, 6):

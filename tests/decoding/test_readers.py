@@ -90,6 +90,7 @@ def test_reader_that_starts_at_a_tombstone_has_the_columns_of_the_subject(env: E
     assert consumer.consume_arrow(1, TIMEOUT).select(["offset", "n"]).to_pylist() == [{"offset": 1, "n": None}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mapped_reads", [True, False])
 def test_consumer_returns_columns_that_grow_with_the_subject(env: Env, orders: Orders, mapped_reads: bool) -> None:
     consumer = env.consumer(orders.topic, mapped_reads=mapped_reads, **orders.settings)
@@ -109,6 +110,7 @@ def test_consumer_returns_columns_that_grow_with_the_subject(env: Env, orders: O
     ]
 
 
+@pytest.mark.slow
 def test_topics_with_different_columns_come_in_separate_tables(env: Env) -> None:
     first, second, typed = env.topic(), env.topic(), env.topic(schema=pa.schema({"c": pa.int8()}))
     for topic, value in [(first, b'{"a": 1}'), (second, b'{"offset": 2}'), (typed, {"c": 3})]:
@@ -133,6 +135,7 @@ def test_messages_have_their_own_types_and_decoded_keys(env: Env, ledger: Ledger
     assert {(message.value_type, message.schema_id) for message in env.read(ledger.topic)} == {(None, None)}
 
 
+@pytest.mark.slow
 def test_share_consumer_decodes_keys_and_types(env: Env, ledger: Ledger) -> None:
     env.admin.alter_group_config(group := unique_name("g"), {"share.auto.offset.reset": "earliest"})
     settings = {"group_id": group, "bootstrap_servers": env.servers, **ledger.settings}
@@ -155,6 +158,7 @@ def test_share_consumer_selects_columns_that_its_batches_lack(env: Env) -> None:
     assert table.select([4, 5, 6]).to_pylist() == [{"delivery_count": 1, "key": None, "b": 2}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_value_schema", [False, True])
 def test_range_has_one_type_for_its_keys_and_alternatives(env: Env, ledger: Ledger, has_value_schema: bool) -> None:
     columns = pa.schema({"id": pa.struct({"as_int": pa.int64(), "as_string": pa.string()})})
@@ -166,6 +170,7 @@ def test_range_has_one_type_for_its_keys_and_alternatives(env: Env, ledger: Ledg
     }
 
 
+@pytest.mark.slow
 def test_keys_are_decoded_while_values_remain_bytes(env: Env, ledger: Ledger) -> None:
     settings = ledger.settings | {"value_format": None}
     table = env.consumer(ledger.topic, **settings).consume_arrow(timeout=TIMEOUT, columns=["key", "value", "raw_key"])
@@ -173,6 +178,7 @@ def test_keys_are_decoded_while_values_remain_bytes(env: Env, ledger: Ledger) ->
     assert [message.value for message in env.read(ledger.topic, value_deserializer=len, **settings)] == [9, 6, None]
 
 
+@pytest.mark.slow
 def test_key_that_is_not_a_record_is_not_a_struct(env: Env, external: ExternalRegistry) -> None:
     framed, plain = env.topic(), env.topic()
     key = frame(external.register(f"{framed}-key", "string"), b"\2a")
@@ -182,6 +188,7 @@ def test_key_that_is_not_a_record_is_not_a_struct(env: Env, external: ExternalRe
     assert [message.key for message in (*messages, *env.read(plain, key_format="json"))] == ["a", None, 7, None]
 
 
+@pytest.mark.slow
 def test_bad_key_makes_its_record_undecodable(env: Env, ledger: Ledger) -> None:
     env.default_producer.produce(ledger.topic, ledger.raw_values[0], key=BAD).result(TIMEOUT)
     consumer = env.consumer(ledger.topic, **ledger.settings)
@@ -195,6 +202,7 @@ def test_bad_key_makes_its_record_undecodable(env: Env, ledger: Ledger) -> None:
     assert bad.rescued_error is not None
 
 
+@pytest.mark.slow
 def test_command_line_prints_keys_and_types(
     env: Env, external: ExternalRegistry, ledger: Ledger, tmp_path: Path
 ) -> None:
@@ -220,6 +228,7 @@ def test_command_line_prints_keys_and_types(
     assert [key for file in files for key in pq.read_table(file)["key"].to_pylist()] == ledger.keys
 
 
+@pytest.mark.slow
 def test_bad_record_stops_its_partition_after_the_earlier_records(env: Env, orders: Orders) -> None:
     group = unique_name("g")
     consumer = env.consumer(orders.write(0, 1, frame(77, b"\0"), 3).topic, group_id=group, **orders.settings)
@@ -233,6 +242,7 @@ def test_bad_record_stops_its_partition_after_the_earlier_records(env: Env, orde
     assert consumer.poll(TIMEOUT).value == {"n": 3}
 
 
+@pytest.mark.slow
 def test_bad_records_are_rescued_on_request(env: Env, orders: Orders) -> None:
     unknown = [frame(1000 + number, b"") for number in range(40)]
     orders.write(0, BAD, *unknown, 1)
@@ -243,6 +253,7 @@ def test_bad_records_are_rescued_on_request(env: Env, orders: Orders) -> None:
     assert env.read(orders.topic, **settings)[1].rescued_value == BAD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("status", "error"),
     [(503, errors.SchemaRegistryUnavailable), (404, errors.ConfigError), (403, errors.AuthorizationError)],
@@ -261,6 +272,7 @@ def test_failure_of_the_registry_is_not_a_bad_record(
     ]
 
 
+@pytest.mark.slow
 def test_asyncio_consumer_keeps_its_loop_running_during_a_lookup(
     env: Env, external: ExternalRegistry, orders: Orders
 ) -> None:
@@ -392,6 +404,7 @@ def test_history_in_the_object_store_is_decoded(env: Env, external: ExternalRegi
     }
 
 
+@pytest.mark.slow
 def test_command_line_prints_and_exports_columns(
     env: Env, external: ExternalRegistry, orders: Orders, tmp_path: Path
 ) -> None:

@@ -115,6 +115,7 @@ class ContentOfEverySample:
     def env(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
         yield from open_sample(cls.sample, tmp_path_factory.mktemp("formats") / "sample")
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("topic", RECORDS)
     def test_topic_has_its_records_and_accepts_more(self, env, topic):
         for mapped in (True, False):

@@ -18,6 +18,7 @@ def stop_twin_servers():
         targets.twin_servers.cache_clear()
 
 
+@pytest.mark.slow
 def test_seeds_and_mutated_seeds_have_no_finding(soak):
     rng = seeded_random(0)
     for seed in targets.seeds():
@@ -32,12 +33,14 @@ def test_extension_converts_every_topic():
     assert all(converter_of(topic.first, topic.history.current) for topic in targets.TOPICS)
 
 
+@pytest.mark.slow
 def test_leader_accepts_the_seeds_of_native_producers():
     *produced, sparse = targets.TARGETS[targets.fuzz_produced_message]()
     assert all(map(targets.fuzz_produced_message, produced))
     assert not targets.fuzz_produced_message(sparse)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(codec.NAME != "compiled", reason="The fast path needs the extension.")
 def test_fast_path_handles_the_seeds_of_kafka_producers():
     seeds = targets.TARGETS[targets.fuzz_produce_requests]()

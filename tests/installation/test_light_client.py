@@ -17,6 +17,8 @@ import pytest
 import rayqueue
 from rayqueue.testing import InProcessCluster
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PROGRAM = Path(__file__).with_name("light_program.py")
 SMALL = {
@@ -78,7 +80,6 @@ def servers_on_ray(ray_connection: None, tmp_path: Path) -> Iterator[str]:
     rayqueue.shutdown("light")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_documented_command_installs_a_working_client(servers_on_ray: str, tmp_path: Path) -> None:
     """It downloads the packages from the index that pip is configured to use."""

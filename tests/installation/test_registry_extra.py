@@ -44,6 +44,7 @@ def topic(env: Env, monkeypatch: pytest.MonkeyPatch) -> str:
     return topic
 
 
+@pytest.mark.slow
 def test_consumer_neither_rescues_nor_skips_the_record(env: Env, topic: str, monkeypatch: pytest.MonkeyPatch) -> None:
     consumer = env.consumer(topic, value_format="registry", on_bad_value="rescue")
     with pytest.raises(errors.MissingDependency):

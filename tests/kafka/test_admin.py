@@ -185,6 +185,7 @@ def test_describe_configs(env):
     assert sorted(one["resource_name"] for one in listed) == ["0", "10000"]
 
 
+@pytest.mark.slow
 def test_describe_configs_hides_the_token(start_cluster):
     connection = start_cluster(config={"token": "open-sesame"}).connect()
     connection.call(apis.SASL_HANDSHAKE, {"mechanism": "PLAIN"})
@@ -193,6 +194,7 @@ def test_describe_configs_hides_the_token(start_cluster):
     assert entries["token"]["is_sensitive"] and "open-sesame" not in repr(entries)
 
 
+@pytest.mark.slow
 def test_alter_configs(env):
     connection, name = env.connect(), env.topic()
     assert alter(connection, name, (SET, "segment.ms", "9"), (APPEND, "cleanup.policy", "compact")) == 0
@@ -299,6 +301,7 @@ def test_broker_settings_change_the_whole_cluster(start_cluster):
     assert env.admin.describe_cluster_config()["segment.ms"].is_default
 
 
+@pytest.mark.slow
 def test_offsets_topic_is_protected(env):
     connection, name = env.connect(), "__consumer_offsets"
     assert connection.call(apis.FIND_COORDINATOR, {"key": "g"}, 3)["error_code"] == 0

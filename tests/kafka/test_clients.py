@@ -50,6 +50,7 @@ def test_records_of_a_native_producer_are_read_by_a_kafka_consumer(env, codec):
     assert from_kafka(env.kafka_read(topic)) == expected(RECORDS)
 
 
+@pytest.mark.slow
 def test_large_arrow_batch_is_split_for_a_kafka_consumer(env):
     topic, values = env.topic(), [b"%d" % number * 20 for number in range(30_000)]
     env.write_table(topic, pa.table({"value": values}))
@@ -57,6 +58,7 @@ def test_large_arrow_batch_is_split_for_a_kafka_consumer(env):
     assert [(message.offset(), message.value()) for message in messages] == list(enumerate(values))
 
 
+@pytest.mark.slow
 def test_kafka_python_and_native_producers_agree_on_the_partition_of_a_key(env):
     topic, keys = env.topic(partitions=6), [b"key-%d" % number for number in range(30)]
     producer = kafka.KafkaProducer(bootstrap_servers=env.servers)

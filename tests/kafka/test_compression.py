@@ -72,6 +72,7 @@ def test_codec_of_a_kafka_producer_is_kept(env, codec, schema):
     assert_consumers_receive(env, topic, codec, VALUES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["lz4", "zstd"])
 @SCHEMAS
 def test_codec_of_a_native_producer_is_kept(env, codec, schema):
@@ -92,6 +93,7 @@ def test_codec_of_the_topic_applies_to_both_kinds_of_producer(env, codec, protoc
     assert_consumers_receive(env, topic, codec, VALUES)
 
 
+@pytest.mark.slow
 def test_consecutive_compressed_batches_are_converted_without_the_extension(env, monkeypatch):
     monkeypatch.setattr("rayqueue.format.codec.json_converter", lambda layout: None)
     topic, producer = env.topic(schema=pa.schema({"text": pa.string()})), env.producer(compression_type="zstd")
@@ -106,6 +108,7 @@ def test_uncompressed_records_stay_uncompressed(env):
     assert fetched_codecs(env, topic) == {"none"}
 
 
+@pytest.mark.slow
 @SCHEMAS
 def test_small_compressed_batches_are_stored_uncompressed_and_mix_with_large_ones(env, schema):
     topic = env.topic(schema=schema)
@@ -122,6 +125,7 @@ def test_small_compressed_batches_are_stored_uncompressed_and_mix_with_large_one
     assert [record.value for record in fetched] == [small] * 20 + VALUES + [small]
 
 
+@pytest.mark.slow
 @ALL_CODECS
 def test_event_loop_converts_only_compressed_batches_that_stay_small(codec):
     def convert(value, batches_in_request=1, config=None):
@@ -182,6 +186,7 @@ def test_compaction_keeps_the_codec(start_cluster, codec):
     assert_consumers_receive(env, topic, codec, VALUES[100:])
 
 
+@pytest.mark.slow
 def test_size_limit_applies_to_a_compressed_batch_as_in_kafka(env):
     def error_of(topic, value, codec="zstd"):
         (report,) = env.kafka_produce(topic, [{"value": value}], compression_type=codec)

@@ -32,6 +32,7 @@ def twins() -> Iterator[TwinServers]:
         yield servers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("acks", [-1, 1])
 def test_request_for_several_topics_and_partitions(twins, version, acks):
@@ -130,6 +131,7 @@ def test_read_only_topic_rejects_a_batch(start_cluster, tmp_path):
     assert env.partition("copy").end_offset == 1
 
 
+@pytest.mark.slow
 def test_response_waits_for_the_followers_and_for_earlier_responses(start_cluster, monkeypatch):
     env = start_cluster(
         brokers=2, config={"min.insync.replicas": 2, "replica.lag.time.max.ms": 600_000, "max.in.flight.requests": 2}

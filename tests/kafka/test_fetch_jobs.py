@@ -79,6 +79,7 @@ def test_fetch_at_the_end_of_the_log_needs_no_job(start_cluster, monkeypatch):
     wait_until(lambda: not replica.server.memory.held_bytes and not replica.server.memory.response_bytes, TIMEOUT)
 
 
+@pytest.mark.slow
 def test_waiting_fetch_is_released_when_the_server_closes_its_connection(start_cluster, monkeypatch):
     monkeypatch.setattr(fetch, "MAX_WAIT_S", 3600)
     env = start_cluster()
@@ -93,6 +94,7 @@ def test_waiting_fetch_is_released_when_the_server_closes_its_connection(start_c
     assert not any(partition.consumers for partition in replica.manager.partitions.values())
 
 
+@pytest.mark.slow
 def test_one_job_reads_all_partitions_within_the_limit_of_the_response(start_cluster, monkeypatch):
     env = start_cluster()
     whole, limited = filled_topic(env), filled_topic(env, size=1000)
@@ -136,6 +138,7 @@ def hanging_read(env, topic: str, index: int, monkeypatch) -> Iterator[tuple[Par
         released.set()
 
 
+@pytest.mark.slow
 def test_only_the_partition_whose_read_hangs_is_overdue(start_cluster, monkeypatch):
     env = start_cluster()
     topic, manager = filled_topic(env), env.cluster._replicas[0, 0].manager
@@ -148,6 +151,7 @@ def test_only_the_partition_whose_read_hangs_is_overdue(start_cluster, monkeypat
     wait_until(lambda: not hanging._disk.overdue, TIMEOUT)
 
 
+@pytest.mark.slow
 def test_job_that_hangs_does_not_hold_up_the_consumer_of_another_partition(start_cluster, monkeypatch):
     env = start_cluster(config={"log.io.timeout.ms": 600_000})
     topic = filled_topic(env)

@@ -62,6 +62,7 @@ def watchers(env):
     return replica.call_on_loop(lambda: sum(len(one.consumers) for one in replica.manager.partitions.values()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [7, 12, 17])
 def test_incremental_response_lists_only_the_partitions_that_changed(env, version):
     topic = env.topic(partitions=3)
@@ -91,6 +92,7 @@ def test_partitions_are_added_and_forgotten(env):
     assert (session.id, watchers(env)) == (0, 0)
 
 
+@pytest.mark.slow
 def test_error_is_repeated_until_it_ends(env):
     topic = env.topic()
     session, unknown = Session(env, topic), errors.UnknownTopicOrPartition.code
@@ -126,6 +128,7 @@ def test_request_must_continue_the_session_of_its_connection(env):
     assert session.error() == apis.FetchSessionIdNotFound.code
 
 
+@pytest.mark.slow
 def test_new_session_replaces_the_old_one_and_ends_with_its_connection(env):
     session = Session(env, env.topic(partitions=3))
     session.fetch({0: 0, 1: 0, 2: 0})
@@ -138,6 +141,7 @@ def test_new_session_replaces_the_old_one_and_ends_with_its_connection(env):
     assert counters.fetch_sessions == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit", "value"), [("MAX_SESSIONS", 1), ("MAX_CACHE_BYTES", 800)])
 def test_full_cache_evicts_only_idle_sessions(env, monkeypatch, limit, value):
     monkeypatch.setattr(fetch_sessions, limit, value)

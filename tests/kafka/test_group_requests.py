@@ -74,6 +74,7 @@ def group(env):
     return Group(env)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 9)), 9])
 def test_classic_member_goes_through_its_life_cycle_in_every_version(env, group, version):
     def nearest(api):
@@ -148,6 +149,7 @@ def test_consumer_group_has_kafkas_error_codes_and_is_visible_to_older_tools(env
     assert consumer_protocol.decode_assignment(described["members"][0]["member_assignment"]) == {topic: [0]}
 
 
+@pytest.mark.slow
 def test_request_above_a_limit_does_not_fail_the_waiting_request_of_another_client(env, group):
     topic, other = env.topic(), env.connect(group.coordinator)
     first = group.join(topic, 0)
@@ -198,6 +200,7 @@ def commit_and_fetch(group, topic, offset, metadata=""):
     return group.call(apis.OFFSET_FETCH, 7, topics=None)["topics"][0]["partitions"][0]["committed_offset"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [-1, -2])
 def test_negative_offset_is_stored_and_counts_as_no_commit_for_native_clients(env, offset):
     group, topic = Group(env), env.topic()
@@ -229,6 +232,7 @@ def test_invalid_consumer_heartbeat_is_rejected(env, invalid):
     assert Group(env).call(apis.CONSUMER_GROUP_HEARTBEAT, **body)["error_code"] == ProtocolError.code
 
 
+@pytest.mark.slow
 def test_rejected_joins_and_commits_are_counted_with_their_messages(env, group):
     def counts():
         return Counter({(one.topic, one.error): one.count for one in env.admin.describe_health().rejections})

@@ -140,6 +140,7 @@ def test_static_member_restarts_without_a_rebalance(env, settings):
         assert members[index].poll() == owned and members[1 - index].revoked == revoked
 
 
+@pytest.mark.slow
 def test_native_and_kafka_members_share_a_group(env):
     group, topic = unique_name("g"), env.topic(4)
     member = Member(env, group, topic, **KIP_848)

@@ -45,6 +45,7 @@ def test_fetch_shrinks_and_then_waits_as_the_memory_fills(tmp_path):
             wait_until(lambda: not account.response_bytes and not account.request_bytes, TIMEOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("api", "version", "body"),
     [

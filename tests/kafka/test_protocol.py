@@ -72,6 +72,7 @@ def test_only_supported_features_are_advertised(env):
     assert listed[apis.PRODUCE.key]["min_version"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", apis.SUPPORTED.values(), ids=lambda api: api.name)
 def test_node_answers_every_advertised_version(env, api):
     if api is apis.SASL_AUTHENTICATE:
@@ -81,6 +82,7 @@ def test_node_answers_every_advertised_version(env, api):
         assert isinstance(connection.call(api, {"acks": 1}, version), dict)
 
 
+@pytest.mark.slow
 def test_each_replica_actor_is_a_node_whose_id_survives_a_restart(start_cluster):
     env = start_cluster(brokers=2, replicas=2)
     topic = env.topic(partitions=8)
@@ -98,6 +100,7 @@ def test_each_replica_actor_is_a_node_whose_id_survives_a_restart(start_cluster)
     wait_until(lambda: env.kafka_metadata()["brokers"] == before["brokers"], TIMEOUT, "the node to return")
 
 
+@pytest.mark.slow
 def test_failed_node_stays_in_the_metadata_for_a_while_without_any_role(start_cluster, monkeypatch):
     monkeypatch.setattr(metadata_apis, "FAILED_NODE_LISTED_S", 3600)
     env = start_cluster(brokers=3, config={"offsets.topic.num.partitions": 3})
@@ -136,6 +139,7 @@ def test_metadata_never_has_an_empty_list_of_nodes(start_cluster):
     assert len(env.kafka_metadata()["brokers"]) == 1
 
 
+@pytest.mark.slow
 def test_metadata_creates_topics_only_if_the_cluster_and_the_client_allow_it(env, start_cluster):
     def code(env, name, allowed):
         body = {"topics": [{"name": name}], "allow_auto_topic_creation": allowed}
@@ -264,6 +268,7 @@ def test_fetch_starts_at_its_offset_and_returns_at_least_one_record(env):
     assert (values_of(connection.fetch(topic, 10)), limited["high_watermark"]) == ([], 10)
 
 
+@pytest.mark.slow
 def test_fetch_stops_at_the_limit_of_the_response(start_cluster):
     env = start_cluster()
     topic = env.topic(partitions=5)
@@ -310,6 +315,7 @@ def test_fetch_reports_errors_for_each_partition(env):
     assert by_id["responses"][0]["partitions"][0]["error_code"] == UnknownTopicId.code
 
 
+@pytest.mark.slow
 def test_fetch_does_not_return_a_corrupt_batch(start_cluster):
     env = start_cluster()
     topic = env.topic()
@@ -454,6 +460,7 @@ def test_delete_records_requires_the_delete_policy_on_a_compacted_topic(env, pol
     assert response["topics"][0]["partitions"][0]["error_code"] == code
 
 
+@pytest.mark.slow
 def test_delete_records_without_a_timeout_waits_only_for_the_leader(start_cluster):
     env = start_cluster(brokers=2)
     topic = env.topic(replication_factor=2, config={"retention.ms": -1})

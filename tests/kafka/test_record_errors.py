@@ -34,6 +34,7 @@ def blamed(response):
     return [entry["batch_index"] for entry in response["record_errors"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schema", [None, RIDES], ids=["untyped", "typed"])
 @pytest.mark.parametrize("codec", [0, 1], ids=["uncompressed", "gzip"])
 def test_missing_keys_and_invalid_timestamps_are_named(env, schema, codec):
@@ -98,6 +99,7 @@ def test_old_version_of_produce_receives_only_the_code(env):
     assert response["responses"][0]["partition_responses"][0]["error_code"] == KafkaError.INVALID_RECORD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("invalid", [{4}, {0, 7}])
 @pytest.mark.parametrize("is_idempotent", [False, True])
 def test_librdkafka_can_send_the_valid_records_of_a_rejected_batch_again(env, invalid, is_idempotent):

@@ -46,6 +46,7 @@ def assert_closed(connection) -> None:
         connection.call(apis.METADATA, {"topics": None})
 
 
+@pytest.mark.slow
 def test_client_produces_with_tls_and_the_token(tmp_path):
     config = tls_config(tmp_path)
     with InProcessCluster(tmp_path / "cluster", config={**config, "token": TOKEN}) as cluster:
@@ -61,6 +62,7 @@ def test_client_produces_with_tls_and_the_token(tmp_path):
             assert [message.value for message in consumer] == [bytes(500_000)]
 
 
+@pytest.mark.slow
 def test_request_before_authentication_closes_the_connection(connection):
     assert connection.call(apis.API_VERSIONS, {})["error_code"] == 0
     assert_closed(connection)
@@ -106,6 +108,7 @@ def test_kafka_connection_cannot_send_native_requests(connection):
         connection.read_frame()
 
 
+@pytest.mark.slow
 def test_cluster_without_a_token_rejects_an_unknown_user(env):
     connection = env.connect()
     assert authenticate(connection, "anything")["error_code"] == errors.AuthenticationError.code

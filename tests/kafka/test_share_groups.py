@@ -133,6 +133,7 @@ def group(env):
 # Records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 2])
 def test_members_get_exactly_the_records_that_they_ask_for(group, version):
     first, second = Member(group, version), Member(group, version)
@@ -220,6 +221,7 @@ def test_malformed_acknowledgements_are_rejected(group):
     assert member.acknowledge((0, 9, [ACCEPT])) == 0
 
 
+@pytest.mark.slow
 def test_renewal_restarts_the_lock_and_fetches_nothing(group):
     assert group.configure(share_record_lock_duration_ms="3600000") == 0
     member, other = Member(group), Member(group)
@@ -280,6 +282,7 @@ def test_requests_must_follow_the_epochs_of_their_session(group):
     assert error(apis.SHARE_FETCH, member.epoch) == apis.ShareSessionNotFound.code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", [apis.SHARE_FETCH, apis.SHARE_ACKNOWLEDGE], ids=lambda api: api.name)
 def test_closing_a_session_applies_its_acknowledgements_and_releases_the_rest(group, api):
     member = Member(group)
@@ -406,6 +409,7 @@ def test_group_with_dead_letters_reads_only_its_sources(env):
     assert partition_of(Member(group).call(apis.SHARE_FETCH))["error_code"] == errors.InvalidGroup.code
 
 
+@pytest.mark.slow
 def test_cluster_default_is_set_and_described_under_its_name_in_kafka(env, group):
     connection, name = env.connect_to_leader(group.topic), "share.heartbeat.interval.ms"
     cluster = {"resource_type": 4, "resource_name": ""}

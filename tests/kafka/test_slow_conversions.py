@@ -21,6 +21,7 @@ def offsets(connection, topic, offset):
     return [record.offset for record in parse_records(partition["records"])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "limit", "value", "expected"),
     [

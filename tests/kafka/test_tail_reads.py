@@ -15,6 +15,8 @@ from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import build_batch, parse_records
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def disk_reads(monkeypatch):
@@ -112,7 +114,6 @@ def test_partition_is_released_after_its_consumers_have_left(start_cluster, monk
     wait_until(lambda: not any(partition.consumers for partition in partitions), TIMEOUT)
 
 
-@pytest.mark.slow
 def test_records_that_compaction_has_removed_are_not_served_from_memory(disk_reads, start_cluster):
     env = start_cluster()
     config = {"cleanup.policy": "compact", "min.compaction.lag.ms": "1d", "min.cleanable.dirty.ratio": 0}

@@ -26,6 +26,7 @@ def list_offset(connection, topic, timestamp):
     return found["offset"], found["timestamp"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 400])
 def test_both_protocols_write_and_read_times_before_1970(env, count):
     topic = env.topic()
@@ -57,6 +58,7 @@ def test_search_and_lag_work_before_1970(env):
     assert env.admin.describe_group(topic).offsets[0].lag_s > 50 * 365 * 86_400
 
 
+@pytest.mark.slow
 def test_times_before_1970_survive_a_lost_index_and_expire_by_the_last_write(start_cluster):
     env = start_cluster(config={"log.retention.check.interval.ms": 20, "retention.ms": HOUR_MS})
     before_1970, after_1970 = env.topic(), env.topic()
@@ -93,6 +95,7 @@ def test_any_timestamp_is_accepted_if_the_leader_replaces_it(env):
     assert [record.timestamp for record in env.read(topic)] == [result["log_append_time"]] * 2
 
 
+@pytest.mark.slow
 def test_largest_timestamp_is_found_after_a_deletion_inside_its_batch(env):
     topic = env.topic()
     connection = env.connect_to_leader(topic)

@@ -126,6 +126,7 @@ def end_offset(connection, topic, level, partition=0):
 # Producing
 
 
+@pytest.mark.slow
 def test_librdkafka_commits_and_aborts_records_with_offsets(env):
     topic, consumer = env.topic(), env.kafka_consumer()
     producer = env.kafka_producer(transactional_id=unique_name("txn"))
@@ -265,6 +266,7 @@ def test_sequence_numbers_of_an_aborted_batch_cannot_be_reused(env):
 # Reading
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["uncompressed", "gzip"])
 @pytest.mark.parametrize("schema", [None, pa.schema({"n": pa.int64()})], ids=["untyped", "typed"])
 def test_records_keep_their_offsets_between_markers_and_aborted_records(env, schema, compression):
@@ -282,6 +284,7 @@ def test_records_keep_their_offsets_between_markers_and_aborted_records(env, sch
         assert read(producer.leader, topic, READ_COMMITTED, **options) == committed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("level", "expected"), [("read_committed", [0]), ("read_uncommitted", [0, 2])])
 def test_kafka_python_reaches_the_end_behind_an_aborted_transaction(env, level, expected):
     producer = RawProducer(env, topic := env.topic())
@@ -396,6 +399,7 @@ def test_commits_of_librdkafka_survive_a_power_failure(start_cluster):
         assert [offset.committed for offset in restarted.admin.describe_group("group").offsets] == [1, 2]
 
 
+@pytest.mark.slow
 def test_librdkafka_finds_the_new_coordinator_of_its_group_after_the_old_one_has_left_the_metadata(
     start_cluster, monkeypatch
 ):

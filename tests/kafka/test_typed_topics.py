@@ -19,6 +19,7 @@ from tests.kafka.support import build_batch, parse_records
 RIDES = pa.schema({"city": pa.string(), "km": pa.float64()})
 
 
+@pytest.mark.slow
 def test_json_becomes_columns_and_columns_become_json(env):
     schema = pa.schema(
         {
@@ -42,6 +43,7 @@ def test_json_becomes_columns_and_columns_become_json(env):
     assert (received[0].key(), received[0].headers()) == (None, [("traceparent", b"00-ab")])
 
 
+@pytest.mark.slow
 def test_invalid_record_fails_its_batch_and_names_the_field(env):
     topic = env.topic(schema=RIDES)
     response = env.connect_to_leader(topic).produce(topic, build_batch([b'{"km":1}', b'{"km":"far"}']))
@@ -51,6 +53,7 @@ def test_invalid_record_fails_its_batch_and_names_the_field(env):
     assert env.partition(topic).end_offset == 0
 
 
+@pytest.mark.slow
 def test_idempotent_producer_continues_after_an_invalid_record(env):
     topic, producer, codes = env.topic(schema=RIDES), env.kafka_producer(), []
     for value in ('{"km":1}', '{"kn":2}', '{"km":3}'):
@@ -60,6 +63,7 @@ def test_idempotent_producer_continues_after_an_invalid_record(env):
     assert [record.value["km"] for record in env.read(topic)] == [1, 3]
 
 
+@pytest.mark.slow
 def test_both_kinds_of_producer_put_a_key_into_the_same_partition(env):
     topic = env.topic(4, schema=pa.schema({"id": pa.int32(), "n": pa.int8()}), key_column="id")
     ids = range(-5, 5)
@@ -71,6 +75,7 @@ def test_both_kinds_of_producer_put_a_key_into_the_same_partition(env):
     assert sorted(record.key for record in env.read(topic)) == sorted([*ids, *ids])
 
 
+@pytest.mark.slow
 def test_compaction_applies_keys_and_tombstones(start_cluster):
     env = start_cluster(config={"log.retention.check.interval.ms": 10})
     config = {"cleanup.policy": "compact", "segment.ms": 1, "min.cleanable.dirty.ratio": 0}
@@ -94,6 +99,7 @@ def records_of(messages):
     return [(one.key(), one.value() and json.loads(one.value()), one.headers() or []) for one in messages]
 
 
+@pytest.mark.slow
 def test_cloud_events_keep_their_headers_and_keys(env):
     topic = env.topic(schema=RIDES)
     headers = [("ce_specversion", b"1.0"), ("ce_id", b"1"), ("content-type", b"application/json"), ("empty", None)]
@@ -109,6 +115,7 @@ def test_cloud_events_keep_their_headers_and_keys(env):
     assert [(one.key, one.value, one.headers) for one in env.read(topic)] == sent
 
 
+@pytest.mark.slow
 def test_debezium_envelopes_keep_their_json_keys(env):
     topic = env.topic(schema=debezium.SCHEMA, config={"cleanup.policy": "compact"})
     assert not any(report.error() for report in env.kafka_produce(topic, debezium.records()))
@@ -181,6 +188,7 @@ def test_admin_client_creates_a_typed_topic_through_a_setting(env):
     assert {setting: described.result(TIMEOUT)[setting].value for setting in config} == config
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "config",
     [

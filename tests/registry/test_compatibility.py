@@ -187,6 +187,7 @@ def test_printed_source_compiles_to_the_same_descriptor(syntax):
     assert ParsedSchema(protobuf(forms.normal_form)).forms().descriptor == forms.descriptor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("syntax", SOURCES)
 def test_source_has_the_normal_form_of_the_descriptor_from_protoc(syntax, tmp_path):
     """Release 0.2 has stored the hash of that form, and Python's serializer registers such descriptors."""
@@ -400,6 +401,7 @@ def keywords_with(schemas):
 KEYWORDS = keywords_with(st.booleans() | st.lists(SIMPLE_KEYWORDS, max_size=2).map(dict))
 
 
+@pytest.mark.slow
 @given(*[st.lists(KEYWORDS, max_size=2).map(dict)] * 3)
 def test_compatible_json_reader_accepts_the_values_of_the_writer(common, only_read, only_written):
     reader, writer = common | only_read, common | only_written

@@ -80,12 +80,14 @@ def workers() -> set[psutil.Process]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", OVERSIZED)
 def test_schema_beyond_a_limit_is_rejected(rest, subject, case):
     schema_type, text = OVERSIZED[case]
     assert rest.try_register(subject, text, schemaType=schema_type).error_code == 42201
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("schema_type", "doubling"), [("AVRO", doubling_avro), ("PROTOBUF", doubling_protobuf)])
 def test_type_that_is_used_exponentially_often_is_compared_once(rest, subject, schema_type, doubling):
     rest.register(subject, doubling(60, "string"), schemaType=schema_type)
@@ -118,6 +120,7 @@ def test_endless_check_is_rejected_and_its_process_is_replaced(tmp_path, monkeyp
     wait_until(lambda: not workers() - others)
 
 
+@pytest.mark.slow
 def test_circular_definition_cannot_be_checked(rest, subject):
     rest.register(subject, '{"allOf": [{"$ref": "#"}]}', schemaType="JSON")
     assert rest.try_register(subject, '{"type": "string"}', schemaType="JSON").status == 409

@@ -90,6 +90,7 @@ def test_transitive_level_checks_every_version(rest, name, subject):
     assert rest.try_register(subject, body["schema"]).body["version"] == 3
 
 
+@pytest.mark.slow
 def test_lenient_policy_lets_an_open_json_schema_evolve(rest, env, subject):
     def register(*names: str) -> int:
         schema = {"type": "object", "properties": {name: {"type": "string"} for name in names}}
@@ -153,6 +154,7 @@ def test_unsupported_option_is_rejected_unless_it_requests_nothing(rest, name, s
     rest.get(f"/schemas/ids/{schema_id}?fetchMaxId=false&subject={subject}&format=")
 
 
+@pytest.mark.slow
 def test_successor_of_an_imported_schema_can_keep_its_invalid_default(rest, name, subject):
     def schema(*names: str) -> str:
         fields = [{"name": field, "type": "string", "default": None} for field in names]
@@ -167,6 +169,7 @@ def test_successor_of_an_imported_schema_can_keep_its_invalid_default(rest, name
     assert [rest.try_register(subject, schema(field)).status for field in "ca"] == [422, 200]
 
 
+@pytest.mark.slow
 def test_explicit_map_entry_is_a_spelling_only_with_normalization(rest, name, subject):
     entry = "message TagsEntry { option map_entry = true; string key = 1; int32 value = 2; }"
     short, explicit = (

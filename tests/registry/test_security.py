@@ -66,6 +66,7 @@ def test_every_route_has_a_case():
     assert {f"{route.method} {route.path}" for route in ROUTES} == CASES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", CASES)
 def test_route_needs_exactly_its_permission(env, rest, visitor, name, subject, route):
     version = rest.try_register(subject, SCHEMA["schema"]).body
@@ -147,6 +148,7 @@ def test_each_request_of_a_connection_has_its_own_identity(env, rest, name, subj
         assert [exchange(connection, "GET", path, None, one).status for one in logins] == [200, 403, 200, 403, 401]
 
 
+@pytest.mark.slow
 def test_open_connection_loses_a_revoked_permission(env, rest, name, subject):
     user = env.user(f"write topic {name}")
     request = "POST", f"/subjects/{subject}/versions", {"schema": record(name)}, basic(user, PASSWORD)
@@ -157,6 +159,7 @@ def test_open_connection_loses_a_revoked_permission(env, rest, name, subject):
             exchange(connection, *request)
 
 
+@pytest.mark.slow
 def test_audit_log_has_changes_denials_and_failed_logins(env, name, subject, caplog):
     user = env.user(f"write topic {name}")
     with caplog.at_level(logging.INFO, "rayqueue.audit"):
@@ -171,6 +174,7 @@ def test_audit_log_has_changes_denials_and_failed_logins(env, name, subject, cap
     assert all(entry[2] == f"user={user!r}" for entry in entries)
 
 
+@pytest.mark.slow
 def test_registry_is_reachable_through_the_proxy(env, rest, name, subject):
     with running_proxy({"bootstrap.servers": env.cluster.bootstrap_servers, "token": TOKEN}) as proxy:
         url = f"http://{proxy.bootstrap_servers}"

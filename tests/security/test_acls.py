@@ -130,6 +130,7 @@ def test_revocation_ends_a_subscription(env: SecureEnv, remaining: str):
         take(consumer, 1)
 
 
+@pytest.mark.slow
 def test_deny_ends_the_fetch_session_of_a_kafka_consumer(env: SecureEnv):
     topic, group = env.topic(records=1), unique_name("g")
     user = env.user("read topic *", f"read group {group}")

@@ -271,6 +271,7 @@ def test_fast_path_of_kafka_produce_is_bound_to_the_topic_and_ends_with_the_perm
         assert has_denial(connection.produce(allowed, batch))
 
 
+@pytest.mark.slow
 def test_api_without_a_declared_permission_cannot_be_registered():
     identity, state = Identity("broker", "cluster", 0, ""), ClusterState()
     server = Server(identity, client_token=None, member_token="member", metadata=lambda: state, permissions=PERMISSIONS)

@@ -59,6 +59,7 @@ def test_small_kafka_request_counts_toward_the_quota(env: SecureEnv):
     assert throttle_times[0] == 0 < throttle_times[1]
 
 
+@pytest.mark.slow
 def test_native_producer_is_throttled(env: SecureEnv):
     topic, user = env.topic(), limited_user(env, producer_byte_rate=RATE)
     settings = env.login(user, batch_size=len(VALUE), max_request_size=2 * len(VALUE))
@@ -137,6 +138,7 @@ def test_throttled_worker_can_acknowledge(env: SecureEnv):
         queue.shutdown()
 
 
+@pytest.mark.slow
 def test_debt_outlasts_the_connection_and_ends_with_the_quota(env: SecureEnv):
     topic, user = env.topic(), limited_user(env, producer_byte_rate=1)
     request = produce_request(topic, build_batch([bytes(10_000)], timestamp=-1))

@@ -33,6 +33,7 @@ def can_log_in(settings: dict) -> bool:
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_clients_log_in(env: SecureEnv, mechanism: str):
     topic = env.topic()
@@ -248,6 +249,7 @@ def test_users_and_acls_survive_a_restart_and_no_file_has_a_password(tmp_path: P
         assert [one.name for one in env.open(rayqueue.AdminClient(**env.login(user))).list_users()] == [user]
 
 
+@pytest.mark.slow
 def test_user_is_restricted_on_a_cluster_without_a_token(tmp_path: Path):
     with InProcessCluster(tmp_path) as cluster, closing(SecureEnv(cluster)) as env:
         topic, user = env.topic(), env.user()

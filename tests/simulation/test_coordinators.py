@@ -27,6 +27,7 @@ def test_tracing_does_not_change_schedule() -> None:
     assert Simulation(0, trace=True).run().describe() == Simulation(0).run().describe()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_planted_bug_is_caught(name: str) -> None:
     kind, problem = CAUGHT[name]

@@ -476,6 +476,7 @@ def test_fenced_producer_continues_under_a_new_id() -> None:
     assert len({request.batches[0].producer_id for request, _ in cluster.requests}) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [2, 3, 5])
 def test_records_produced_after_recreation_go_to_the_new_topic(partitions: int) -> None:
     cluster, producer = connected(3)

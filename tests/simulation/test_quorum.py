@@ -16,6 +16,8 @@ from tests.simulation.framework import planted, soak_but
 from tests.simulation.quorum.mutants import MUTANTS, RARE
 from tests.simulation.quorum.simulation import FAULTS, OPERATIONS, Simulation
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 BATCHES = 8
 SEEDS = 25
@@ -25,7 +27,6 @@ SEEDS_FOR_A_MUTANT = 150
 FIRST_SEEDS = {"removed-leader-does-not-campaign": 166}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("batch", soak_but((0, 4), range(BATCHES)))
 def test_schedules(batch: int) -> None:
     for seed in range(batch * SEEDS, (batch + 1) * SEEDS):
@@ -36,7 +37,6 @@ def test_schedules(batch: int) -> None:
         assert len(result.faults) >= FAULTS
 
 
-@pytest.mark.slow
 def test_schedules_cover_all_effects_and_faults() -> None:
     seen: Counter[type] = Counter()
     faults: Counter[str] = Counter()
@@ -55,13 +55,11 @@ def is_caught(mutant: str, schedules: int) -> bool:
         return any(Simulation(seed).run().problem for seed in range(first_seed, first_seed + schedules))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mutant", [name for name in MUTANTS if name not in RARE])
 def test_planted_bugs_are_caught(mutant: str) -> None:
     assert is_caught(mutant, SEEDS_FOR_A_MUTANT), f"not found by {SEEDS_FOR_A_MUTANT} schedules"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mutant", RARE)
 def test_rare_planted_bugs_are_caught(mutant: str) -> None:
@@ -74,7 +72,6 @@ def test_schedule_is_deterministic() -> None:
     assert first.trace != other.trace
 
 
-@pytest.mark.slow
 def test_schedule_is_independent_of_hash_seed() -> None:
     printed = set()
     for hash_seed in ("1", "2"):

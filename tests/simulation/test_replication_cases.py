@@ -168,6 +168,7 @@ def test_old_leader_truncates_its_uncommitted_batch(start) -> None:
     assert log_of(old).end_offset == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("committed", [0, 2])
 @pytest.mark.parametrize(("first_count", "second_count"), [(3, 2), (2, 3), (2, 2)])
 def test_replicas_with_different_uncommitted_epochs_converge(start, committed, first_count, second_count) -> None:
@@ -330,6 +331,7 @@ def test_uncommitted_records_of_a_shortened_leader_are_truncated(start) -> None:
     assert end_offsets(cluster) == {6}
 
 
+@pytest.mark.slow
 def test_conflicting_committed_records_are_all_kept_until_an_operator_chooses(start) -> None:
     cluster = start({"min.insync.replicas": 1})
     leader, *followers = restart_with_shortened_leader(cluster)
@@ -388,6 +390,7 @@ def test_only_candidate_without_its_log_does_not_empty_a_replica_that_is_out_of_
 # Deleted records and producer states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [4, 5, 8])
 def test_new_replica_of_a_log_with_deleted_records_recognizes_duplicates(start, offset: int) -> None:
     """The log starts at a batch, inside a batch, or is empty."""
@@ -451,6 +454,7 @@ def test_replica_that_missed_a_tombstone_copies_the_log_again(start) -> None:
     assert b"deleted" not in cluster.checker.check_content(away.replicas[0], log_of(away))
 
 
+@pytest.mark.slow
 def test_deleted_key_does_not_return_through_a_leader_that_has_not_compacted(start) -> None:
     """A replica resets its log for one leader, copies the old value from a second, and finishes with the first."""
     cluster = start(COMPACTED)
@@ -592,6 +596,7 @@ def test_replica_that_is_removed_and_added_again_does_not_join_with_a_log_that_i
     cluster.converge()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["reassigned", "deleted"])
 def test_stray_log_is_deleted_at_the_start(start, reason: str) -> None:
     cluster = start(brokers=4)

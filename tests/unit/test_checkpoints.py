@@ -66,6 +66,7 @@ def test_checkpoint_does_not_wait_for_a_deleted_topic() -> None:
     assert pipeline.publish(10, 10) == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_published_offset_is_never_ahead_of_the_uploaded_results(seed: int) -> None:
     random, pipeline = seeded_random(seed), Pipeline()

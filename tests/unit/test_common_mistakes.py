@@ -154,6 +154,7 @@ def test_headers_must_be_pairs() -> None:
             header_pairs(headers)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_long_retries_are_logged_once(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(network, "RETRY_WARNING_S", 0.0)
     with rayqueue.AdminClient(ADDRESS, request_timeout_ms="1s") as admin, pytest.raises(BrokerNotAvailable):

@@ -14,6 +14,7 @@ ERROR_CLASSES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error_class", ERROR_CLASSES)
 def test_error_survives_the_wire_and_pickling(error_class):
     for arrived in (from_code(error_class.code, "why"), pickle.loads(pickle.dumps(error_class("why")))):

@@ -9,6 +9,8 @@ from rayqueue.errors import BrokerNotAvailable
 from rayqueue.testing import InProcessCluster
 from rayqueue.testing.faulty_network import Node
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("stop", [InProcessCluster.stop_replica, InProcessCluster.kill_broker])
 def test_link_stays_cut_while_an_actor_stops(tmp_path, monkeypatch, stop):

@@ -88,6 +88,7 @@ def test_retention_keeps_records_while_tiering_is_being_enabled(
     log.abort()
 
 
+@pytest.mark.slow
 def test_flipped_bit_in_a_file_without_a_manifest_is_corruption_or_harmless() -> None:
     layout, name = file_layout(UNTYPED_SCHEMA), data_file_name(0, 1, 0)
     columns = {field.name: pa.array([0, 1000], pa.int64()).cast(field.type) for field in list(layout.schema)[3:]}

@@ -79,6 +79,7 @@ def internal(cluster, files):
     return {**files["node"], "bootstrap.servers": cluster.internal_bootstrap_servers, "token": cluster.token}
 
 
+@pytest.mark.slow
 def test_members_and_clients_work_with_required_certificates(cluster, internal):
     topic = use_native_clients(internal)
     tls = {name: value for name, value in internal.items() if name.startswith("ssl.")}
@@ -111,6 +112,7 @@ def test_certificate_logs_in_as_the_user_with_its_common_name(tmp_path):
         assert list(kafka.list_topics(timeout=TIMEOUT).topics) == ["own"]
 
 
+@pytest.mark.slow
 def test_requested_certificate_is_optional_but_verified(cluster, files, internal):
     external = {**internal, "bootstrap.servers": cluster.bootstrap_servers}
     for certificate in (None, files["client"]):
@@ -119,6 +121,7 @@ def test_requested_certificate_is_optional_but_verified(cluster, files, internal
         list_topics(external)
 
 
+@pytest.mark.slow
 def test_command_line_presents_a_certificate(cluster, internal):
     cli = Cli(cluster.internal_bootstrap_servers)
     options = ["--token", cluster.token, "--ssl-ca-location", internal["ssl.ca.location"]]
@@ -126,6 +129,7 @@ def test_command_line_presents_a_certificate(cluster, internal):
     cli("topic", "list", *options, "--ssl-certificate-location", internal["ssl.certificate.location"])
 
 
+@pytest.mark.slow
 def test_console_needs_no_certificate_and_reaches_the_brokers(cluster, internal):
     headers = {"Authorization": f"Bearer {cluster.token}", "Content-Type": "application/json"}
     request = urllib.request.Request(f"{cluster.console_url}/api/topics", json.dumps({"name": "new"}).encode(), headers)

@@ -63,6 +63,7 @@ def test_consumer_that_stops_reading_blocks_no_other_client(wire: WireClient, to
     assert produce(connection, batch_of(topic, [b"next"])).base_offset == 100_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("subscribe_first", [False, True], ids=["from disk", "from memory"])
 def test_credit_counts_decompressed_bytes(wire: WireClient, topic: TopicInfo, subscribe_first):
     size, connection = 500_000, wire.connect(topic)

@@ -66,12 +66,14 @@ def test_every_list_and_string_in_a_client_request_has_a_limit():
     assert found == {"TopicSpec.schema", "CommittedOffset.metadata", *schema_changes}
 
 
+@pytest.mark.slow
 def test_fetch_with_too_many_subscriptions_is_rejected(wire: WireClient, topic: TopicInfo):
     request = FetchRequest([FetchPartition(1, b"", 0, 0, 0, False)] * (MAX_LONG_LIST + 1), [], 0)
     with pytest.raises(errors.ProtocolError):
         wire.connect(topic).call(FETCH, request, TIMEOUT_S)
 
 
+@pytest.mark.slow
 def test_large_fetch_is_applied_in_steps_and_before_later_requests(wire: WireClient, topic: TopicInfo):
     produce(wire.connect(topic), batch_of(topic, [b"a"]))
     count, reader = 300 * ITEMS_PER_STEP, Reader(wire.connect(topic))
@@ -137,6 +139,7 @@ def test_client_with_too_many_producers_does_not_lock_out_other_clients(tmp_path
             assert [(one.error, one.count) for one in admin.describe_health().rejections] == [("TooManyProducers", 50)]
 
 
+@pytest.mark.slow
 def test_offset_fetch_does_not_repeat_a_partition(cluster: InProcessCluster, wire: WireClient, topic: TopicInfo):
     group, first, second = unique_name("g"), TopicPartition(topic.name, 0), TopicPartition(topic.name, 1)
     with Consumer(bootstrap_servers=cluster.bootstrap_servers, group_id=group) as consumer:
@@ -257,6 +260,7 @@ def test_large_changes_of_the_metadata_are_split_and_applied_in_steps(cluster: I
         assert hosted() == 14
 
 
+@pytest.mark.slow
 def test_admin_client_splits_topics_with_large_schemas(cluster: InProcessCluster):
     schema = pa.schema([(f"{number:0200}", pa.int8()) for number in range(600)])
     names = [unique_name("t") for _ in range(3)]
@@ -265,6 +269,7 @@ def test_admin_client_splits_topics_with_large_schemas(cluster: InProcessCluster
         assert set(names) <= set(admin.list_topics())
 
 
+@pytest.mark.slow
 def test_producer_splits_highly_compressed_batches_over_requests(cluster, wire: WireClient, monkeypatch):
     for module in ("rayqueue.client.producer.sender", "rayqueue.server.replication.replica_manager"):
         monkeypatch.setattr(f"{module}.MAX_DECOMPRESSED_REQUEST_BYTES", 10_000)

@@ -63,6 +63,7 @@ def metadata(address, token, topic):
     return call(address, token, controller.METADATA, controller.MetadataRequest([topic]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", [EXTERNAL, INTERNAL])
 def test_native_client_receives_the_addresses_of_its_listener(cluster, topic, host):
     broker = broker_address(cluster, host)
@@ -75,6 +76,7 @@ def test_native_client_receives_the_addresses_of_its_listener(cluster, topic, ho
     assert call(broker, cluster.token, FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest("g")).host == host
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", [EXTERNAL, INTERNAL])
 def test_kafka_client_receives_the_addresses_of_its_listener(cluster, topic, host):
     listeners = kafka_listeners(kafka_settings(settings(cluster, host)["bootstrap.servers"], cluster.token))
@@ -86,6 +88,7 @@ def test_kafka_client_receives_the_addresses_of_its_listener(cluster, topic, hos
     assert f"SASL_PLAINTEXT://{found['host']}:{found['port']}" in listeners
 
 
+@pytest.mark.slow
 def test_external_listener_accepts_only_the_client_token(cluster, topic):
     member_token = read_token(cluster.data_dir / MEMBER_TOKEN_FILE)
     response = metadata(broker_address(cluster), cluster.token, topic)
@@ -109,6 +112,7 @@ def test_external_listener_shares_neither_files_nor_memory(cluster, topic):
         call(leader(EXTERNAL), cluster.token, replica.SHARE_MEMORY, Empty())
 
 
+@pytest.mark.slow
 def test_external_clients_follow_a_failover(cluster):
     topic = unique_name("t")
     with rayqueue.AdminClient(settings(cluster)) as admin, rayqueue.Producer(settings(cluster)) as producer:

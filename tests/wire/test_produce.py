@@ -44,6 +44,7 @@ from tests.wire.client import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delete_first", [False, True])
 def test_repeated_batch_is_deduplicated_after_a_restart(cluster, wire: WireClient, topic: TopicInfo, delete_first):
     batch = batch_of(topic, [b"a", b"b"], producer=(11, 0, 0))
@@ -120,6 +121,7 @@ def test_each_batch_of_a_request_has_its_own_result(wire: WireClient, topic: Top
     ]
 
 
+@pytest.mark.slow
 def test_small_batches_do_not_overtake_one_that_is_validated_on_another_thread(wire: WireClient, topic: TopicInfo):
     connection, large = wire.connect(topic), batch_of(topic, random_values(30_000))
     for _ in range(5):
@@ -147,6 +149,7 @@ def test_malformed_request_closes_only_its_connection(wire: WireClient, topic: T
     assert produce(wire.connect(topic), batch_of(topic, [b"valid"])).base_offset == 0
 
 
+@pytest.mark.slow
 def test_oversized_request_closes_its_connection(wire: WireClient, topic: TopicInfo):
     with pytest.raises(errors.ProtocolError, match=r"socket\.request\.max\.bytes"):
         produce(wire.connect(topic), batch_of(topic, [bytes(9 << 20)]))
@@ -171,6 +174,7 @@ def test_producer_that_reads_no_responses_blocks_no_other_producer(wire: WireCli
     assert not thread.is_alive()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "buffers"), [(1, 0), (0, 1), (1, 2), (100_000, 0)])
 def test_batch_with_surplus_nodes_or_buffers_is_rejected(wire: WireClient, topic: TopicInfo, nodes, buffers):
     message = ipc.split_message(records([b"x"]).serialize())
@@ -187,6 +191,7 @@ def test_client_cannot_act_as_a_follower(wire: WireClient, topic: TopicInfo):
         wire.connect(topic).call(REPLICATE, request, TIMEOUT_S)
 
 
+@pytest.mark.slow
 def test_client_cannot_write_to_the_offsets_topic(cluster: InProcessCluster, wire: WireClient, topic: TopicInfo):
     with Consumer(bootstrap_servers=cluster.bootstrap_servers, group_id="group") as consumer:
         consumer.committed([(topic.name, 0)])
@@ -228,6 +233,7 @@ def test_client_cannot_delete_records_of_the_offsets_topic(cluster: InProcessClu
                 admin.alter_topic_config("__consumer_offsets", change)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("socket_timeout_ms", "request_timeout_ms", "error"),
     [(600_000, 100, errors.RequestTimeout), (100, 600_000, errors.NotEnoughReplicasAfterAppend)],

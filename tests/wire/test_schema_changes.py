@@ -70,6 +70,7 @@ def test_controller_rejects_an_excessive_history(wire: WireClient, name: str):
     assert outcomes == [None] * (len(outcomes) - 1) + [errors.IncompatibleSchema]
 
 
+@pytest.mark.slow
 def test_memory_for_changes_does_not_grow_with_the_length_of_a_name():
     definition, changes = typed_definition({"a" * 100_000: pa.int8()}), (MakeOptional(1),) * MAX_CHANGES
     tracemalloc.start()
@@ -83,6 +84,7 @@ def test_memory_for_changes_does_not_grow_with_the_length_of_a_name():
     assert peak < 20 << 20
 
 
+@pytest.mark.slow
 def test_batches_of_many_versions_do_not_keep_these_versions_in_memory():
     definition = typed_definition({"a": pa.int8()})
     for number in range(200):

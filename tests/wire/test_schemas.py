@@ -147,6 +147,7 @@ def test_leader_rejects_tensors_that_disagree_with_their_shape(wire: WireClient,
             assert produce_column(wire, topic, column) is (None if value is good else errors.SchemaMismatch), value
 
 
+@pytest.mark.slow
 def test_widest_schema_is_accepted_and_its_batches_can_be_recovered():
     columns = [(f"{number:0200}", pa.string()) for number in range(MAX_COLUMNS)]
     wide = serialize_schema(pa.schema(columns))

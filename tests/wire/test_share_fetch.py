@@ -15,6 +15,8 @@ from rayqueue.server.network.memory import Charges
 from rayqueue.testing import InProcessCluster
 from tests.raw_connection import RawConnection, call
 
+pytestmark = pytest.mark.slow
+
 
 def locate(cluster: InProcessCluster, name: str) -> tuple[tuple[str, int], GroupPartition]:
     """Returns the address of the leader of a topic's first partition, and that partition."""
@@ -31,7 +33,6 @@ def test_fetch_that_needs_more_records_than_it_may_take_is_rejected(cluster: InP
         call(*address, SHARE_FETCH, ShareFetchRequest("jobs", "member", 1, [partition], 1, 2, provisional=True))
 
 
-@pytest.mark.slow
 def test_fetches_that_one_record_wakes_stay_within_the_memory_budget(tmp_path, monkeypatch) -> None:
     budget, peaks, add_response = 1 << 20, [], Charges.add_response
 

@@ -221,6 +221,7 @@ def test_offsets_with_a_generation_need_a_member(wire: WireClient, topic: TopicI
         wire.call_shard(group_id, False, rpc.TRANSACTIONAL_COMMIT, commit)
 
 
+@pytest.mark.slow
 def test_writer_is_listed_with_its_transaction(wire: WireClient, topic: TopicInfo) -> None:
     session = Session(wire, topic)
     writer = session.call(rpc.ADD_WRITER, rpc.AddWriterRequest(session.name, session.producer))

@@ -100,6 +100,7 @@ def count_tunnels(cluster: InProcessCluster) -> int:
         return broker.call(METRICS, Empty()).connections["tunnel"]
 
 
+@pytest.mark.slow
 def test_native_and_kafka_clients_work_through_one_port(cluster, local):
     topic = use_native_clients(local, LARGE_VALUE)
     kafka = kafka_settings(local["bootstrap.servers"], local["token"])
@@ -129,6 +130,7 @@ def test_unreachable_address_is_explained(cluster, forwarded, caplog, monkeypatc
         wait_until(lambda: consumer.poll(0.05) or "rayqueue proxy" in caplog.text)
 
 
+@pytest.mark.slow
 def test_wrong_bootstrap_address_gets_no_advice_about_advertised_addresses():
     with (
         rayqueue.AdminClient(f"{HOST}:1", request_timeout_ms=300) as admin,
@@ -196,6 +198,7 @@ def test_tunnel_leads_only_to_a_process_that_clients_use(forwarded):
         broker.call(tunnels.TUNNEL, tunnels.TunnelFrame(b"early", 0))
 
 
+@pytest.mark.slow
 def test_tunnels_are_limited_for_each_user_and_in_total(tmp_path, monkeypatch):
     monkeypatch.setattr(tunnel_service, "MAX_TUNNELS", 4)
     monkeypatch.setattr(tunnel_service, "MAX_TUNNELS_PER_USER", 1)

@@ -151,6 +151,7 @@ def test_settings_configure_the_shards():
 # Loading and fencing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("generation", [5, GENERATIONS_PER_PRODUCER_ID - 1], ids=["same id", "next producer id"])
 def test_loading_fences_the_previous_owner(groups: Groups, generation):
     with groups.as_owner(generation) as append:
@@ -161,6 +162,7 @@ def test_loading_fences_the_previous_owner(groups: Groups, generation):
             append([groups.offset_record(3)])
 
 
+@pytest.mark.slow
 def test_owner_that_loses_the_race_for_a_generation_loads_again(groups: Groups, monkeypatch):
     fence, generations = ShardLog.fence, []
 
@@ -178,6 +180,7 @@ def test_owner_that_loses_the_race_for_a_generation_loads_again(groups: Groups, 
     assert generations == [2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("generation", [2, 5000, GENERATIONS_PER_PRODUCER_ID])
 def test_shard_loads_after_its_last_owner_record_was_lost(groups: Groups, monkeypatch, generation):
     with monkeypatch.context() as patch:
@@ -227,6 +230,7 @@ def test_new_leader_loads_a_log_of_many_batches(tmp_path, monkeypatch):
         assert groups.address().broker_id != previous.broker_id
 
 
+@pytest.mark.slow
 def test_request_waits_for_the_load(groups: Groups, monkeypatch):
     fence = ShardLog.fence
 
@@ -271,6 +275,7 @@ def test_request_fails_when_its_append_times_out(groups: Groups, monkeypatch):
     assert groups.offsets() == [1]
 
 
+@pytest.mark.slow
 def test_groups_work_over_tls(tmp_path):
     ca, context = trustme.CA(), ssl.create_default_context()
     ca.configure_trust(context)
@@ -294,6 +299,7 @@ def test_groups_work_over_tls(tmp_path):
 # Misbehaving clients
 
 
+@pytest.mark.slow
 def test_oversized_commit_does_not_unload_the_shard(groups: Groups):
     offsets = [rpc.CommittedOffset(groups.topic_id, 0, 5, metadata="x" * 4_000)] * 2_500
     log_end = groups.log_end()
@@ -302,6 +308,7 @@ def test_oversized_commit_does_not_unload_the_shard(groups: Groups):
     assert groups.log_end() == log_end + 1  # The barrier.
 
 
+@pytest.mark.slow
 def test_late_first_heartbeat_of_an_older_connection_is_rejected(groups: Groups):
     with closing(groups.connect()) as older, closing(groups.connect()) as newer:
         assert newer.call(rpc.GROUP_HEARTBEAT, join_request("a"), TIMEOUT_S).error == 0
@@ -332,6 +339,7 @@ def test_member_that_stops_reading_is_disconnected(groups: Groups, monkeypatch, 
     assert groups.offsets() == [1]
 
 
+@pytest.mark.slow
 def test_request_for_share_offsets_fails_if_no_slot_becomes_free(groups: Groups, monkeypatch):
     monkeypatch.setattr(group_coordinator, "MAX_FORWARDED_WAIT_S", 0.01)
     actor, request = groups.cluster._groups[0], share.ShareStateRequest("g")

@@ -202,6 +202,7 @@ def has_session(coordinator, actor) -> bool:
     return actor.incarnation in coordinator.overview().sessions
 
 
+@pytest.mark.slow
 def test_blocked_event_loop_loses_the_session_until_it_resumes(servers: Servers):
     coordinator = servers.active_coordinator({"broker.heartbeat.interval.ms": 50, "broker.session.timeout.ms": 300})
     broker = servers.running_broker(coordinator)
@@ -244,6 +245,7 @@ def test_coordinator_that_cannot_apply_a_record_steps_down_and_reports_it(server
     assert wait_for_state(servers.coordinator(), "failed").error == errors.UnsupportedVersion.code
 
 
+@pytest.mark.slow
 def test_orderly_start_and_stop_log_no_warnings(tmp_path, caplog):
     with InProcessCluster(tmp_path, brokers=2, config={"broker.session.timeout.ms": 10_000}):
         pass
@@ -275,6 +277,7 @@ def allocate_through(broker, timeout_s: float = TIMEOUT_S) -> rpc.ProducerIdBloc
     return broker.call_coroutine(lambda: broker.coordinator.call(rpc.ALLOCATE_PRODUCER_IDS, ALLOCATE, timeout_s), 60)
 
 
+@pytest.mark.slow
 def test_call_waits_for_an_active_coordinator_until_its_deadline(servers: Servers):
     coordinator = servers.active_coordinator()
     broker = servers.running_broker(coordinator)

@@ -39,6 +39,7 @@ def test_start_without_a_file_is_unclean():
     assert ShutdownState().restarted("boot", 1).unclean
 
 
+@pytest.mark.slow
 def test_standby_takes_over_a_free_slot_with_its_records(servers: Servers):
     broker = servers.running_broker(servers.active_coordinator(), pool_size=2)
     actors = [servers.replica(broker, number) for number in (1, 0)]
@@ -66,6 +67,7 @@ def test_records_survive_a_change_of_the_pool_size(tmp_path, before, after):
         assert sorted(env.read_numbers(topic)) == list(range(6))
 
 
+@pytest.mark.slow
 def test_no_log_is_opened_while_an_actor_with_another_pool_size_is_running(servers: Servers):
     coordinator = servers.active_coordinator()
     old_broker = servers.running_broker(coordinator, pool_size=1)
@@ -82,6 +84,7 @@ def test_no_log_is_opened_while_an_actor_with_another_pool_size_is_running(serve
     wait_for_state(new, "running")
 
 
+@pytest.mark.slow
 def test_log_of_a_newer_version_is_neither_changed_nor_quarantined(tmp_path):
     with InProcessCluster(tmp_path, brokers=2) as cluster, closing(Env(cluster)) as env:
         topic = env.topic(config={"min.insync.replicas": 1})

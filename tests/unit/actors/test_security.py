@@ -28,6 +28,7 @@ MEMBER_REQUESTS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client_token", [None, "the-client-token"])
 def test_clients_cannot_send_the_requests_of_members(servers: Servers, client_token):
     coordinator = servers.active_coordinator(token=client_token)
@@ -42,6 +43,7 @@ def test_broker_with_the_wrong_member_token_reports_it(servers: Servers):
     assert wait_for_state(broker, "failed").error == errors.AuthenticationError.code
 
 
+@pytest.mark.slow
 def test_member_token_is_stored_but_never_shown(servers: Servers, caplog):
     caplog.set_level(logging.DEBUG)
     coordinator = servers.active_coordinator()
@@ -51,6 +53,7 @@ def test_member_token_is_stored_but_never_shown(servers: Servers, caplog):
     assert MEMBER_TOKEN not in f"{coordinator.options} {broker.options} {caplog.text}"
 
 
+@pytest.mark.slow
 def test_all_files_and_directories_are_private(tmp_path):
     data_dir, umask = tmp_path / "parent" / "data", os.umask(0)
     try:
@@ -100,6 +103,7 @@ def test_listeners_and_replication_use_tls(tmp_path):
                 asyncio.run(request(actor.port, tls=None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["untrusted issuer", "wrong host"])
 def test_broker_rejects_a_coordinator_with_an_invalid_certificate(servers: Servers, tmp_path, fault):
     config = tls_config(tmp_path, trustme.CA(), "other.example" if fault == "wrong host" else HOST)
@@ -109,6 +113,7 @@ def test_broker_rejects_a_coordinator_with_an_invalid_certificate(servers: Serve
     assert wait_for_state(broker, "failed").error == errors.AuthenticationError.code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["ca", "certificate", "key"])
 @pytest.mark.parametrize("fault", [Path.unlink, lambda path: path.write_text("garbage")], ids=["missing", "invalid"])
 def test_bad_tls_file_is_reported_until_it_is_fixed(servers: Servers, tmp_path, name, fault):

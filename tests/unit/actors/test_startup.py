@@ -82,6 +82,7 @@ class FaultyJournal(OsFiles):
         super().sync(file)
 
 
+@pytest.mark.slow
 def test_coordinator_reports_a_disk_error_and_recovers(servers: Servers):
     files = FaultyJournal()
     coordinator = servers.active_coordinator(files=files)
@@ -133,6 +134,7 @@ def test_coordinator_with_a_corrupt_log_rejoins_under_a_new_directory_id(tmp_pat
         wait_until(lambda: restarted.quorum_status().me in restarted.quorum_status().membership.voters)
 
 
+@pytest.mark.slow
 def test_coordinator_registers_only_with_its_own_cluster(servers: Servers, tmp_path):
     other = servers.active_coordinator()
     servers.active_coordinator(data_dir=str(tmp_path / "second"), coordinator_id=1, peers={0: (HOST, other.port)})
@@ -158,6 +160,7 @@ def test_coordinators_that_have_all_moved_find_each_other_after_an_introduction(
     wait_until(lambda: all(committed_addresses(one) == addresses for one in coordinators))
 
 
+@pytest.mark.slow
 def test_broker_serves_metadata_and_producer_ids_without_a_coordinator(servers: Servers):
     coordinator = servers.active_coordinator()
     broker = servers.running_broker(coordinator)
@@ -166,6 +169,7 @@ def test_broker_serves_metadata_and_producer_ids_without_a_coordinator(servers: 
     assert [call(broker, rpc.INIT_PRODUCER_ID, Empty()).producer_id for _ in range(3)] == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_broker_rejects_requests_until_it_has_registered(servers: Servers):
     coordinator = servers.active_coordinator()
     coordinator.stop()
@@ -177,6 +181,7 @@ def test_broker_rejects_requests_until_it_has_registered(servers: Servers):
     wait_for_state(broker, "running")
 
 
+@pytest.mark.slow
 def test_restarted_broker_finds_the_coordinator_from_its_directory(servers: Servers):
     coordinator = servers.active_coordinator()
     first = servers.running_broker(coordinator)
@@ -185,6 +190,7 @@ def test_restarted_broker_finds_the_coordinator_from_its_directory(servers: Serv
     assert second.port == first.port
 
 
+@pytest.mark.slow
 def test_broker_rejects_a_foreign_directory_or_an_empty_one_on_another_node(servers: Servers):
     coordinator = servers.active_coordinator()
     servers.running_broker(coordinator).stop()
@@ -233,6 +239,7 @@ def test_exceptions_in_callbacks_and_tasks_are_fatal(servers: Servers):
     servers.failures.clear()
 
 
+@pytest.mark.slow
 def test_lock_is_held_until_disk_operations_have_finished(servers: Servers):
     first, finish = servers.active_coordinator(), threading.Event()
     broker = servers.running_broker(first)
@@ -255,6 +262,7 @@ def test_actor_moves_if_its_stored_port_stays_in_use(servers: Servers, monkeypat
     assert int((second.options.directory / "ports" / "coordinator").read_text()) == second.port != first.port
 
 
+@pytest.mark.slow
 def test_actor_waits_for_a_configured_port(servers: Servers, monkeypatch):
     monkeypatch.setattr(actor_module, "PORT_WAIT_S", 0.0)
     coordinator = servers.active_coordinator()
@@ -265,6 +273,7 @@ def test_actor_waits_for_a_configured_port(servers: Servers, monkeypatch):
     assert wait_for_state(broker, "running").port == port
 
 
+@pytest.mark.slow
 def test_first_broker_takes_the_preferred_port_only_if_it_is_free_on_its_first_start(servers: Servers, tmp_path):
     coordinator = servers.active_coordinator()
     with socket.create_server((HOST, 0)) as occupant:

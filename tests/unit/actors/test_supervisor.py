@@ -91,6 +91,7 @@ def test_hung_process_is_killed_and_started_again(spawn, lock, pidfd_support):
     assert starts == [1]
 
 
+@pytest.mark.slow
 def test_heartbeat_or_a_new_process_resets_the_timeout(spawn, lock):
     supervisor = Supervisor(lambda: [Supervised(lock)], hang_timeout(MAX_MISSED * 1000))
     for _ in range(2):
@@ -127,6 +128,7 @@ def test_failed_start_is_reported_and_retried(lock):
     assert supervisor.error is None
 
 
+@pytest.mark.slow
 def test_process_that_reused_the_pid_is_not_signalled(spawn, lock):
     child = spawn(HOLDER, lock)
     pid, start_time, fd = lock.read_text().split()
@@ -137,6 +139,7 @@ def test_process_that_reused_the_pid_is_not_signalled(spawn, lock):
     heartbeat(child)
 
 
+@pytest.mark.slow
 def test_event_loop_sends_the_heartbeats(servers: Servers):
     coordinator = servers.active_coordinator({"broker.heartbeat.interval.ms": 10})
     broker = servers.running_broker(coordinator)
@@ -150,6 +153,7 @@ def test_event_loop_sends_the_heartbeats(servers: Servers):
     wait_until(lambda: broker_lock.holder() != frozen)
 
 
+@pytest.mark.slow
 def test_waiter_wakes_up_when_the_holder_exits(spawn, lock, pidfd_support, monkeypatch):
     monkeypatch.setattr(supervisor_module, "LOCK_RETRY_S", 600)
     monkeypatch.setattr(supervisor_module, "WATCHED_LOCK_RETRY_S", 600)
@@ -187,6 +191,7 @@ def test_process_counts_as_running_until_its_last_thread_has_exited(spawn):
     assert wait_for_exits([process], TIMEOUT_S) == []
 
 
+@pytest.mark.slow
 def test_log_files_are_private_and_receive_the_stack_of_a_crash(tmp_path):
     code = """
 import logging, os, resource, sys

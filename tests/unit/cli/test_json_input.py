@@ -44,6 +44,7 @@ VALUES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("formatter", [format_json, compile_format(r"%v\n")], ids=["record", "row"])
 @pytest.mark.parametrize("name", ["x", "value"])
 def test_printed_values_are_parsed_back_equal(formatter, name):
@@ -53,6 +54,7 @@ def test_printed_values_are_parsed_back_equal(formatter, name):
         assert parse_lines(printed, typed_schema(table.schema)).select([name]).equals(table), printed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "data_type", "expected"),
     [
@@ -70,6 +72,7 @@ def test_accepted_values(text, data_type, expected):
     assert table["x"].to_pylist() == [expected, None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "data_type"),
     [
@@ -95,6 +98,7 @@ def test_values_that_would_change_are_rejected_with_their_position(text, data_ty
     assert raised.value.index == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "key_column"),
     [

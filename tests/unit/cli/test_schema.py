@@ -21,6 +21,7 @@ def test_not_null():
     assert parse_schema("id:int64 not null").field("id").nullable is False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [
@@ -83,6 +84,7 @@ def test_file_without_a_schema_is_rejected(tmp_path, content):
         read_schema_file(str(tmp_path / "file"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "expected"),
     [

@@ -31,6 +31,7 @@ def offset(committed: int | None, start: int | None, end: int | None) -> GroupOf
     return GroupOffset("clicks", 0, committed, start, end, "m1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("committed", "start", "end", "lag"),
     [(3, 0, 10, 7), (10, 0, 10, 0), (3, 5, 10, 5), (None, 2, 10, 8), (3, None, None, None), (12, 0, 10, 0)],
@@ -99,6 +100,7 @@ def test_change_succeeds_if_its_first_response_is_lost(tmp_path, monkeypatch):
         assert not to_lose
 
 
+@pytest.mark.slow
 def test_cancelling_a_reassignment_keeps_the_throttle_unless_one_is_given(tmp_path, monkeypatch):
     throttles, call = [], NetworkClient.call
 

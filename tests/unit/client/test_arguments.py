@@ -106,6 +106,7 @@ def test_positive_numbers() -> None:
             positive_int(bad, "n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zone", [None, UTC])
 @pytest.mark.parametrize("microseconds", [0, 1000, 1600, 999_999])
 def test_producing_and_seeking_round_a_datetime_down(zone: timezone | None, microseconds: int) -> None:

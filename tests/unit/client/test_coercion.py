@@ -176,6 +176,7 @@ def test_valid_row_converts_to_columns(row: dict[str, Any]) -> None:
     assert [column.type for column in columns] == SCHEMA.stored().types[:-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "row",
     [
@@ -221,6 +222,7 @@ VIEWS = pa.DictionaryArray.from_arrays(
 ROWS = [{"name": "a", "delay": 3, "speed": 1.5}, {"name": "b", "delay": None, "speed": None}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [
@@ -294,6 +296,7 @@ def test_unsupported_data_is_rejected(data: Any) -> None:
         convert(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -418,6 +421,7 @@ def test_key_column_of_an_untyped_topic() -> None:
             convert(table, UNTYPED_SCHEMA, wrong)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "column",
     [
@@ -437,6 +441,7 @@ def convert_column(data: Any, kind: pa.DataType) -> list[Any]:
     return convert(data, typed_schema(pa.schema([("x", kind)]))).column("x").to_pylist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "index",
     [
@@ -509,6 +514,7 @@ def test_permuted_tensor_becomes_lists_in_its_logical_order() -> None:
     assert batch["x"].to_pylist() == [[[1, 3], [2, 4]]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("values", "kind", "expected"),
     [
@@ -554,6 +560,7 @@ def test_row_is_copied_deeply() -> None:
     assert values == [{"a": [0]}, [("a", [0])], [[0]], *[[0]] * 5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["int64", "Int64", "int64[pyarrow]", "category", "object"])
 def test_dataframe_is_copied(dtype: str) -> None:
     frame = pd.DataFrame({"x": [1, 9]}, dtype=dtype)

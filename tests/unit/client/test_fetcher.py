@@ -187,6 +187,7 @@ def local_directory(path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_credit_bounds_the_prefetched_bytes(new_cluster):
     cluster = new_cluster(partitions=4, end=300, fetch_max_bytes=10 * BATCH_BYTES).start()
     cluster.network.advance(5)
@@ -211,6 +212,7 @@ def test_frozen_leader_is_left_for_its_successor(new_cluster):
     assert cluster.poll(3, wait=3.1) == [6, 7, 8]
 
 
+@pytest.mark.slow
 def test_replica_of_an_older_epoch_neither_delivers_records_nor_resets_the_position(new_cluster):
     cluster = new_cluster(end=6)
     cluster.epoch, cluster.replica_epochs = 5, {10: 4}
@@ -261,6 +263,7 @@ def test_batch_that_was_corrupted_in_transit_is_fetched_again(new_cluster):
     assert cluster.poll(wait=1) == list(range(9))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["frozen", "disconnected", "rejects", "unreadable"])
 def test_local_follower_is_used_until_it_fails_and_is_tried_again_later(new_cluster, tmp_path: Path, fault: str):
     cluster = new_cluster(end=3)
@@ -287,6 +290,7 @@ def test_local_follower_is_used_until_it_fails_and_is_tried_again_later(new_clus
     assert cluster.subscribed_ports() == [11]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/etc", "{root}/partitions/..", "{root}/partitions/../../other"])
 def test_server_cannot_name_a_directory_outside_its_own(new_cluster, tmp_path: Path, path: str, monkeypatch):
     monkeypatch.setattr(

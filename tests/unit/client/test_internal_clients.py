@@ -16,6 +16,8 @@ from rayqueue.data import record_consumer, stream, transaction, writer  # noqa: 
 from rayqueue.producer import InternalProducer, Producer
 from rayqueue.stage.output import OutputProducer
 
+pytestmark = pytest.mark.slow
+
 
 def subclasses(base: type) -> list[type]:
     found = []

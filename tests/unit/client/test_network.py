@@ -77,6 +77,7 @@ def test_closing_fails_operations_that_wait_or_have_not_started(network: FakeNet
     assert isinstance(waiting.error, ClientClosed) and isinstance(new.error, ClientClosed)
 
 
+@pytest.mark.slow
 def test_cancelled_timers_do_not_accumulate(network: FakeNetwork):
     network.scheduler.call_later(1, lambda: None)
     for _ in range(10_000):
@@ -85,6 +86,7 @@ def test_cancelled_timers_do_not_accumulate(network: FakeNetwork):
     assert len(network.scheduler.timers) < 100
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(0, 200_000), min_size=1, max_size=5), st.lists(st.integers(1, 70_000), min_size=1, max_size=5)
 )
@@ -169,6 +171,7 @@ def test_repeated_update_requests_are_backed_off(network: FakeNetwork):
     assert updates[0] == 0 and updates[1] < 0.05 and 15 < len(updates) < 35
 
 
+@pytest.mark.slow
 def test_queries_are_split_and_follow_the_replacement_of_a_frozen_leader(network: FakeNetwork):
     count = 2 * MAX_SHORT_LIST + 1
     network.servers = {1: broker(partitions=count), 10: leader, 11: leader}

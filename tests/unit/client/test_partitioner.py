@@ -50,6 +50,7 @@ def test_sticky_moves_to_the_next_partition_after_each_batch() -> None:
     assert [by_row(subject.assign(2, None, None)) for _ in range(2)] == [[0, 0], [1, 1]]
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(PARTITIONERS),
     st.lists(st.tuples(st.none() | st.binary(max_size=5), st.none() | st.integers(0, 4)), min_size=1, max_size=60),

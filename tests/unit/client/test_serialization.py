@@ -20,6 +20,7 @@ from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "expected"),
     [(b"x", b"x"), ("é", b"\xc3\xa9"), (None, None), (bytearray(b"ab"), b"ab"), (memoryview(b"ab"), b"ab"), ("", b"")],
@@ -28,6 +29,7 @@ def test_bytes_and_text_need_no_serializer(value: object, expected: bytes | None
     assert to_bytes(value, "value") == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [5, 1.5, {"a": 1}, object(), "\ud800"])
 def test_other_values_need_a_serializer(value: object) -> None:
     with pytest.raises(SerializationError):

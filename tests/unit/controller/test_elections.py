@@ -41,6 +41,7 @@ from rayqueue.server.controller.controller import (
 )
 from rayqueue.server.controller.partitions import on_restart_without_log
 from tests.seeds import seeded_random
+from tests.simulation.framework import slow_but
 from tests.unit.controller.harness import OK, TIMEOUTS, Cluster, Harness, create, spec
 
 # --- Fencing, restarts and ISR changes ---
@@ -305,7 +306,7 @@ def test_preferred_election_requires_in_sync_replica() -> None:
     assert (response.moved, response.errors) == (0, [OK, UnknownTopicOrPartition.code])
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", slow_but(range(6), range(60)))
 def test_random_events_elect_only_complete_replicas(seed: int) -> None:
     """The model's `complete` set has the replicas with every record that could have been acknowledged."""
     rng = seeded_random(seed)

@@ -266,6 +266,7 @@ def test_new_directory_replaces_old_voter() -> None:
     assert next_membership_change(status("12"), candidates, 5) == (MembershipAction.ADD_LEARNER, v(3, "new"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", range(1, 9))
 @pytest.mark.parametrize("retiring", ["", "1", "2", "12", "123"])
 @pytest.mark.parametrize("initial", ["1", "123", "12345"])

@@ -120,6 +120,7 @@ def test_topic_is_spread_after_growth_and_with_added_partitions(
         add_topic(state, f"other{count}", 3, factor)
 
 
+@pytest.mark.slow
 @given(sizes, st.integers(1, 2), st.integers(2, 3), sizes, st.integers(2, 24))
 def test_larger_pool_divides_the_existing_partitions(
     broker_count: int, pool: int, growth: int, factor: int, count: int
@@ -135,6 +136,7 @@ def test_larger_pool_divides_the_existing_partitions(
     assert_leaders_are_even(state, queues)
 
 
+@pytest.mark.slow
 @given(sizes, sizes, sizes, st.lists(st.tuples(st.booleans(), st.integers(0, 3)), max_size=20))
 def test_queues_are_spread_whatever_is_created_between_them(
     broker_count: int, pool: int, factor: int, steps: list[tuple[bool, int]]
@@ -258,6 +260,7 @@ commands = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(commands, max_size=30))
 def test_random_requests_keep_invariants_and_replay_identically(sequence: list[object]) -> None:
     cluster = Harness()
@@ -292,6 +295,7 @@ def test_random_requests_keep_invariants_and_replay_identically(sequence: list[o
     assert cluster.pending == set()
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from("abcd"), min_size=1, max_size=8), st.integers(1, 5), st.integers(1, 20))
 def test_replicas_are_spread_over_zones(zones: list[str], factor: int, partitions: int) -> None:
     state = ClusterState()
@@ -321,6 +325,7 @@ def spread(counts: Counter[int], broker_count: int) -> int:
     return max(counts[number] for number in range(broker_count)) - min(counts[number] for number in range(broker_count))
 
 
+@pytest.mark.slow
 @given(st.integers(1, 6), st.data())
 def test_rebalance_evens_out_every_topic_and_the_cluster(broker_count: int, data: st.DataObject) -> None:
     before = data.draw(assignments(broker_count))

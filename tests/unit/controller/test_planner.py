@@ -442,6 +442,7 @@ def test_node_that_restarts_before_ray_notices_gets_no_second_broker() -> None:
     assert (world.brokers, world.voters, len(world.harness.state.brokers)) == ("abc", "abc", 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_changes_converge_to_a_healthy_cluster(seed: int, soak: int) -> None:
     rng = seeded_random(seed)

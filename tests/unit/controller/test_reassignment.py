@@ -25,6 +25,7 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.server.controller.controller import Append, Call
 from tests.seeds import seeded_random
+from tests.simulation.framework import slow_but
 from tests.unit.controller.harness import OK, TIMEOUTS, Cluster, Harness
 
 BROKERS = 5
@@ -353,7 +354,7 @@ def test_lowering_min_isr_completes_reassignment() -> None:
     assert (cluster.partition.replicas, cluster.partition.isr) == ([0, 2, 4], [0, 4])
 
 
-@pytest.mark.parametrize("seed", range(80))
+@pytest.mark.parametrize("seed", slow_but(range(8), range(80)))
 def test_random_reassignments_elect_only_complete_replicas(seed: int) -> None:
     """The model's `complete` set has the replicas with every record that could have been acknowledged."""
     rng = seeded_random(seed)

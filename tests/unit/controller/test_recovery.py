@@ -22,6 +22,7 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.server.controller.controller import UNCLEAN_GRACE_MS, SessionOpened
 from tests.seeds import seeded_random
+from tests.simulation.framework import slow_but
 from tests.unit.controller.harness import OK, Cluster
 
 # --- Unclean restarts ---
@@ -212,7 +213,7 @@ def test_log_end_reports_survive_failover() -> None:
     assert cluster.partition == before
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", slow_but(range(6), range(60)))
 def test_random_restarts_elect_complete_or_highest_log(seed: int) -> None:
     """A clean election must keep all acknowledged records, and a comparison must choose the highest log."""
     rng = seeded_random(seed)
@@ -597,7 +598,7 @@ def test_resignations_for_same_partition_are_applied_in_order() -> None:
     assert (cluster.partition.offline, cluster.partition.suspect) == ([cluster.incarnation(2)], [2])
 
 
-@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.parametrize("seed", slow_but(range(10), range(100)))
 def test_random_corruption_never_leaves_partition_without_candidate(seed: int) -> None:
     rng = seeded_random(seed)
     cluster = Cluster(**{"min.insync.replicas": rng.choice("123")})

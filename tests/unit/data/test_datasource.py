@@ -53,6 +53,7 @@ BATCHES = st.tuples(st.integers(1, 50), st.integers(0, 50), st.integers(1, 5000)
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(BATCHES, min_size=1, max_size=40), min_size=1, max_size=5), st.integers(1, 60))
 def test_splits_cover_the_range_and_are_balanced(partitions: list[list[tuple[int, int, int]]], parts: int) -> None:
     intervals = [measured(number, 7 * number, batches) for number, batches in enumerate(partitions)]

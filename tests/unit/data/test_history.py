@@ -54,6 +54,7 @@ def move_to_store(env: Env, topic: str) -> None:
     wait_until_only_remote(env, topic)
 
 
+@pytest.mark.slow
 def test_records_are_the_same_in_every_schema_version(env: Env) -> None:
     topic = env.topic(schema=pa.schema({"id": pa.string(), "n": pa.int8(), "old": pa.string()}), key_column="id")
     env.default_producer.produce(topic, {"id": "a", "n": 1, "old": "x"}, headers={"h": b"1"}).result(TIMEOUT)

@@ -32,6 +32,7 @@ def resolved(env: Env, topic: str, *positions: Any, **options: Any) -> TopicRang
     return rayqueue.topic_range(topic, *positions, bootstrap_servers=env.servers, **options)
 
 
+@pytest.mark.slow
 def test_deleted_records_raise_or_are_skipped(env: Env) -> None:
     topic = env.topic()
     env.fill(topic, 20)
@@ -55,6 +56,7 @@ def test_recreated_topic_is_rejected(env: Env) -> None:
         read(env, offsets)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_missing", ["error", "earliest"])
 @pytest.mark.parametrize("mapped", [True, False], ids=["mapped", "streamed"])
 def test_topic_recreated_during_a_read(env: Env, mapped: bool, on_missing: OnMissing) -> None:
@@ -73,6 +75,7 @@ def test_topic_recreated_during_a_read(env: Env, mapped: bool, on_missing: OnMis
             assert b"-1" not in table["value"].to_pylist()
 
 
+@pytest.mark.slow
 def test_metadata_is_not_fetched_for_each_partition(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = env.topic(partitions=20)
     for partition in range(20):
@@ -89,6 +92,7 @@ def test_metadata_is_not_fetched_for_each_partition(env: Env, monkeypatch: pytes
     assert len(calls) < 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_missing", ["error", "earliest"])
 def test_topic_recreated_between_partitions(env: Env, on_missing: OnMissing) -> None:
     topic = env.topic(partitions=2)
@@ -102,6 +106,7 @@ def test_topic_recreated_between_partitions(env: Env, on_missing: OnMissing) -> 
         list(tables)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_missing", ["error", "earliest"])
 def test_range_beyond_the_log_end_raises(env: Env, monkeypatch: pytest.MonkeyPatch, on_missing: OnMissing) -> None:
     watermarks = rayqueue.Consumer.get_watermark_offsets

@@ -16,6 +16,7 @@ def create_planner(trigger: Any, max_records: int = 1000) -> StreamPlanner:
     return StreamPlanner(Trigger.parse(trigger), max_records, now_ms=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trigger", "expected"),
     [
@@ -31,6 +32,7 @@ def test_valid_triggers(trigger: Any, expected: Trigger) -> None:
     assert Trigger.parse(trigger) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "trigger",
     [

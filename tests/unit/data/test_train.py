@@ -56,6 +56,7 @@ def shard_batches(plan: TrainingPlan, shard: int) -> list[list[Record]]:
     return result
 
 
+@pytest.mark.slow
 @given(ranges, runs, seeds)
 def test_each_record_is_yielded_once_across_resumes(
     whole: TopicRange, runs: list[tuple[int, int, int, bool]], seed: int | None
@@ -77,6 +78,7 @@ def test_each_record_is_yielded_once_across_resumes(
     assert seen == Counter(records(whole))
 
 
+@pytest.mark.slow
 @given(ranges, st.integers(1, 9), st.integers(1, 40), st.integers(0, 12), st.booleans(), seeds)
 def test_resumed_run_has_the_same_batches(
     whole: TopicRange, shards: int, batch_size: int, stop: int, drop_last: bool, seed: int | None
@@ -89,6 +91,7 @@ def test_resumed_run_has_the_same_batches(
         assert shard_batches(resumed, shard) == shard_batches(plan, shard)[steps:]
 
 
+@pytest.mark.slow
 @given(ranges, st.integers(1, 5), st.integers(1, 16), st.integers(1, 4), st.integers(0, 12))
 def test_ranks_with_several_shards_omit_fewer_records_than_there_are_ranks(
     whole: TopicRange, ranks: int, shards: int, batch_size: int, stop: int
@@ -127,6 +130,7 @@ def test_shards_divide_the_batch_size() -> None:
     assert [shards_per_rank(size) for size in (1, 7, 12, 256, 100, 17, 34)] == [1, 7, 12, 16, 10, 1, 2]
 
 
+@pytest.mark.slow
 def test_plan_for_a_huge_range() -> None:
     whole = TopicRange("t", {n: [(0, 10**12)] for n in range(100)})
     plan = TrainingPlan(whole, 1024, 1, 256)

@@ -102,6 +102,7 @@ def routed(router: RowRouter, table: pa.Table, cuts: list[int], topic: ProducerT
 KEYS = st.lists(st.one_of(st.none(), st.binary(max_size=3)), min_size=1, max_size=60)
 
 
+@pytest.mark.slow
 @given(keys=KEYS, producer_id=st.integers(0, 9), data=st.data())
 def test_resumed_task_routes_exactly_the_remaining_rows(
     keys: list[bytes | None], producer_id: int, data: st.DataObject
@@ -252,6 +253,7 @@ def two_brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
         made.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_leader_changes_during_concurrent_attempts(two_brokers: Env, seed: int) -> None:
     env, random = two_brokers, Random(seed)
@@ -303,6 +305,7 @@ def test_writer_waiting_for_a_leader_can_be_stopped(two_brokers: Env) -> None:
             env.cluster.start_replica(leader)
 
 
+@pytest.mark.slow
 def test_added_partitions_do_not_change_the_routing(env: Env) -> None:
     topic = env.topic(2)
     target, rows = target_of(env, topic), table(Random(1), "some", False)
@@ -314,6 +317,7 @@ def test_added_partitions_do_not_change_the_routing(env: Env) -> None:
     assert len(numbers(env, topic)) == 2
 
 
+@pytest.mark.slow
 def test_written_by_separates_interleaved_writes(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = env.topic(2)
     target, rows = target_of(env, topic), table(Random(2), "none", False, 600)
@@ -337,6 +341,7 @@ def test_written_by_separates_interleaved_writes(env: Env, monkeypatch: pytest.M
         assert later.offsets == 1200 - sum(min(end, 15) - min(start, 15) for start, end in found.intervals[0])
 
 
+@pytest.mark.slow
 def test_repeated_task_writes_once(env: Env) -> None:
     topic = env.topic()
     target, rows = target_of(env, topic), table(Random(3), "all", False, 500)
@@ -374,6 +379,7 @@ def test_recreated_topic_is_rejected(env: Env) -> None:
         write_rows(target, 1 << 61, lambda: [pa.table({"value": ["0"]})])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings", [{"acks": 1}, {"enable.idempotence": False}, {"partitioner": max}, {"value.serializer": str}]
 )

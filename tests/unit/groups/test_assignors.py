@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import product
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -80,6 +81,7 @@ def moved(before: Assignment, after: Assignment) -> int:
     return sum(len(before[member_id] - after[member_id]) for member_id in before.keys() & after.keys())
 
 
+@pytest.mark.slow
 @given(random_topics(), random_members(), random_members())
 def test_uniform_is_complete_and_balanced(topics, previous_members, members):
     for previous in ({}, assign_uniform(previous_members, topics, {})):
@@ -88,6 +90,7 @@ def test_uniform_is_complete_and_balanced(topics, previous_members, members):
         assert_balanced(members, topics, assignment)
 
 
+@pytest.mark.slow
 @given(random_topics(), random_members())
 def test_uniform_is_stable_and_independent_of_the_input_order(topics, members):
     assignment = assign_uniform(members, topics, {})
@@ -95,6 +98,7 @@ def test_uniform_is_stable_and_independent_of_the_input_order(topics, members):
     assert assign_uniform(dict(reversed(members.items())), dict(reversed(topics.items())), {}) == assignment
 
 
+@pytest.mark.slow
 @given(random_topics(), random_members(same_topics=True), st.integers(0, 3), st.integers(0, 3))
 def test_uniform_moves_the_minimum_for_identical_subscriptions(topics, members, leaving, joining):
     before = assign_uniform(members, topics, {})
@@ -153,6 +157,7 @@ def test_uniform_puts_balance_and_stickiness_before_locality():
     assert assign_uniform(members_on(a={2}, b={1}), topics, before) == before
 
 
+@pytest.mark.slow
 @given(random_topics(), random_members(same_topics=True))
 def test_no_swap_improves_the_locality_of_uniform(topics, members):
     assignment = assign_uniform(members, topics, {})
@@ -166,6 +171,7 @@ def test_no_swap_improves_the_locality_of_uniform(topics, members):
             assert is_local(b, of_a) + is_local(a, of_b) <= is_local(a, of_a) + is_local(b, of_b)
 
 
+@pytest.mark.slow
 @given(random_topics(), random_members())
 def test_range_is_complete_and_contiguous(topics, members):
     assignment = assign_range(members, topics, {})

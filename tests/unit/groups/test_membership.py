@@ -303,6 +303,7 @@ def test_rebalance_timeout_removes_a_member_that_does_not_release(shard):
     assert len(new.owned) == 4 and slow.heartbeat().error == UnknownMember.code
 
 
+@pytest.mark.slow
 def test_slow_release_without_a_rebalance_timeout_warns_once(shard):
     slow, new = Member(shard, "a", "t"), Member(shard, "b", "t")
     slow.join()

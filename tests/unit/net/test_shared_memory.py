@@ -76,6 +76,7 @@ def test_space_is_reused_after_the_last_reference_is_dropped(client: ClientMemor
     assert all(message.equals(batch.serialize()) for message in held)
 
 
+@pytest.mark.slow
 def test_a_buffer_outlives_both_ends(server: ServerMemory) -> None:
     client = ClientMemory(server.offer)
     batch = table(100)

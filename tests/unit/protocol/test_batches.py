@@ -74,6 +74,7 @@ def flipped(data: bytes, position: int) -> bytes:
     return data[:position] + bytes([data[position] ^ 1 << position % 8]) + data[position + 1 :]
 
 
+@pytest.mark.slow
 @given(headers())
 def test_header_round_trips_through_the_metadata_and_the_index(header: BatchHeader) -> None:
     result = ipc.to_log_batch(encode_batch(ROWS), header)
@@ -86,6 +87,7 @@ def test_header_round_trips_through_the_metadata_and_the_index(header: BatchHead
     assert unpack_entries(entry)[list(parsed.__struct_fields__)].item() == msgspec.structs.astuple(parsed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("count", [0, 1, 3])
 def test_stored_message_is_ordinary_arrow(codec: str, count: int) -> None:
@@ -96,6 +98,7 @@ def test_stored_message_is_ordinary_arrow(codec: str, count: int) -> None:
     assert found.equals(ROWS[:count]) and len(metadata[b"rayqueue"]) == ipc.VALUE_DIGITS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("native", [True, False])
 @pytest.mark.parametrize("size", [0, 9, 65_535, 65_536, 1_000_003])
 def test_crc_is_the_same_for_every_buffer_type(size: int, native: bool, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -181,6 +184,7 @@ def test_incomplete_index_entry_is_rejected(unpack) -> None:
         unpack(joined(batch(0))[1].tobytes()[:-1])
 
 
+@pytest.mark.slow
 def test_modules_for_the_coordinator_import_neither_arrow_nor_numpy() -> None:
     script = (
         "import sys, rayqueue.format.batch_header, rayqueue._internal.files\n"

@@ -81,6 +81,7 @@ def written_by_kio(entity) -> bytes:
     return buffer.getvalue()
 
 
+@pytest.mark.slow
 @ALL_APIS
 def test_every_version_is_read_and_written_like_kio(api, soak):
     rng = seeded_random(api.key)
@@ -96,6 +97,7 @@ def test_every_version_is_read_and_written_like_kio(api, soak):
             schema.decode(schema.encode({}, bytearray()))  # Every field has a valid default.
 
 
+@pytest.mark.slow
 @ALL_APIS
 def test_mutated_request_is_decoded_or_rejected(api, soak):
     rng = seeded_random(api.key)

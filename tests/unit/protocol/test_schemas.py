@@ -34,6 +34,7 @@ def test_typed_schema_ends_with_the_timestamp() -> None:
     assert not schema.field("timestamp").nullable and not schema.field("a").nullable
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [
@@ -112,6 +113,7 @@ def test_binary_array_equals_the_array_from_pyarrow(column: list[bytes | None]) 
     assert array.equals(pa.array(column, pa.binary()))
 
 
+@pytest.mark.slow
 def test_building_columns_does_not_import_pandas() -> None:
     """The import takes half a second, and it fails while the interpreter is exiting."""
     script = (

@@ -27,6 +27,7 @@ from rayqueue.server.raft.messages import (
 )
 from rayqueue.server.raft.storage import RaftStorage, open_or_rejoin, read_state
 from tests.seeds import seeded_random
+from tests.simulation.framework import slow_but
 from tests.simulation.quorum.node import DiskState
 from tests.unit.storage.harness import FullDisk, PowerLoss
 
@@ -72,7 +73,7 @@ def random_effects(model: DiskState, rng: random.Random, count: int) -> list[mes
     return effects
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", slow_but(range(6), range(60)))
 def test_state_survives_reopening(tmp_path: Path, seed: int) -> None:
     rng = seeded_random(seed)
     model = DiskState(first_entries(Membership((ME,))))
@@ -87,7 +88,7 @@ def test_state_survives_reopening(tmp_path: Path, seed: int) -> None:
             assert contents(store.state) == contents(model.recovered())
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", slow_but(range(6), range(60)))
 def test_completed_writes_survive_power_loss(tmp_path: Path, seed: int) -> None:
     rng = seeded_random(seed)
     model = DiskState(first_entries(Membership((ME,))))
@@ -110,6 +111,7 @@ def five_frames(directory: Path) -> tuple[RaftStorage, list[int]]:
     return store, sizes
 
 
+@pytest.mark.slow
 def test_torn_last_frame_is_dropped(tmp_path: Path) -> None:
     sizes = five_frames(tmp_path)[1]
     data = (tmp_path / "journal").read_bytes()
@@ -177,7 +179,7 @@ class Failing(OsFiles):
         return self.left == 0
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", slow_but(range(4), range(40)))
 def test_disk_failure_leaves_prefix_of_writes(tmp_path: Path, seed: int) -> None:
     rng = seeded_random(seed)
     model = DiskState(first_entries(Membership((ME,))))
@@ -229,6 +231,7 @@ def test_torn_frame_with_zeroed_rest_is_dropped(tmp_path: Path) -> None:
         assert [entry.index for entry in read_state(OsFiles(), tmp_path).entries] == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_flipped_bit_is_detected_or_harmless(tmp_path: Path) -> None:
     store, sizes = five_frames(tmp_path)
     store.write([messages.PersistVote(9, 7, ME)])

@@ -366,6 +366,7 @@ def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: s
     assert min(outcomes[True], outcomes[False]) > 30
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(record_codec.NAME == "plain", reason="Arrow is faster than the plain codec.")
 @given(
     st.lists(

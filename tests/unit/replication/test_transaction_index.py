@@ -134,6 +134,7 @@ def test_aborted_transactions_are_forgotten_with_their_records() -> None:
     assert not partition.aborted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cleanup", [{"retention.ms": 1}, {"cleanup.policy": "compact", "segment.ms": 1}])
 def test_replica_forgets_an_aborted_transaction_after_retention_or_compaction(
     start_cluster, monkeypatch, cleanup

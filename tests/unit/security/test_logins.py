@@ -150,6 +150,7 @@ def logins(monkeypatch: pytest.MonkeyPatch) -> Iterator[Logins]:
         logins.control.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_sixty_old_passwords_delay_the_right_one_briefly_and_other_logins_not_at_all(logins: Logins, mechanism: str):
     for _ in range(60):
@@ -163,6 +164,7 @@ def test_sixty_old_passwords_delay_the_right_one_briefly_and_other_logins_not_at
     assert right.result().user == "shop"
 
 
+@pytest.mark.slow
 def test_flood_of_waiting_guesses_does_not_lock_out_a_new_login(logins: Logins):
     for _ in range(500):
         logins.start("shop", "wrong", "SCRAM-SHA-256")
@@ -195,6 +197,7 @@ def test_connections_and_mechanisms_share_the_guesses_of_a_user(logins: Logins):
     assert not right.done()
 
 
+@pytest.mark.slow
 def test_names_share_the_guesses_of_the_token_but_do_not_delay_a_user(logins: Logins):
     attempts = [logins.start(f"name {number}" if number % 2 else None, "wrong") for number in range(60)]
     superusers, user = [logins.start("new name", "token"), logins.start(None, "token")], logins.start("shop", "right")
@@ -214,6 +217,7 @@ def test_right_logins_do_not_delay_each_other(logins: Logins):
     assert all(attempt.result() for attempt in attempts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("iterations", range(1, 8))
 def test_peer_that_disconnects_after_the_hashing_has_started_has_used_its_turn(logins, monkeypatch, iterations: int):
     hashed, matches = [], ScramCredential.matches_password
@@ -227,6 +231,7 @@ def test_peer_that_disconnects_after_the_hashing_has_started_has_used_its_turn(l
     assert len(hashed) <= 1
 
 
+@pytest.mark.slow
 def test_peers_that_have_given_up_take_no_turn_and_no_memory(logins: Logins):
     logins.start("shop", "wrong")
     for _ in range(100):
@@ -258,6 +263,7 @@ def test_delegation_is_valid_only_as_it_was_signed():
         assert find_delegation("ana", password.replace(signed, forged), "member", 99) is None
 
 
+@pytest.mark.slow
 def test_flood_of_denials_does_not_hide_a_change(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.INFO)
 

@@ -238,6 +238,7 @@ def describe(actions: list[Action], is_filtered: bool, is_audited: bool) -> set[
     return declared
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pair", PAIRS, ids=lambda pair: f"{pair.native}-{pair.kafka}")
 def test_equivalent_requests_differ_only_as_listed(pair: Pair):
     native, kafka = declared_natively(pair), declared_for_kafka(pair)

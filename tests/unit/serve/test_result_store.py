@@ -10,6 +10,8 @@ from rayqueue.serve import result_store
 from rayqueue.serve.result_store import ResultStore, TaskStatus
 from tests.acceptance.support import unique_name
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def open_store(env, monkeypatch):

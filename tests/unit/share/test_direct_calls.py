@@ -88,6 +88,7 @@ def is_interrupted(interrupter, call):
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stride", STRIDES)
 def test_interrupted_put_writes_its_item_at_most_once(open_queue, stride):
     queue, received, confirmed = open_queue(), [], []
@@ -101,6 +102,7 @@ def test_interrupted_put_writes_its_item_at_most_once(open_queue, stride):
     assert len(received) == len(set(received)) and set(confirmed) <= set(received)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stride", STRIDES)
 def test_interrupted_get_keeps_its_item(open_queue, stride):
     queue = open_queue()
@@ -131,6 +133,7 @@ def test_interrupted_task_is_finished_or_delivered_again(open_queue):
     assert (queue.size(), queue.dead_letters.size()) == (0, 0)
 
 
+@pytest.mark.slow
 def test_other_threads_are_not_affected_by_interrupts(open_queue):
     queue, stopped = open_queue(), threading.Event()
 

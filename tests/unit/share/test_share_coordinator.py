@@ -156,6 +156,7 @@ def test_state_of_a_deleted_topic_is_removed_and_not_created_again(is_loaded):
 # Replay
 
 
+@pytest.mark.slow
 def test_replay_restores_the_state_after_any_compaction(monkeypatch, soak):
     monkeypatch.setattr(share_coordinator, "MIN_UPDATES", 4)
     monkeypatch.setattr(share_coordinator, "SMALL_STATE_ITEMS", 1)

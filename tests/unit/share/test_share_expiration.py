@@ -13,6 +13,8 @@ from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.queue_support import share_group
 from tests.acceptance.support import TIMEOUT, Env
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def env(tmp_path, monkeypatch):

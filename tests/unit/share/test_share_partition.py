@@ -278,6 +278,7 @@ def test_each_expiry_doubles_the_lock_in_a_queue(is_queue, factors):
 # Bounded state
 
 
+@pytest.mark.slow
 def test_state_stays_small_while_millions_of_records_pass_a_locked_one():
     leader = Leader(2_000_001)
     machine = leader.machine
@@ -345,6 +346,7 @@ def test_errors_of_archiving_records_are_stored_up_to_a_limit(monkeypatch):
 # Poison records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [2, 3, 5])
 @pytest.mark.parametrize("poison", [0, 7])
 @pytest.mark.parametrize("fails_over", [False, True])

@@ -13,6 +13,7 @@ import pytest
 from rayqueue.stage.batch import Batch
 from rayqueue.stage.schedule import READ_AHEAD_BATCHES, Call, CallSchedule
 from tests.seeds import seeded_random
+from tests.simulation.framework import slow_but
 
 # Returns the error of a call with these records at this time, or None.
 Function = Callable[[list[int], float], Exception | None]
@@ -109,6 +110,7 @@ def test_bad_records_are_found_and_the_calls_keep_their_order() -> None:
     assert [records for _, records in run.calls].count(list(range(16))) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_retries", [0, 3])
 @pytest.mark.parametrize(("count", "batch_size"), [(1, 1), (3, 16), (5_000, 16), (400, 1)])
 @pytest.mark.parametrize("max_in_flight", [1, 8])
@@ -122,6 +124,7 @@ def test_long_outage_gives_up_no_record(count: int, batch_size: int, max_in_flig
     assert not run.schedule.is_outage
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_in_flight", [1, 8])
 @pytest.mark.parametrize(("max_retries", "retry_delay_s"), [(0, 0.1), (3, 0.1), (3, 0.0)])
 @pytest.mark.parametrize(
@@ -161,6 +164,7 @@ def test_service_that_returns_briefly_between_two_outages_costs_no_record() -> N
     run.until(1_300).assert_letters(())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interval_s", [0.0, 1.0], ids=["backlog", "trickle"])
 @pytest.mark.parametrize("seed", range(5))
 def test_service_that_fails_every_few_seconds_costs_no_record(seed: int, interval_s: float) -> None:
@@ -173,7 +177,7 @@ def test_service_that_fails_every_few_seconds_costs_no_record(seed: int, interva
     Run(failing(outages=outages), 300, 4, max_retries=seed % 2 * 3, **options).until(3_000).assert_letters(())
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", slow_but(range(2), range(20)))
 def test_random_outages_and_bad_records_give_up_exactly_the_bad_ones(seed: int) -> None:
     choices = seeded_random(seed)
     count = 600

@@ -33,8 +33,6 @@ from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env, unique_name
 from tests.decoding.support import frame as framed
 
-pytestmark = pytest.mark.slow
-
 NUMBERS = pa.schema({"n": pa.int64()})
 
 
@@ -108,6 +106,7 @@ def fail_on(*numbers: int) -> Callable[[pa.Table], pa.Table]:
     return function
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("batch_format", "function", "expected"),
     [
@@ -128,6 +127,7 @@ def test_function_can_change_the_number_of_rows(
     assert progress(env, spec) == [StageProgress(spec.target, "", 20, len(expected))]
 
 
+@pytest.mark.slow
 def test_transient_failure_is_retried(env: Env) -> None:
     failures = iter([True, True])
     spec = new_spec(env, lambda batch: 1 / 0 if next(failures, False) else batch, columns=("n",), max_retries=2)
@@ -160,6 +160,7 @@ def test_stage_stops_before_a_failed_record_and_resumes_there(env: Env) -> None:
     assert progress(env, spec) == [StageProgress(spec.target, "", 20, 20)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["constructor", "target"])
 def test_stage_that_cannot_continue_fails_without_using_up_a_record(env: Env, cause: str) -> None:
     class Broken:
@@ -202,6 +203,7 @@ def test_rebalances_and_a_fenced_worker_repeat_no_result(env: Env) -> None:
         assert sorted(wait_for_records(env, spec, run, 6)) == list(range(6))
 
 
+@pytest.mark.slow
 def test_stage_skips_deleted_records_only_on_request(env: Env) -> None:
     spec = new_spec(env, fail_on(), count=2)
     with running(spec) as run:
@@ -238,6 +240,7 @@ def test_outage_of_a_service_is_reported_and_gives_up_no_record(env: Env) -> Non
     assert env.read(spec.dead_letter_topic) == []
 
 
+@pytest.mark.slow
 def test_connection_error_of_one_record_makes_it_a_dead_letter(env: Env) -> None:
     def function(batch: pa.Table) -> pa.Table:
         if 11 in batch["n"].to_pylist():
@@ -249,6 +252,7 @@ def test_connection_error_of_one_record_makes_it_a_dead_letter(env: Env) -> None
         assert wait_for_records(env, spec, run, 20) == [number for number in range(20) if number != 11]
 
 
+@pytest.mark.slow
 def test_constructor_is_retried_during_an_outage(env: Env) -> None:
     attempts = itertools.count()
 
@@ -267,6 +271,7 @@ def test_constructor_is_retried_during_an_outage(env: Env) -> None:
         assert wait_for_records(env, spec, run, 20) == list(range(20))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "function",
     [lambda _: 5, lambda _: np.arange(3), lambda batch: {"m": [1]}, lambda batch: batch.append_column("m", batch["n"])],
@@ -279,6 +284,7 @@ def test_result_with_the_wrong_form_stops_the_stage_without_a_dead_letter(env: E
     assert (stage.state, stage.records_in, stage.dead_letters, stage.lag) == ("failed", 0, 0, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("in_other_workers", "letters"), [(0, 3), (2, 1), (3, 0)])
 def test_stage_stops_after_consecutive_failures(env: Env, in_other_workers: int, letters: int) -> None:
     spec = new_spec(env, fail_on(*range(9, 20)), dead_letter_topic=env.topic(), max_consecutive_failures=3)
@@ -288,6 +294,7 @@ def test_stage_stops_after_consecutive_failures(env: Env, in_other_workers: int,
     assert env.admin.describe_stage(spec.group_id).records_in == 9 + letters
 
 
+@pytest.mark.slow
 def test_success_ends_a_run_of_failures(env: Env) -> None:
     spec = new_spec(env, fail_on(1, 2, 4, 5), dead_letter_topic=env.topic(), max_consecutive_failures=3)
     with running(spec) as run:
@@ -331,6 +338,7 @@ def test_aborted_transaction_repeats_no_call(env: Env, monkeypatch: pytest.Monke
     assert sum(calls) == 20 < len(env.read(spec.target, isolation_level="read_uncommitted"))
 
 
+@pytest.mark.slow
 def test_function_can_reuse_the_memory_of_its_result(env: Env) -> None:
     buffer = np.zeros(4, np.int64)
 
@@ -380,6 +388,7 @@ async def copy_rows_async(batch: pa.Table) -> AsyncIterator[pa.Table]:
         yield batch.slice(row, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [copy_rows_async, lambda batch: copy_async(batch)])
 def test_other_asynchronous_forms_are_awaited(env: Env, function: Any) -> None:
     spec = new_spec(env, function)
@@ -400,6 +409,7 @@ def test_schema_change_does_not_reach_the_function_even_in_a_new_worker(env: Env
         assert wait_for_records(env, spec, run, 3) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_new_json_field_reaches_the_function_only_if_the_target_has_it(env: Env) -> None:
     source, target = env.topic(), env.topic(schema=pa.schema({"n": pa.int64(), "rare": pa.string()}))
     env.default_producer.produce(source, b'{"n": 0}', headers={"trace": b"a"}).result(TIMEOUT)
@@ -416,6 +426,7 @@ def test_new_json_field_reaches_the_function_only_if_the_target_has_it(env: Env)
     ]
 
 
+@pytest.mark.slow
 def test_new_field_reaches_the_function_if_the_target_has_gained_it_since_the_deployment(env: Env) -> None:
     source = env.topic()
     env.default_producer.produce(source, b'{"n": 0}').result(TIMEOUT)
@@ -430,6 +441,7 @@ def test_new_field_reaches_the_function_if_the_target_has_gained_it_since_the_de
     assert [result.value for result in env.read(spec.target)] == [{"n": 0, "added": None}, {"n": 1, "added": 2}]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_result", [pa.table, dict, pd.DataFrame, lambda columns: pa.table(columns).to_pylist()])
 def test_new_column_of_the_target_is_not_taken_for_metadata(env: Env, as_result: Callable[..., Any]) -> None:
     target = env.topic(schema=NUMBERS)
@@ -448,6 +460,7 @@ def test_new_column_of_the_target_is_not_taken_for_metadata(env: Env, as_result:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [None, ("key", "n", "value_type")])
 def test_function_receives_decoded_keys_and_results_inherit_their_bytes(env: Env, columns: Any) -> None:
     source = env.topic()
@@ -467,6 +480,7 @@ def test_function_receives_decoded_keys_and_results_inherit_their_bytes(env: Env
     assert [(result.key, result.value) for result in env.read(spec.target)] == [(b'{"id": 5}', {"n": 6})]
 
 
+@pytest.mark.slow
 def test_worker_that_has_seen_one_event_type_passes_the_alternatives_of_the_deployment(env: Env) -> None:
     source = env.topic()
     env.default_producer.produce(source, b'{"id": 7}').result(TIMEOUT)
@@ -481,6 +495,7 @@ def test_worker_that_has_seen_one_event_type_passes_the_alternatives_of_the_depl
         assert wait_for_records(env, spec, run, 1) == [7]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", [None, ("n",)])
 def test_new_event_type_that_changes_a_column_stops_the_stage_without_dead_letters(env: Env, columns: Any) -> None:
     source = env.topic()
@@ -508,6 +523,7 @@ def test_new_event_type_that_changes_a_column_stops_the_stage_without_dead_lette
     assert env.read(spec.dead_letter_topic) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_typed", [True, False])
 def test_results_inherit_keys_and_headers(env: Env, is_typed: bool) -> None:
     source = env.topic(schema=pa.schema({"user": pa.string(), "n": pa.int64()}), key_column="user")
@@ -528,6 +544,7 @@ def test_results_inherit_keys_and_headers(env: Env, is_typed: bool) -> None:
     assert [(result.key, result.headers) for result in env.read(target)] == expected
 
 
+@pytest.mark.slow
 def test_value_that_its_type_does_not_allow_fails_only_its_record(env: Env) -> None:
     def function(batch: pa.Table) -> pa.Table:
         microseconds = [86_400_000_000 if number == 1 else 0 for number in batch["n"].to_pylist()]
@@ -540,6 +557,7 @@ def test_value_that_its_type_does_not_allow_fails_only_its_record(env: Env) -> N
     assert len(env.read(spec.dead_letter_topic)) == 1
 
 
+@pytest.mark.slow
 def test_results_cannot_inherit_keys_if_rows_are_missing(env: Env) -> None:
     spec = new_spec(env, lambda batch: batch.slice(1), keep_key_and_headers=True, dead_letter_topic=env.topic())
     with running(spec) as run:
@@ -550,6 +568,7 @@ def test_results_cannot_inherit_keys_if_rows_are_missing(env: Env) -> None:
 # Resending
 
 
+@pytest.mark.slow
 def test_resent_letters_are_processed_once_and_equal_their_records(env: Env) -> None:
     recent_ms = int(time.time() * 1000) - 60_000
     tensor = pa.fixed_shape_tensor(pa.float32(), [2])
@@ -591,6 +610,7 @@ def test_resent_letters_are_processed_once_and_equal_their_records(env: Env) -> 
     assert [env.partition(source, number).end_offset for number in range(2)] == [3, 3]
 
 
+@pytest.mark.slow
 def test_resent_letter_is_decoded_and_an_undecodable_one_stays_a_letter(env: Env) -> None:
     source = env.topic()
     for value in (b'{"n": 0}', b"not JSON", b'{"n": 2}'):
@@ -605,6 +625,7 @@ def test_resent_letter_is_decoded_and_an_undecodable_one_stays_a_letter(env: Env
     assert [letter.value for letter in env.admin.list_dead_letters(spec.group_id)] == [b"not JSON"]
 
 
+@pytest.mark.slow
 def test_letters_are_not_resent_to_a_compacted_target(env: Env) -> None:
     target = env.topic(schema=NUMBERS, key_column="n", config={"cleanup.policy": "compact"})
     spec = with_entry(new_spec(env, fail_on(), count=0, target=target, dead_letter_topic=env.topic()))
@@ -612,6 +633,7 @@ def test_letters_are_not_resent_to_a_compacted_target(env: Env) -> None:
         env.admin.resend_dead_letters(spec.group_id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_other_topic", [True, False])
 def test_resent_letters_survive_another_dead_letter_topic_and_a_reset(env: Env, has_other_topic: bool) -> None:
     spec = with_entry(new_spec(env, fail_on(1), count=3, dead_letter_topic=env.topic()))
@@ -626,6 +648,7 @@ def test_resent_letters_survive_another_dead_letter_topic_and_a_reset(env: Env, 
     assert progress(env, spec)[0].resend_position is not None
 
 
+@pytest.mark.slow
 def test_call_that_has_returned_does_not_age_while_a_commit_waits(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     is_committing, may_commit, write = threading.Event(), threading.Event(), OutputProducer.write
 

@@ -362,6 +362,7 @@ INTERRUPTIONS: dict[str, Callable[[Log], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", INTERRUPTIONS)
 def test_log_can_change_at_any_point_of_a_pass(broker: Path, name: str) -> None:
     def run(directory: Path, interrupt_at: int) -> bool:

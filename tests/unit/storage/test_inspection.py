@@ -91,6 +91,7 @@ def test_dump_continues_while_segments_are_merged(directory: Path) -> None:
     assert dumped_offsets([first, *items]) == list(range(6))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", sorted(DAMAGE.keys() - {"directory"}))
 def test_salvage_keeps_every_valid_batch_and_the_original_files(broker: Path, directory: Path, damage: str) -> None:
     write_log(directory, flushed=True)

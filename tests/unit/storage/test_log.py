@@ -97,6 +97,7 @@ def test_append_rejects_batches_that_do_not_continue_the_log(directory: Path) ->
     assert read_all(log) == expected(0, 1)
 
 
+@pytest.mark.slow
 def test_read_returns_whole_batches_within_the_limits(directory: Path) -> None:
     log, rng, batches = open_log(directory), seeded_random(1), []
     for _ in range(700):

@@ -102,6 +102,7 @@ DAMAGE: dict[str, Callable[[Path], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", DAMAGE)
 @pytest.mark.parametrize(("flushed", "unclean"), [(True, False), (True, True), (False, False)])
 def test_lost_records_make_the_log_corrupt(broker: Path, damage: str, flushed: bool, unclean: bool) -> None:
