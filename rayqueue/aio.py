@@ -96,6 +96,7 @@ from rayqueue.client.producer.futures import AsyncBatchFuture, AsyncRecordFuture
 from rayqueue.client.share.core import ShareConsumerCore, subscribed_names
 from rayqueue.client.share.fetcher import Demand
 from rayqueue.config.clients import AdminConfig, ConsumerConfig, ShareConsumerConfig
+from rayqueue.consumer import BaseConsumer
 from rayqueue.dead_letters import DeadLetterCalls
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.health.stages import StageDescription
@@ -509,7 +510,7 @@ class AdminClient:
         return await self._dead_letters.run_async(lambda client: client.resend(name, limit, report))
 
 
-class Consumer:
+class Consumer(BaseConsumer[AsyncioDriver]):
     """Reads records from topics, like `rayqueue.Consumer`.
 
     Cancelling a call never loses a record, because the position moves only when the call returns. One task at a time
@@ -573,12 +574,6 @@ class Consumer:
         self._callbacks = callbacks
         await self._driver.run(self._core.subscribe(subscription))
 
-    def subscription(self) -> list[str]:
-        """Returns the subscribed topic names and regular expressions."""
-        self._driver.check_usable()
-        subscription = self._core.subscriptions.subscription or self._core.deferred_subscription
-        return [] if subscription is None else subscription.expressions()
-
     async def unsubscribe(self) -> None:
         """Stops reading all partitions, runs `on_revoke` and leaves the group. See `rayqueue.Consumer.unsubscribe`."""
         if sys.exception() is not None:
@@ -613,11 +608,6 @@ class Consumer:
         else:
             self._rewind_after_failure()
             await self._run(self._core.unassign, topic_partitions(partitions))
-
-    def assignment(self) -> list[TopicPartition]:
-        """Returns the partitions that are assigned to this consumer, sorted."""
-        self._driver.check_usable()
-        return [TopicPartition(*key) for key in sorted(self._core.subscriptions.assignment)]
 
     # Reading
 
@@ -655,10 +645,6 @@ class Consumer:
         take = self._core.table_taker(max_records, columns)
         convert = optional_converter(batch_format)
         return _Iteration(self, take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
-
-    def wakeup(self) -> None:
-        """Makes the current or the next call that waits for records raise `Wakeup`. Any thread may call it."""
-        self._core.wakeup()
 
     async def _read(
         self,
@@ -791,11 +777,6 @@ class Consumer:
         with self._driver.lock:
             self._core.set_paused_now(parse_partitions(partitions), paused)
 
-    def paused(self) -> list[TopicPartition]:
-        """Returns the paused partitions, sorted."""
-        self._driver.check_usable()
-        return self._core.paused()
-
     async def position(self, partition: PartitionLike, timeout: Duration | None = None) -> int:
         """Returns the offset of the next record from a partition. See `rayqueue.Consumer.position`."""
         return await self._run_within(timeout, self._core.position, topic_partition(partition))
@@ -815,10 +796,6 @@ class Consumer:
         """Returns the number of records that the consumer can still read in each assigned partition."""
         return await self._run_within(None, self._core.lag)
 
-    def metrics(self) -> dict[str, float | None]:
-        """Returns the consumer's metrics by name. See `rayqueue.Consumer.metrics`."""
-        return self._core.metrics()
-
     # Commits
 
     async def commit(self, message: Message | None = None, offsets: Any = None, asynchronous: bool = False) -> Any:
@@ -837,19 +814,6 @@ class Consumer:
         future: asyncio.Future[None] = loop.create_future()
         self._driver.start(self._core.commit(commit), partial(resolve, future))
         return future
-
-    def consumer_group_metadata(self) -> ConsumerGroupMetadata:
-        """Returns the consumer's membership and positions. See `rayqueue.Consumer.consumer_group_metadata`."""
-        self._driver.check_usable()
-        with self._driver.lock:
-            return self._core.group_metadata()
-
-    def store_offsets(self, message: Message | None = None, offsets: Any = None) -> None:
-        """Marks records as processed. Any thread may call it. See `rayqueue.Consumer.store_offsets`."""
-        given = parse_offsets(message, offsets)
-        self._driver.check_usable()
-        with self._driver.lock:
-            self._core.store_offsets(given)
 
     async def committed(
         self, partitions: Iterable[PartitionLike] | PartitionLike | None = None, timeout: Duration | None = None
@@ -911,9 +875,6 @@ class Consumer:
 
     def __repr__(self) -> str:
         return f"aio.Consumer({self._config.bootstrap_servers!r}, {self._core.describe()})"
-
-    def __reduce__(self) -> NoReturn:
-        raise TypeError("A Consumer cannot be pickled. Create it in the process that uses it.")
 
 
 class _Iteration(AsyncIterator[T]):

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypeVar, overload
 
 import pyarrow as pa
 
@@ -45,7 +45,7 @@ from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
 from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
 from rayqueue.client.kafka_names import rejects_kafka_names
-from rayqueue.client.network.drivers import BlockingDriver, CallbackThread
+from rayqueue.client.network.drivers import BlockingDriver, CallbackThread, Driver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import ClientClosed, RayQueueError, RequestTimeout
@@ -54,11 +54,96 @@ from rayqueue.types import ConsumerGroupMetadata, Duration, OffsetAndTimestamp, 
 __all__ = ["Consumer", "Message", "OffsetAndTimestamp"]
 
 T = TypeVar("T")
+DriverT = TypeVar("DriverT", bound=Driver)
 
 _CALLBACK_WAIT_S = 0.005
 
 
-class Consumer:
+class BaseConsumer(Generic[DriverT]):
+    """The methods that never wait, which the blocking and the asyncio consumer share."""
+
+    _driver: DriverT
+    _core: ConsumerCore
+
+    def subscription(self) -> list[str]:
+        """Returns the subscribed topic names and regular expressions."""
+        self._driver.check_usable()
+        subscription = self._core.subscriptions.subscription or self._core.deferred_subscription
+        return [] if subscription is None else subscription.expressions()
+
+    def assignment(self) -> list[TopicPartition]:
+        """Returns the partitions that are assigned to this consumer, sorted."""
+        self._driver.check_usable()
+        return [TopicPartition(*key) for key in sorted(self._core.subscriptions.assignment)]
+
+    def wakeup(self) -> None:
+        """Makes the call that is waiting for records raise `Wakeup`. If there is none, the next such call raises it.
+
+        Use it to stop a consumer loop from another thread or from a signal handler. The consumer remains usable.
+        """
+        self._core.wakeup()
+
+    def paused(self) -> list[TopicPartition]:
+        """Returns the paused partitions, sorted."""
+        self._driver.check_usable()
+        return self._core.paused()
+
+    def metrics(self) -> dict[str, float | None]:
+        """Returns the consumer's metrics by name, without waiting. Any thread can call it, also after `close`.
+
+        The names are those of Kafka's Java client. Totals, averages and maxima of latencies cover the consumer's whole
+        life. A metric is `None` while it has no value.
+
+        | Name | Meaning |
+        |---|---|
+        | `records-consumed-total` | Records returned to the application. |
+        | `bytes-consumed-total` | Stored bytes of the batches that the consumer has begun to read. |
+        | `records-lag-max` | The largest distance from a position to the latest known high watermark. |
+        | `records-lead-min` | The smallest distance from the start of a log to the position. |
+        | `assigned-partitions` | Partitions that are assigned now. |
+        | `rebalance-total` | Changes of the assignment by the group. |
+        | `commit-total` | Successful commit requests. |
+        | `commit-latency-avg`, `commit-latency-max` | Duration of these requests, in milliseconds. |
+        | `connection-count` | Connections to the cluster. |
+        """
+        return self._core.metrics()
+
+    def consumer_group_metadata(self) -> ConsumerGroupMetadata:
+        """Returns the consumer's membership and positions, for `Producer.send_offsets_to_transaction` (KIP-447).
+
+        Call it after you have processed the records, once for each transaction. It does not wait for the network.
+
+        Raises:
+            ConfigError: The consumer has no `group.id`, or `enable.auto.commit` is not false.
+        """
+        self._driver.check_usable()
+        with self._driver.lock:
+            return self._core.group_metadata()
+
+    def store_offsets(self, message: Message | None = None, offsets: Any = None) -> None:
+        """Marks records as processed, so that the next automatic commit or `commit()` includes them.
+
+        Use it with `enable.auto.offset.store=False` if you process records after you have asked for more, for example
+        in other threads. The call does not wait for the network.
+
+        Args:
+            message: Stores the offset after this message, for its partition only.
+            offsets: A dict from partition to offset, or a list of `TopicPartition` objects with offsets.
+
+        Raises:
+            ConfigError: The consumer has no `group.id`, or `enable.auto.offset.store` is not false.
+            PartitionNotOwned: A partition is no longer assigned to this consumer.
+        """
+        given = parse_offsets(message, offsets)
+        self._driver.check_usable()
+        with self._driver.lock:
+            self._core.store_offsets(given)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("A Consumer cannot be pickled. Create it in the process that uses it.")
+
+
+class Consumer(BaseConsumer[BlockingDriver]):
     """Reads records from topics, as messages or as Arrow tables.
 
     The consumer returns the records of each partition in offset order. Without a `group.id`, it reads all partitions of
@@ -151,12 +236,6 @@ class Consumer:
         self._callbacks = callbacks
         self._driver.run(self._core.subscribe(subscription))
 
-    def subscription(self) -> list[str]:
-        """Returns the subscribed topic names and regular expressions."""
-        self._driver.check_usable()
-        subscription = self._core.subscriptions.subscription
-        return [] if subscription is None else subscription.expressions()
-
     def unsubscribe(self) -> None:
         """Stops reading all partitions, runs `on_revoke` and leaves the group. You can subscribe again later.
 
@@ -209,11 +288,6 @@ class Consumer:
             self.unsubscribe()
         else:
             self._driver.run(self._core.unassign(topic_partitions(partitions)))
-
-    def assignment(self) -> list[TopicPartition]:
-        """Returns the partitions that are assigned to this consumer, sorted."""
-        self._driver.check_usable()
-        return [TopicPartition(*key) for key in sorted(self._core.subscriptions.assignment)]
 
     # Reading
 
@@ -326,13 +400,6 @@ class Consumer:
         take = self._core.table_taker(max_records, columns)
         convert = optional_converter(batch_format)
         return self._iterate(take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
-
-    def wakeup(self) -> None:
-        """Makes the call that is waiting for records raise `Wakeup`. If there is none, the next such call raises it.
-
-        Use it to stop a consumer loop from another thread or from a signal handler. The consumer remains usable.
-        """
-        self._core.wakeup()
 
     def _iterate(
         self, take: Callable[[], T | None], stop_at: Any, convert: Callable[[T], T] | None = None
@@ -524,11 +591,6 @@ class Consumer:
         """Resumes the given paused partitions, or all of them."""
         self._driver.run(self._core.set_paused(parse_partitions(partitions), False))
 
-    def paused(self) -> list[TopicPartition]:
-        """Returns the paused partitions, sorted."""
-        self._driver.check_usable()
-        return self._core.paused()
-
     def position(self, partition: PartitionLike, timeout: Duration | None = None) -> int:
         """Returns the offset of the next record that the consumer will return from a partition.
 
@@ -590,26 +652,6 @@ class Consumer:
         """Returns the number of records that the consumer can still read in each assigned partition."""
         return self._run(None, self._core.lag)
 
-    def metrics(self) -> dict[str, float | None]:
-        """Returns the consumer's metrics by name, without waiting. Any thread can call it, also after `close`.
-
-        The names are those of Kafka's Java client. Totals, averages and maxima of latencies cover the consumer's whole
-        life. A metric is `None` while it has no value.
-
-        | Name | Meaning |
-        |---|---|
-        | `records-consumed-total` | Records returned to the application. |
-        | `bytes-consumed-total` | Stored bytes of the batches that the consumer has begun to read. |
-        | `records-lag-max` | The largest distance from a position to the latest known high watermark. |
-        | `records-lead-min` | The smallest distance from the start of a log to the position. |
-        | `assigned-partitions` | Partitions that are assigned now. |
-        | `rebalance-total` | Changes of the assignment by the group. |
-        | `commit-total` | Successful commit requests. |
-        | `commit-latency-avg`, `commit-latency-max` | Duration of these requests, in milliseconds. |
-        | `connection-count` | Connections to the cluster. |
-        """
-        return self._core.metrics()
-
     # Commits
 
     @overload
@@ -663,37 +705,6 @@ class Consumer:
                 "call while its thread was inside this consumer."
             )
         return future
-
-    def consumer_group_metadata(self) -> ConsumerGroupMetadata:
-        """Returns the consumer's membership and positions, for `Producer.send_offsets_to_transaction` (KIP-447).
-
-        Call it after you have processed the records, once for each transaction. It does not wait for the network.
-
-        Raises:
-            ConfigError: The consumer has no `group.id`, or `enable.auto.commit` is not false.
-        """
-        self._driver.check_usable()
-        with self._driver.lock:
-            return self._core.group_metadata()
-
-    def store_offsets(self, message: Message | None = None, offsets: Any = None) -> None:
-        """Marks records as processed, so that the next automatic commit or `commit()` includes them.
-
-        Use it with `enable.auto.offset.store=False` if you process records after you have asked for more, for example
-        in other threads. The call does not wait for the network.
-
-        Args:
-            message: Stores the offset after this message, for its partition only.
-            offsets: A dict from partition to offset, or a list of `TopicPartition` objects with offsets.
-
-        Raises:
-            ConfigError: The consumer has no `group.id`, or `enable.auto.offset.store` is not false.
-            PartitionNotOwned: A partition is no longer assigned to this consumer.
-        """
-        given = parse_offsets(message, offsets)
-        self._driver.check_usable()
-        with self._driver.lock:
-            self._core.store_offsets(given)
 
     @overload
     def committed(self, partitions: PartitionLike, timeout: Duration | None = None) -> int | None: ...
@@ -797,9 +808,6 @@ class Consumer:
 
     def __repr__(self) -> str:
         return f"Consumer({self._config.bootstrap_servers!r}, {self._core.describe()})"
-
-    def __reduce__(self) -> NoReturn:
-        raise TypeError("A Consumer cannot be pickled. Create it in the process that uses it.")
 
 
 class InternalConsumer(Consumer):
