@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import click
@@ -114,7 +112,7 @@ def remove(broker_id: int, throttle: int | None, cancel: bool, yes: bool, cluste
         if cancel:
             running.cancel_broker_removal(broker_id)
         else:
-            with _on_interrupt(note):
+            with output.on_interrupt(note):
                 running.remove_broker(broker_id, throttle)
     if as_json:
         output.write_json({"broker_id": broker_id, "removed": not cancel})
@@ -141,21 +139,12 @@ def rebalance(throttle: int | None, cluster: str, as_json: bool) -> None:
         from rayqueue import cluster as api
 
         running = api.connect(cluster)
-        with _on_interrupt("The moves that have started continue. 'rayqueue topic reassignments' lists them."):
+        with output.on_interrupt("The moves that have started continue. 'rayqueue topic reassignments' lists them."):
             changed = running.rebalance(throttle)
     if as_json:
         output.write_json({"reassigned": changed})
     else:
         output.write(f"Reassigned {output.count_text(changed, 'partition')}. The cluster is balanced.")
-
-
-@contextmanager
-def _on_interrupt(note: str) -> Iterator[None]:
-    try:
-        yield
-    except KeyboardInterrupt:
-        output.info(note)
-        raise
 
 
 @click.group("quorum")

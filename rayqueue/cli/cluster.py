@@ -289,7 +289,9 @@ def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None
                 recreated = []
                 level = api.finalize_upgrade(cluster)
             else:
-                recreated = _upgrade(cluster, timeout)
+                note = "The upgrade was interrupted. The cluster keeps running. Run the command again to continue."
+                with output.on_interrupt(note):
+                    recreated = api.upgrade(cluster, timeout)
                 level = lifecycle.overview(cluster).controller.feature_level
     if as_json:
         release = THIS_RELEASE.version
@@ -303,16 +305,6 @@ def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None
             f"To enable level {THIS_RELEASE.max_level}, run 'rayqueue upgrade --finalize{option}'. Until then, you can "
             "go back to the previous release."
         )
-
-
-def _upgrade(cluster: str, timeout_s: float) -> list[str]:
-    from rayqueue import cluster as api
-
-    try:
-        return api.upgrade(cluster, timeout_s)
-    except KeyboardInterrupt:
-        output.info("The upgrade was interrupted. The cluster keeps running. Run the command again to continue.")
-        raise
 
 
 @click.command()

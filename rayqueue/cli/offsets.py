@@ -33,16 +33,14 @@ class Position:
     def resolve(self, watermarks: Mapping[TopicPartition, Watermarks]) -> dict[TopicPartition, int]:
         """Return the offset in each partition.
 
-        A partition that lacks the requested offset uses its nearest offset, and a warning is printed. A time resolves
-        to the end, because only the brokers can look it up.
+        A partition that lacks the requested offset uses its nearest offset, and a warning is printed. A time or a
+        number of records resolves to the end, because only the brokers can look it up.
 
         Raises:
             OffsetOutOfRange: No partition has the requested offset.
         """
         if self.kind == "start":
             return {tp: marks.low for tp, marks in watermarks.items()}
-        if self.kind == "last":
-            return {tp: max(marks.low, marks.high - self.value) for tp, marks in watermarks.items()}
         if self.kind != "offset":
             return {tp: marks.high for tp, marks in watermarks.items()}
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import IO, Any
 
@@ -82,6 +83,16 @@ def write_json(value: Any) -> None:
 def info(text: str) -> None:
     """Print a message on standard error."""
     click.echo(text, err=True)
+
+
+@contextmanager
+def on_interrupt(note: str) -> Iterator[None]:
+    """Print a note if Ctrl-C interrupts the block."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        info(note)
+        raise
 
 
 def error(text: str) -> None:

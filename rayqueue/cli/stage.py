@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from rayqueue.stage.status import StageStatus
 
 STOP_TIMEOUT_S = 60
+INTERRUPT_NOTE = "The command was interrupted, but the stage may still stop. Run the command again to continue."
 
 
 @click.group("stage")
@@ -222,7 +222,7 @@ def stop(name: str, timeout: float, as_json: bool, connection: ConnectionOptions
         rayqueue stage stop embed
     """
     stopped: StageDescription | StageStatus | None
-    with _explaining_interrupt():
+    with output.on_interrupt(INTERRUPT_NOTE):
         try:
             with connection.admin() as admin:
                 stopped = _stop(admin, name, timeout)
@@ -266,15 +266,6 @@ def _has_chosen_cluster() -> bool:
     return ParameterSource.COMMANDLINE in sources
 
 
-@contextmanager
-def _explaining_interrupt() -> Iterator[None]:
-    try:
-        yield
-    except KeyboardInterrupt:
-        output.info("The command was interrupted, but the stage may still stop. Run the command again to continue.")
-        raise
-
-
 @stage_commands.command()
 @click.argument("name")
 @yes_option
@@ -299,9 +290,7 @@ def delete(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -
             output.info(printable(f"The stage of group {stage.group_id} is {stage.state} after {records}."))
             output.info("If you deploy it again after the deletion, it processes its source from the beginning.")
             confirm(f"Permanently delete stage {name} with its progress?")
-        with _explaining_interrupt():
-            if stage.concurrency is None and stage.state == "running":  # Only Ray can stop a stage without an entry.
-                _stop(admin, name, STOP_TIMEOUT_S)
+        with output.on_interrupt(INTERRUPT_NOTE):
             admin.delete_stage(name)
     if as_json:
         output.write_json({"deleted": [name]})
