@@ -258,14 +258,14 @@ class Broker(BrokerActor):
         for number in range(options.pool_size, options.pool_size + options.standbys):
             while not slots <= self.metadata.state.replica_actors.keys():
                 await self.metadata.wait_for(self.metadata.index + 1, METADATA_WAIT_S)
-            while not await self._try_start("a standby replica actor", partial(self._start_replica, number)):
+            while not await self._try_start_standby(number):
                 await asyncio.sleep(STANDBY_RETRY_S)
 
-    async def _try_start(self, description: str, start: Callable[[], None]) -> bool:
+    async def _try_start_standby(self, number: int) -> bool:
         try:
-            await self.run_blocking(start)
+            await self.run_blocking(self._start_replica, number)
         except Exception:  # Ray raises many types, and every start is retried.
-            log.exception("Failed to start %s", description)
+            log.exception("Failed to start a standby replica actor")
             return False
         return True
 

@@ -356,11 +356,6 @@ def start_coordinator(options: CoordinatorOptions, nodes: list[NodeReport]) -> A
     return created
 
 
-def start_coordinator_through(broker: Any, options: CoordinatorOptions) -> None:
-    """Starts a coordinator in the runtime environment of a broker, unless it exists. Raises the errors of `call`."""
-    call(broker, "start_coordinator", options)
-
-
 def start_broker(options: BrokerOptions) -> None:
     """Starts a broker, its replica actors and its group coordinator. The broker would start those too, but later."""
     if _start(Broker, broker_name(options.name, options.broker_id), options) is None:

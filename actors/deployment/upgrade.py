@@ -225,7 +225,7 @@ class _Upgrade:
         """Lets a broker start the coordinator again, so that it inherits an environment that is known to work."""
         for actor, broker in named_actors.find_all(self._name, "broker").items():
             try:
-                ray_actors.start_coordinator_through(broker, options)
+                ray_actors.call(broker, "start_coordinator", options)
             except RayQueueError as error:
                 log.warning("Failed to start %s through %s: %s", member, actor, error)
             else:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from rayqueue.config.environment import with_environment
 from rayqueue.config.names import check_no_address, check_topic_name
 from rayqueue.config.settings import INT64_MAX, merge, parse_duration, text
-from rayqueue.errors import ConfigError, OffsetOutOfRange
+from rayqueue.errors import ConfigError, OffsetOutOfRange, RayQueueError
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
 from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, Duration, TopicPartition
 
@@ -34,11 +34,11 @@ def as_int64(value: Any) -> int | None:
     return int(value)
 
 
-def positive_int(value: Any, name: str) -> int:
-    """Returns the argument `name` as an `int`, or raises `ConfigError` if it is not a positive integer."""
+def positive_int(value: Any, name: str, error_class: type[RayQueueError] = ConfigError) -> int:
+    """Returns the argument `name` as an `int`, or raises `error_class` if it is not a positive integer."""
     number = as_int64(value)
     if number is None or number < 1:
-        raise ConfigError(f"{name} must be a positive integer, not {value!r}.")
+        raise error_class(f"{name} must be a positive integer, not {value!r}.")
     return number
 
 

@@ -23,6 +23,7 @@ from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
     as_int64,
+    positive_int,
     topic_names,
     topic_partition,
     topic_partitions,
@@ -162,9 +163,9 @@ def _topic_spec(topic: NewTopic) -> TopicSpec:
         raise ConfigError(f"Expected a NewTopic, not {topic!r}.")
     if not isinstance(topic.name, str):
         raise InvalidTopic(f"A topic name must be a str, not {type(topic.name).__name__}.")
-    partitions = _count(topic.partitions, "partitions", InvalidPartitions)
+    partitions = positive_int(topic.partitions, "partitions", InvalidPartitions)
     factor = topic.replication_factor
-    replicas = -1 if factor is None else _count(factor, "replication_factor", InvalidReplicationFactor)
+    replicas = -1 if factor is None else positive_int(factor, "replication_factor", InvalidReplicationFactor)
     columns = None if topic.schema is None else declared_columns(topic.schema)
     if topic.key_column is not None:
         check_column(topic.key_column, columns, "key_column", SchemaMismatch)
@@ -198,13 +199,6 @@ def _split_specs(specs: list[TopicSpec]) -> list[list[TopicSpec]]:
         schema_bytes += len(spec.schema)
         partitions += max(1, spec.partitions)
     return batches
-
-
-def _count(value: object, name: str, error_class: type[RayQueueError]) -> int:
-    number = as_int64(value)
-    if number is None or number < 1:
-        raise error_class(f"{name} must be a positive integer, not {value!r}.")
-    return number
 
 
 def check_column(column: str, schema: pa.Schema | None, name: str, error_class: type[RayQueueError]) -> None:

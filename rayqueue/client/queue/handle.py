@@ -411,7 +411,7 @@ class Task:
             InvalidRecordState: The task already has an outcome, or its delivery has failed and another one has started.
             ConfigError: The delay is invalid. The task keeps its lock.
         """
-        run(self._finish(AcknowledgeType.RELEASE, error, self._delay_ms(delay)))
+        run(self._finish(AcknowledgeType.RELEASE, error, delay))
 
     def reject(self, error: str | BaseException | None = None) -> None:
         """Moves the item to the dead letters without another delivery. It raises the errors of `release`."""
@@ -427,7 +427,7 @@ class Task:
 
     async def release_async(self, error: str | BaseException | None = None, *, delay: Duration | None = None) -> None:
         """Works like `release`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.RELEASE, error, self._delay_ms(delay)))
+        await run_async(self._finish(AcknowledgeType.RELEASE, error, delay))
 
     async def reject_async(self, error: str | BaseException | None = None) -> None:
         """Works like `reject`, without blocking the event loop."""
@@ -475,14 +475,10 @@ class Task:
             else:
                 log.warning("Failed to finish %r, so its delivery has failed: %s", self, failure)
 
-    def _delay_ms(self, delay: Duration | None) -> int:
-        if delay is None:
-            return RETRY_DELAY
-        return duration_ms(delay, "delay", MAX_DELAY_MS)
-
     def _finish(
-        self, kind: AcknowledgeType, error: str | BaseException | None = None, delay_ms: int = RETRY_DELAY
+        self, kind: AcknowledgeType, error: str | BaseException | None = None, delay: Duration | None = None
     ) -> Steps[None]:
+        delay_ms = RETRY_DELAY if delay is None else duration_ms(delay, "delay", MAX_DELAY_MS)
         session = self._session
         completion = Completion(self._acknowledgement(kind, error, delay_ms))
         if self._finalizer.detach() is None:  # A second outcome could end the lock of a later delivery.
