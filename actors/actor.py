@@ -433,11 +433,10 @@ class Actor(ABC, Generic[Options]):
         """
         config = self.config
         server = self.server
-        external = self.options.external
         await self.load_certificates()
         port = config.port + port_offset if config.port else 0
         await self.open_port(server.internal, server.listen, name, port, preferred_port)
-        if external is not None:
+        if self.options.external is not None:
             listen = partial(server.listen, listener=server.external)
             port = config.external_port + port_offset if config.external_port else 0
             await self.open_port(server.external, listen, f"external-{name}", port)

@@ -121,9 +121,8 @@ class RecordConverter:
     def _key_value(self, key: bytes) -> bytes | str:
         """Returns the JSON form of the key column for a key."""
         column = self.schema.declared[self.schema.key_column]
-        types = pa.types
         kind = column.storage
-        if not (column.extension == UUID or types.is_integer(kind) or kind in (pa.string(), pa.large_string())):
+        if not (column.extension == UUID or pa.types.is_integer(kind) or kind in (pa.string(), pa.large_string())):
             return key
         try:
             return key.decode()

@@ -327,12 +327,11 @@ class _RangeReader:
             RequestTimeout: The records did not arrive within `request.timeout.ms`.
         """
         consumer = self._consumer
-        topic = self._partition.topic
         deadline = time.monotonic() + self._timeout
         if not self._lock.acquire(timeout=self._timeout):
             raise self._timeout_error()
         try:
-            consumer.assign(TopicPartition(topic, 0, start))
+            consumer.assign(TopicPartition(self._partition.topic, 0, start))
             messages: list[Message] = []
             while start < end:
                 if time.monotonic() > deadline:

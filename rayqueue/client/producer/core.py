@@ -262,10 +262,9 @@ class ProducerCore:
         """
         sender = self.sender
         accumulator = self.accumulator
-        topic = batch.topic
         try:
             with self._lock:
-                error = sender.error or sender.pause_error or topic.error
+                error = sender.error or sender.pause_error or batch.topic.error
                 accepted = error is None and batch.size <= accumulator.available_memory
                 if accepted:
                     accumulator.append(batch, self._scheduler.now())

@@ -125,8 +125,7 @@ def message_size(data: ipc.Bytes, start: int, entry: IndexEntry) -> int:
     """Returns the decompressed size of one message. The arguments are the same as for `check_crc`."""
     length = entry.length
     header_length = entry.header_length
-    attributes = entry.attributes
-    if not attributes & COMPRESSION_MASK:
+    if not entry.attributes & COMPRESSION_MASK:
         return length
     message = memoryview(data)[start : start + length]
     return ipc.compressed_message_size(message[:header_length], message[header_length:])

@@ -274,8 +274,7 @@ class FileReader:
 
     def read(self, number: int, columns: Sequence[str] | None = None) -> pa.RecordBatch:
         """Returns a row group, with the given columns of the layout or with all of them."""
-        schema = self.layout.schema
-        fields = [field for field in schema if columns is None or field.name in columns]
+        fields = [field for field in self.layout.schema if columns is None or field.name in columns]
         import pyarrow.parquet as pq
 
         expected = self.row_groups[number].records

@@ -347,8 +347,7 @@ class LogHealth:
     def release_quarantine(self) -> None:
         """Deletes the quarantine if this replica has rejoined the ISR."""
         record = self._partition.record
-        broker_id = self._context.broker_id
-        if not self.suspect and broker_id in record.isr and len(record.isr) > 1:
+        if not self.suspect and self._context.broker_id in record.isr and len(record.isr) > 1:
             self._quarantine_attempts = 0
             self._delete_quarantine()
 

@@ -581,7 +581,6 @@ class Partition:
     async def _delete_remote_records(self, offset: int, deadline_s: float) -> None:
         """Commits the new start offset of a tiered partition. The uploader then deletes the files."""
         remote = self.remote
-        loop = self._context.loop
         if remote is None or offset <= remote.pointer.start_offset:
             return
         pointer = RemotePointer(start_offset=offset)
@@ -589,7 +588,7 @@ class Partition:
             CommitRemoteLogRequest(*self.key, self.leader_epoch, remote.uri, pointer)
         )
         while self.remote is not None and self.remote.pointer.start_offset < offset:
-            if loop.time() >= deadline_s:
+            if self._context.loop.time() >= deadline_s:
                 raise RequestTimeout(f"The leader of partition {self} has not learned of the new start offset yet.")
             await asyncio.sleep(DELETION_POLL_INTERVAL_S)
 

@@ -228,8 +228,7 @@ class ReplicaManager:
         Returns:
             The request, which holds the results.
         """
-        context = self.context
-        deadline_s = context.loop.time() + timeout_ms / 1000
+        deadline_s = self.context.loop.time() + timeout_ms / 1000
         request = DelayedProduce(len(batches), acks, deadline_s, on_complete, (connection.host, connection.number))
         caller = connection.peer.caller
         steps = self._queue_batches(request, batches, data, origin, caller, on_written, within_size_limit)

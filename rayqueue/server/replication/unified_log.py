@@ -230,8 +230,7 @@ class UnifiedLog:
 
     def _must_flush(self, is_transactional: bool) -> bool:
         name = self._partition.topic.name
-        config = self._partition.config
-        return durability.must_flush(name, config, is_transactional, self._context.has_flushed_topics)
+        return durability.must_flush(name, self._partition.config, is_transactional, self._context.has_flushed_topics)
 
     def cancel_flush_timer(self) -> None:
         """Cancels the fsync that `flush.ms` or a retry has planned."""

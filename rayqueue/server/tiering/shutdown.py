@@ -149,7 +149,6 @@ class ShutdownUploader:
         return missing
 
     def _check_partition(self, topic: Topic, partition: PartitionRecord, reports: _Round) -> MissingUpload | None:
-        state = self._metadata.state
         number = partition.partition
         end = reports.ends.get((topic.topic_id, number))
         if end is None or end.leader_epoch < partition.leader_epoch:
@@ -157,7 +156,7 @@ class ShutdownUploader:
         offsets = end.end_offset - topic.remote_pointer(number).end_offset
         if offsets <= 0:
             return None
-        if state.topic_config(topic).remote_log_copy_disable:
+        if self._metadata.state.topic_config(topic).remote_log_copy_disable:
             return MissingUpload(topic.name, number, offsets, "The topic has remote.log.copy.disable=true.", True)
         if (failure := reports.failures.get((topic.topic_id, number))) is not None:
             return MissingUpload(topic.name, number, offsets, failure.message, failure.is_permanent)
