@@ -117,7 +117,6 @@ class Actor(ABC, Generic[Options]):
         member_id: The id of the broker or coordinator.
         on_failure: Called when the actor must not continue, for example after an exception in a callback or a task.
         connector_factory: Creates `connector`.
-        disk_threads: The maximum number of threads in `disk_pool`.
         allocate: Allocates the memory for large requests.
         open_kafka_session: Serves the connection of a Kafka client. See `Server`.
         accept_http: Takes over the connection of an HTTP client. See `Server`.
@@ -137,7 +136,6 @@ class Actor(ABC, Generic[Options]):
         member_id: int,
         on_failure: FailureHandler = exit_process,
         connector_factory: ConnectorFactory = Connector,
-        disk_threads: int = 1,
         allocate: Allocator = allocate_lazily,
         open_kafka_session: OpenSession | None = None,
         accept_http: AcceptHttp | None = None,
@@ -151,7 +149,8 @@ class Actor(ABC, Generic[Options]):
         self.ready = threading.Event()
         self.stopping = False
         self.loop = new_event_loop()
-        self.disk_pool = concurrent.futures.ThreadPoolExecutor(disk_threads, f"{role}-disk")
+        # The single disk thread keeps the operations on the directory in order.
+        self.disk_pool = concurrent.futures.ThreadPoolExecutor(1, f"{role}-disk")
         self._name = f"{role} {member_id}"
         self.connector = connector_factory(options.member_token, options.cluster_id, self._name)
         self.server = Server(

@@ -187,8 +187,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         files: FileSystem | None = None,
         **keywords: Any,
     ) -> None:
-        # The single disk thread keeps the operations on the directory in order.
-        super().__init__("coordinator", options, options.coordinator_id, disk_threads=1, **keywords)
+        super().__init__("coordinator", options, options.coordinator_id, **keywords)
         self.quorum_role = ""
         self.cluster_id = options.cluster_id
         self.addresses = dict(options.peers)
