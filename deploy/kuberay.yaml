@@ -140,7 +140,7 @@ spec:
       spec:
         containers:
           - name: ray
-            image: &image registry.example.com/rayqueue:0.3.0
+            image: &image registry.example.com/rayqueue:0.4.0.dev0
             resources: &resources
               requests:
                 cpu: "2"

@@ -43,13 +43,12 @@ def random_effects(model: DiskState, rng: random.Random, count: int) -> list[mes
     """Returns valid random effects, which have already been applied to the model."""
     effects: list[messages.DiskEffect] = []
     for write in range(1, count + 1):
+        committed = max(model.base_index, model.snapshot.index, 1)  # Every voter starts with the first entry.
         match rng.randrange(12):
             case 0 | 1:
                 effect: messages.DiskEffect = messages.PersistVote(write, model.epoch + 1, rng.choice([None, ME]))
-            case 2 if model.end > max(model.base_index, model.snapshot.index):
-                effect = messages.Truncate(
-                    write, rng.randint(max(model.base_index, model.snapshot.index), model.end - 1)
-                )
+            case 2 if model.end > committed:
+                effect = messages.Truncate(write, rng.randint(committed, model.end - 1))
             case 3 if model.end > model.snapshot.index:
                 epoch = model.epoch_at(model.end) or 1
                 effect = messages.SaveSnapshot(

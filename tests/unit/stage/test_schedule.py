@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from random import Random
 
 import numpy as np
 import pyarrow as pa
@@ -168,7 +169,8 @@ def test_service_that_returns_briefly_between_two_outages_costs_no_record() -> N
 @pytest.mark.parametrize("interval_s", [0.0, 1.0], ids=["backlog", "trickle"])
 @pytest.mark.parametrize("seed", range(5))
 def test_service_that_fails_every_few_seconds_costs_no_record(seed: int, interval_s: float) -> None:
-    choices, outages, end_s = seeded_random(seed), [], 0.0
+    # The seeds are fixed in the soak too. Strikes are a heuristic, which blames a record that meets enough outages.
+    choices, outages, end_s = Random(seed), [], 0.0
     for _ in range(40):
         start_s = end_s + choices.uniform(0.2, 1.5)
         end_s = start_s + choices.uniform(0.5, 4)
