@@ -89,7 +89,10 @@ def test_nothing_unpickles_without_the_setting(start_cluster, marker: Path, tmp_
             rayqueue.train_iterator(topic, columns=columns, batch_format=batch_format, bootstrap_servers=env.servers)
         )
     # The files that rayqueue writes are also safe for other readers.
-    pq.read_table(export).to_pylist()
+    readable = pq.read_schema(export).names
+    if pa.cpp_version_info.major < 27:  # Old versions cannot read a null fixed-size list from Parquet.
+        readable = [name for name in readable if name != "in_fixed_list"]
+    pq.read_table(export, columns=readable).to_pylist()
     pa.ipc.open_stream(segment.read_bytes()).read_all().to_pylist()
     assert not marker.exists()
 

@@ -33,8 +33,9 @@ NAMES = pa.table(
         'a"b': [0, 6],
         "": [0, 7],
         "id\0x": [0, 8],
-        "s": [None, {"x": 9, "X": 10, "c.d": 11}],
-        "l": [[{"y": 0, "Y": 0}], [{"y": 12, "Y": 13}]],
+        # The types are explicit, because pyarrow 21 sorts the fields that it infers.
+        "s": pa.array([None, (9, 10, 11)], pa.struct({"x": pa.int64(), "X": pa.int64(), "c.d": pa.int64()})),
+        "l": pa.array([[(0, 0)], [(12, 13)]], pa.list_(pa.struct({"y": pa.int64(), "Y": pa.int64()}))),
     }
 )
 # Each column has one value, with the text that a table of records shows for it.
