@@ -178,6 +178,7 @@ def test_versions_resolve_like_a_reader_schema_and_keep_removed_fields() -> None
     expected = [fastavro.schemaless_reader(io.BytesIO(data), kind, new) for data, kind in [(first, old), (second, new)]]
     expected[0] |= {"note": "a", "code": {"int": 7, "string": None}}
     expected[1] |= {"note": None, "code": {"int": None, "string": "x"}}
+    expected[0]["at"]["tags"] = [b"\xff"]  # Before version 1.14, fastavro returns this default as text.
     table = decode([avro(old), avro(new)], [frame(1, second), frame(0, first), frame(1, second)])
     assert table.to_pylist() == [expected[1], expected[0], expected[1]]
     assert table.column_names == ["n", "distance", "note", "code", "at", "city"]
