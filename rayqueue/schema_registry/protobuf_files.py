@@ -29,7 +29,7 @@ from rayqueue.errors import InvalidSchema
 from rayqueue.schema_registry.names import check_name_length
 from rayqueue.schema_registry.protobuf_options import candidates, declarations, interpret_options, qualify
 from rayqueue.schema_registry.protobuf_parser import parse_source
-from rayqueue.schema_registry.protobuf_repairs import declared_name, repair, simplify
+from rayqueue.schema_registry.protobuf_repairs import declared_name, map_entries_of_single_fields, repair, simplify
 from rayqueue.schema_registry.protobuf_source import to_source
 
 # The name of the file in the pool. The name is fixed, because each reference to a schema can name it differently.
@@ -179,6 +179,8 @@ class ProtobufFiles:
             raise InvalidSchema("The Protobuf schema is invalid: It is nested too deeply.") from error
         except (TypeError, ValueError) as error:  # A descriptor contains a name that is not UTF-8.
             raise InvalidSchema(f"The Protobuf schema is invalid: {error}") from error
+        if map_entries_of_single_fields(file):  # protobuf 6 loads such a file, but then drops the field's values.
+            simplify(file)
         try:
             self._load(file)
         except InvalidSchema:

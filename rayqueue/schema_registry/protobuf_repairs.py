@@ -60,18 +60,26 @@ def simplify(file: FileDescriptorProto) -> None:
 
     These are extensions, defaults, and the mark on a map's entry that is also the type of a single field.
     """
-    single_types = set()
+    for entry in map_entries_of_single_fields(file):
+        entry.options.ClearField("map_entry")
+    file.ClearField("extension")
     for _, declaration in declarations(file):
         if isinstance(declaration, FieldDescriptorProto):
             declaration.ClearField("default_value")
-            if declaration.label != FieldDescriptorProto.LABEL_REPEATED:
-                single_types.add(declaration.type_name)
-    file.ClearField("extension")
-    for scope, declaration in declarations(file):
-        if isinstance(declaration, DescriptorProto):
+        elif isinstance(declaration, DescriptorProto):
             declaration.ClearField("extension")
-            if declaration.options.map_entry and f".{qualify(scope, declaration.name)}" in single_types:
-                declaration.options.ClearField("map_entry")
+
+
+def map_entries_of_single_fields(file: FileDescriptorProto) -> list[DescriptorProto]:
+    """Returns the messages that are marked as a map's entry, but are the type of a field that is not repeated."""
+    single_types = set()
+    entries = {}
+    for scope, declaration in declarations(file):
+        if isinstance(declaration, FieldDescriptorProto) and declaration.label != FieldDescriptorProto.LABEL_REPEATED:
+            single_types.add(declaration.type_name)
+        elif isinstance(declaration, DescriptorProto) and declaration.options.map_entry:
+            entries[f".{qualify(scope, declaration.name)}"] = declaration
+    return [entry for name, entry in entries.items() if name in single_types]
 
 
 def _repair_enums(parent: Any, scope: str, messages: Any, taken: set[str], syntax: str) -> None:
