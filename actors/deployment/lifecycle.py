@@ -30,6 +30,7 @@ from rayqueue.errors import (
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import TokenSource
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.tiering import MissingUpload
 from rayqueue.ray_api import named_actors
@@ -152,6 +153,9 @@ def start_cluster(request: StartRequest) -> ClusterOverview:
     the call that created the cluster shuts it down after a failure.
     """
     if _is_active(request.name):
+        level = overview(request.name, START_TIMEOUT_S).controller.feature_level
+        if level < THIS_RELEASE.min_level:  # A program may join the cluster of the next release, whatever its level.
+            THIS_RELEASE.check_level(level)
         return _wait_for_start(request, None, is_new=False)
     data_dir = request.data_dir or resolve_data_dir(default_data_dir(request.name, os.environ))
     # Only the first actors are created here. All others inherit the runtime environment from them.

@@ -142,7 +142,7 @@ class OsFiles:
             while data:
                 written = os.pwrite(fd, data, position)
                 data = data[written:]
-                position = position + written
+                position += written
         finally:
             os.close(fd)
 

@@ -34,7 +34,7 @@ DEAD_LETTER_SETTING = "errors.deadletterqueue.topic.name"
 SOURCES_SETTING = "errors.deadletterqueue.source.topics"
 # The cluster-wide default of a setting has this prefix before the setting's name, as in Kafka.
 DEFAULT_PREFIX = "group."
-_LEVEL_OF_DEFAULTS = 2
+_LEVEL_OF_DEFAULTS = 2  # The feature level that has introduced them.
 # A queue needs the built-in values of these settings. It would otherwise skip items, lose the locks of running tasks,
 # or delete an item after a dead letter without its content.
 _NOT_INHERITED_BY_QUEUES = frozenset(

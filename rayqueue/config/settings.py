@@ -62,6 +62,7 @@ _UNSUPPORTED = {
     "reconnect.backoff.ms": "Set retry.backoff.ms.",
     "reconnect.backoff.max.ms": "Set retry.backoff.max.ms.",
     "default.topic.config": "Pass its entries directly as settings of the client.",
+    "format": "Pass batch_format to choose the type of the batches, or set value.format to decode the values.",
     "on.delivery": "Pass on_delivery to produce().",
     "allow.auto.create.topics": "The cluster's setting auto.create.topics.enable decides that. Omit the setting.",
     "topic": _PASS_TOPIC,

@@ -273,8 +273,8 @@ def _tail_events(reader: TopicReader, topic: str, selection: RecordSelection) ->
                 newest = pa.Table.from_batches([], layout.table_schema)
                 yield "schema", layout.describe()
             matches = pa.Table.from_batches(map(record_filter.apply, table.combine_chunks().to_batches()), table.schema)
-            size = size + table.nbytes
-            matched = matched + matches.num_rows
+            size += table.nbytes
+            matched += matches.num_rows
             progress["scanned"] += table.num_rows
             newest = _newest(pa.concat_tables([newest, matches]))
         if size >= TAIL_BYTES:

@@ -245,7 +245,7 @@ def _subtract(intervals: Iterable[Interval], removed: Sequence[Interval]) -> lis
         while index < len(removed) and removed[index][0] < end:
             remaining.append((start, removed[index][0]))
             start = removed[index][1]
-            index = index + 1
+            index += 1
         remaining.append((start, end))
     return [(start, end) for start, end in remaining if start < end]
 

@@ -426,7 +426,7 @@ class TrainingPlan:
                 first = selected.pop().start
             selected.append(Slice(partition, first, stop + index_to_offset))
             start = stop
-            number = number + 1
+            number += 1
         return selected
 
 

@@ -21,6 +21,7 @@ import struct
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
+from rayqueue._internal.version import __version__
 from rayqueue.errors import ProtocolError, UnsupportedVersion
 from rayqueue.protocol.api import HANDSHAKE, Api, HandshakeResponse
 
@@ -126,10 +127,10 @@ def negotiate_version(api: Api[Any, Any], handshake: HandshakeResponse) -> int:
                 f"The {role} does not support the {api.name} request. Check the address. If the cluster runs an older "
                 "release of rayqueue, upgrade it."
             )
-        older, newer = (f"the {role}", "this process") if highest < api.min_version else ("this process", f"the {role}")
+        age = "old" if highest < api.min_version else "new"
         raise UnsupportedVersion(
-            f"The rayqueue release of {older} is too old for that of {newer}, so they have no common version of the "
-            f"{api.name} request. Use the same or a neighbouring release."
+            f"The {role} runs a release that is too {age} for rayqueue {__version__}. They have no common version of "
+            f"the {api.name} request. Use the same or a neighbouring release, as docs/upgrades.md describes."
         )
     return version
 

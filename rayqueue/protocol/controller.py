@@ -177,7 +177,7 @@ class MetadataResponse(ApiMessage):
 
     Attributes:
         forbidden: The requested names that the user may not describe, whether or not those topics exist.
-        feature_level: The level of the cluster.
+        feature_level: The level of the cluster, which the clients of release 0.3 read.
     """
 
     cluster_id: str

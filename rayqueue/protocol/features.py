@@ -43,8 +43,8 @@ class Release(FrozenApiMessage, frozen=True):
                 f"The cluster has feature level {level}, but rayqueue {self.version} needs at least level "
                 f"{self.min_level}. Its data was not changed. Install rayqueue {PREVIOUS_RELEASE} on all nodes. Run "
                 "'rayqueue start' with the same --name and --data-dir if the cluster is stopped, or 'rayqueue upgrade' "
-                "if it is running. Run 'rayqueue upgrade --finalize', and deploy each stage again. Then install this "
-                "release, and run 'rayqueue upgrade'."
+                "if it is running. Run 'rayqueue upgrade --finalize', and deploy your applications and stages again. "
+                "Then install this release, and run 'rayqueue upgrade'. See docs/upgrades.md."
             )
 
 

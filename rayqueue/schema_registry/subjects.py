@@ -341,8 +341,8 @@ class Registry:
             schema = self.schemas[self.referenced(reference).schema_id]
             if schema.schema_type is not schema_type:
                 raise InvalidSchema(f"The reference {reference.name!r} is {schema.schema_type}, not {schema_type}.")
-            count = count + 1
-            size = size + len(schema.descriptor or schema.text)
+            count += 1
+            size += len(schema.descriptor or schema.text)
             if count + len(pending) > MAX_REFERENCES or depth > MAX_REFERENCE_DEPTH or size > MAX_RESOLVED_BYTES:
                 raise InvalidSchema(
                     f"A schema can have at most {MAX_REFERENCES} direct and indirect references, {MAX_REFERENCE_DEPTH} "

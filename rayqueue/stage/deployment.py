@@ -56,7 +56,7 @@ SLOW_START_REPORTS = 3
 
 
 class StageIdentity(NamedTuple):
-    """The stage that a supervisor runs."""
+    """The stage that a supervisor runs. The ids are "" if it has not been deployed again since release 0.2."""
 
     name: str
     group_id: str
@@ -75,7 +75,7 @@ class StageIdentity(NamedTuple):
 
 
 class Supervisor:
-    """Calls the supervisor of a stage, which can run any release. Every method can raise `StageNotFound`."""
+    """Calls the supervisor of a stage, which can run another release. Every method can raise `StageNotFound`."""
 
     def __init__(self, actor: Any) -> None:
         self.actor = actor
@@ -232,7 +232,7 @@ def _group_of(supervisor: Supervisor | None, cluster_id: str) -> str:
         identity = supervisor.identity(KILL_TIMEOUT_S)
     except (StageNotFound, StageFailed, ray.exceptions.GetTimeoutError):
         return ""
-    return identity.group_id if identity.cluster_id == cluster_id else ""
+    return identity.group_id if identity.cluster_id in (cluster_id, "") else ""
 
 
 def _check_source(spec: StageSpec, stage: StageDescription) -> None:
@@ -247,7 +247,7 @@ def _check_replaceable(spec: StageSpec, supervisor: Supervisor) -> None:
     """Raises `ConfigError` if a supervisor with the stage's name runs another stage. Ray's names span all clusters."""
     with suppress(StageNotFound, StageFailed, ray.exceptions.GetTimeoutError):
         other = supervisor.identity(KILL_TIMEOUT_S)
-        is_same_cluster = other.cluster_id == spec.cluster_id
+        is_same_cluster = other.cluster_id in (spec.cluster_id, "")
         if (is_same_cluster and other.group_id == spec.group_id) or supervisor.status().state in INACTIVE_STATES:
             return
         owner = f"the group {other.group_id!r}" if is_same_cluster else "another rayqueue cluster"

@@ -91,7 +91,7 @@ class StageInput:
         config = ConsumerConfig.parse(decoding_settings(spec))
         self._allow_pickle = config.allow_pickle
         self._source_id = source.topic_id
-        # A stage of release 0.2 has no version, and one of a deleted topic does not apply to its successor.
+        # An untyped source has no version, and that of a deleted topic does not apply to its successor.
         is_known = spec.schema_version is not None and spec.source_id == source.topic_id
         self._version = spec.schema_version if is_known else source.schema.version
         self._is_decoded = config.decodes and not source.typed

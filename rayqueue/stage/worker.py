@@ -372,7 +372,7 @@ class StageWorker:
         finally:
             self._polled_s = time.monotonic()
             self._waiting_since_s = None
-            self._idle_s = self._idle_s + self._polled_s - started_s
+            self._idle_s += self._polled_s - started_s
         for batch in self._input.batches(table):
             self._schedule.add(batch)
         if not table.num_rows and self._commit_at_s == math.inf and not self._needs_rewind:

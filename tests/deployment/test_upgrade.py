@@ -27,6 +27,7 @@ from rayqueue.server.raft.messages import RECORDS
 from rayqueue.server.raft.storage import read_state
 from rayqueue.testing import wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT, send_signal, wait_until_healthy
+from tests.acceptance.transaction_support import commit_stage_progress
 from tests.deployment.builds import (
     NEXT_LEVEL,
     NEXT_RECORD_TAG,
@@ -273,4 +274,23 @@ def test_upgrade_does_not_begin_while_two_brokers_are_down(new, data_dir):
     finally:
         for process in paused:
             send_signal(process, signal.SIGCONT)
+    assert pids(cluster) == before
+
+
+@pytest.mark.slow
+def test_running_cluster_is_left_alone_if_a_stage_or_its_level_is_too_old(data_dir, monkeypatch):
+    cluster = rayqueue.start(NAME, 1, data_dir, SMALL)
+    before = pids(cluster)
+    with rayqueue.AdminClient(cluster=NAME) as admin:
+        admin.create_topic("source", partitions=1)
+        commit_stage_progress({"cluster": NAME}, "without-entry", "source", 0, target="target")
+        with rayqueue.Consumer("source", cluster=NAME, group_id="without-entry", enable_auto_commit=False) as worker:
+            wait_until(lambda: worker.poll(0.1) or worker.assignment(), RAY_TIMEOUT, "the worker to join")
+            with pytest.raises(errors.UnsupportedVersion, match="without-entry"):
+                upgrade(NAME)
+
+    later_release = msgspec.structs.replace(THIS_RELEASE, min_level=NEXT_LEVEL, max_level=NEXT_LEVEL)
+    monkeypatch.setattr("rayqueue.actors.deployment.lifecycle.THIS_RELEASE", later_release)
+    with pytest.raises(errors.UnsupportedVersion):
+        rayqueue.start(NAME)
     assert pids(cluster) == before

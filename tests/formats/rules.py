@@ -29,10 +29,10 @@ DIGESTS = {
 }
 # No process serves both of these RPCs, and release 0.2.0 has published their key.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
-# Only processes of release 0.2 needed these layouts. A layout of stored data never belongs here.
+# No supported release depends on these layouts. A layout of stored data never belongs here.
 RETIRED = {
     "pickle rayqueue.stage.worker:WorkerReport",
-    "method rayqueue.stage.supervisor:StageWorkerActor.report",  # Its published signature names that class.
+    "method rayqueue.stage.supervisor:StageWorkerActor.report",  # The method must stay, but no longer has that type.
 }
 
 _RPC_MESSAGE = re.compile(r"(?:request|response) \d+ \w+, version (\d+)")

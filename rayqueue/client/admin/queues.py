@@ -234,7 +234,7 @@ def oldest_items(queues: Sequence[TopicInfo], progress: ShareProgress, logs: Log
 
 def _without_delayed(share: SharePartitionSummary) -> SharePartitionSummary:
     """Starts a summary at its oldest item that is not delayed, so that a long delay does not look like a backlog."""
-    return msgspec.structs.replace(share, start_offset=max(share.start_offset, share.oldest_due_offset))
+    return msgspec.structs.replace(share, start_offset=share.oldest_due_offset)
 
 
 def describe_queue(

@@ -225,7 +225,7 @@ class _Survey:
     def _visit(self, values: _Values, value: Any, depth: int) -> None:
         """Records one value. A column has the depth 0."""
         if values.last_sample != self._samples:
-            values.samples = values.samples + 1
+            values.samples += 1
             values.last_sample = self._samples
         if value is None:
             return

@@ -293,7 +293,7 @@ def _read_indexes(payload: bytes) -> tuple[list[int], int]:
     shift = 0
     for size, byte in enumerate(payload[: 2 * _MAX_INDEXES], 1):
         number = number | (byte & 0x7F) << shift
-        shift = shift + 7
+        shift += 7
         if byte < 0x80:
             numbers.append(number >> 1 ^ -(number & 1))
             number = shift = 0

@@ -178,7 +178,7 @@ class QueueHandle:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _format=item_format(state["format_name"]))
-        self._settings = without_environment(self._settings)
+        self._settings = without_environment(self._settings)  # A handle that release 0.2 stored may name no cluster.
 
     @property
     def settings(self) -> Mapping[str, Any]:

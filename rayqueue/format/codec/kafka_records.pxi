@@ -314,26 +314,26 @@ cdef class KafkaBatchWriter:
             fail_corrupt("The metadata does not describe an uncompressed batch of this size.")
         self.json.open(message)
         open_column(&self.records.timestamps, message, node, buffer, message.rows, 0, 64)
-        node = node + 1
-        buffer = buffer + 2
+        node += 1
+        buffer += 2
         self.has_keys = attributes & HAS_KEYS
         self.has_headers = attributes & HAS_HEADERS
         if self.has_keys:
             open_column(&self.records.keys, message, node, buffer, message.rows, 4, VARIABLE_SIZE)
-            node = node + 1
-            buffer = buffer + 3
+            node += 1
+            buffer += 3
         if self.has_headers:
             open_headers(&self.records.headers, message, node, buffer)
-            node = node + HEADER_NODES
-            buffer = buffer + HEADER_BUFFERS
+            node += HEADER_NODES
+            buffer += HEADER_BUFFERS
         if attributes & HAS_TOMBSTONES:
             open_column(&self.tombstones, message, node, buffer, message.rows, 0, 1)
-            node = node + 1
-            buffer = buffer + 2
+            node += 1
+            buffer += 2
         if attributes & HAS_RESCUED:
             open_column(&self.rescued_values, message, node, buffer, message.rows, 4, VARIABLE_SIZE)
-            node = node + 2
-            buffer = buffer + 6
+            node += 2
+            buffer += 6
         if message.node_count != node + is_sparse or message.buffer_count != buffer + 2 * is_sparse:
             fail_corrupt("The batch does not have the columns of its topic.")
         return 0

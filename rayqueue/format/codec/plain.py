@@ -706,7 +706,7 @@ def to_kafka(data: Bytes, entries: bytes, offset: int, max_bytes: int) -> KafkaR
                 run.next_offset = row_offset
                 return run
             payload += record
-            run.count = run.count + 1
+            run.count += 1
             run.max_timestamp = max(run.max_timestamp, timestamp)
         run.next_offset = _wrap(entry.last_offset + 1)
     run.payload = bytes(payload)

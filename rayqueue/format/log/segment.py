@@ -361,8 +361,8 @@ class Segment:
                     break
                 if last_offset >= limit or (count and size + length > max_bytes):
                     return entries[: count * ENTRY_SIZE], size, all_attributes, offset
-                count = count + 1
-                size = size + length
+                count += 1
+                size += length
                 offset = last_offset + 1
                 all_attributes |= attributes
             if offset >= limit or count * ENTRY_SIZE < len(entries):
@@ -405,9 +405,9 @@ def _fitting_batches(entries: bytes, data: ipc.Bytes, max_bytes: int) -> LogSlic
         size = message_size(data, end, entry)
         if count and total + size > max_bytes:
             break
-        count = count + 1
-        total = total + size
-        end = end + entry.length
+        count += 1
+        total += size
+        end += entry.length
     if not count:
         return None
     return LogSlice(

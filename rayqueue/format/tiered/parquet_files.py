@@ -145,7 +145,7 @@ class FileWriter:
             self._buffered_bytes += size
             self.arrow_bytes += size
             first = stop
-            counted = counted + size
+            counted += size
             if self._buffered_bytes >= ROW_GROUP_BYTES:
                 self._write_row_group()
         self.end_offset = end_offset

@@ -117,7 +117,7 @@ class RemoteBatches:
             pieces += batch.metadata, batch.body
             entries.append(pack_entry(batch.header, size, length, len(batch.metadata)))
             offset = batch.header.last_offset + 1
-            size = size + length
+            size += length
             if size >= max_bytes * 3 // 4:  # Another batch would have only a few rows.
                 break
         return LogSlice(b"".join(entries), b"".join(pieces), first, offset, size) if entries else None

@@ -126,7 +126,7 @@ class FetchApi:
             await self._read_changed(fetch)
             if fetch.is_complete or fetch.is_full or fetch.used_bytes >= min_bytes or loop.time() >= deadline_s:
                 return
-            if request.connection.closed:  # It has closed during the read, so it would not end the wait.
+            if request.connection.closed:  # A connection that closed during the read can no longer wake the session.
                 return
             if request.memory_bytes + fetch.used_bytes <= ALLOWANCE_BYTES:
                 await session.wait(deadline_s)

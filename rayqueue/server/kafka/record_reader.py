@@ -152,7 +152,7 @@ class RecordReader:
                 break
             found.append(shared)
             offset = shared.next_offset
-            limit = limit - shared.size
+            limit -= shared.size
         if offset >= end:
             return found, False
         converted = self._convert_writes(read.partition, offset, read.bounds, limit)

@@ -387,7 +387,7 @@ class ConsumerSubscription(PartitionSubscription):
         room = min(MAX_INLINE_BYTES, self.session.credit, self.session.context.config.fetch_max_bytes)
         while offset < end and (batches := self.partition.recent_batches.get(offset)) is not None:
             offset = batches.next_offset
-            room = room - batches.decompressed_size
+            room -= batches.decompressed_size
             if room <= 0:
                 return False
         return self.offset < end == offset

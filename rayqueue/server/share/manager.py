@@ -725,7 +725,7 @@ class SharePartitionManager:
                         records = AcquiredRecords(offset, encoded.end_offset, delivery_count)
                         deliveries.append(Delivery(share, records, encoded.data))
                         partition.topic.traffic.bytes_out += encoded.size
-                        result.size = result.size + encoded.size
+                        result.size += encoded.size
                         offset = encoded.end_offset
                     if offset < end or len(ranges) > 1:
                         await asyncio.sleep(0)

@@ -100,8 +100,8 @@ class StoredBatches:
             batch_size = message_size(self._data, self._position(stop), self._fields[stop])
             if size + batch_size > max_bytes and (size or entry.record_count > 1):
                 break
-            stop = stop + 1
-            size = size + batch_size
+            stop += 1
+            size += batch_size
         if stop == row:
             return self._cut_batch(row, first, end, max_bytes)
         last = self._fields[stop - 1]

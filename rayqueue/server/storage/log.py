@@ -311,7 +311,7 @@ class Log:
                     epochs = [*epochs, (header.leader_epoch, offset)]
                 pieces += (batch.metadata, batch.body)
                 entries += pack_entry(header, position, length, len(batch.metadata))
-                position = position + length
+                position += length
                 offset = header.last_offset + 1
             assert segment is not None
             writes.append((segment, pieces, entries, position, offset))

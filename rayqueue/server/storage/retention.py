@@ -78,7 +78,7 @@ def find_expired(
         if not limit or span.next_offset > high_watermark:
             return False
         start = max(start, span.next_offset)
-        remaining_bytes = remaining_bytes - span.size
+        remaining_bytes -= span.size
         limits[limit] = None
         return True
 
