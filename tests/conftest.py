@@ -205,11 +205,14 @@ def fast_garbage_collection() -> None:
     gc.freeze()
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(autouse=True)
 def restore_sigint_handler() -> None:
-    """Restores the SIGINT handler, which is disabled in the background jobs of a shell without job control."""
-    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
+    """Gives each test Python's own handler of SIGINT.
+
+    A shell without job control disables the signal in its background jobs. Ray Train replaces the handler in `fit`,
+    and never restores it.
+    """
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture(scope="session", autouse=True)
