@@ -17,8 +17,8 @@ from ray.data.block import Block, BlockAccessor
 from ray.exceptions import RayTaskError
 
 from rayqueue._internal.error_text import causes
-from rayqueue.client.conversion.coercion import CONVERSION_ERRORS, exact_array
 from rayqueue.client.conversion.decoding import to_declared
+from rayqueue.client.conversion.python_values import CONVERSION_ERRORS, exact_array
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.config.clients import ProducerConfig

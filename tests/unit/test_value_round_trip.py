@@ -15,7 +15,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from rayqueue.client.conversion.coercion import RowValidator, TableConverter
+from rayqueue.client.conversion.rows import RowValidator
+from rayqueue.client.conversion.table_converter import TableConverter
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.json.json_columns import InvalidJson
 from rayqueue.format.schema.log_schema import LogSchema

@@ -34,13 +34,14 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.conversion.coercion import RowValidator, TableConverter
+from rayqueue.client.conversion.rows import RowValidator
 from rayqueue.client.conversion.serialization import (
     check_row_sizes,
     encode_batch,
     make_serializer,
     split_by_size,
 )
+from rayqueue.client.conversion.table_converter import TableConverter
 from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.network.scheduler import Future
 from rayqueue.client.producer.expiry import age_limit_ms

@@ -14,7 +14,9 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.conversion.coercion import RowValidator, TableConverter, exact_array
+from rayqueue.client.conversion.python_values import exact_array
+from rayqueue.client.conversion.rows import RowValidator
+from rayqueue.client.conversion.table_converter import TableConverter
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE

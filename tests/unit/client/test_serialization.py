@@ -8,7 +8,6 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.conversion.coercion import TableConverter
 from rayqueue.client.conversion.serialization import (
     check_row_sizes,
     encode_batch,
@@ -16,6 +15,7 @@ from rayqueue.client.conversion.serialization import (
     split_by_size,
     to_bytes,
 )
+from rayqueue.client.conversion.table_converter import TableConverter
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 

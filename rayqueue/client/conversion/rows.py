@@ -1,0 +1,197 @@
+"""Validation of the single rows that `produce` receives for a typed topic."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, MappingView, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import is_dataclass
+from datetime import date, time, timedelta
+from numbers import Number
+from typing import Any
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from rayqueue.client.conversion.python_values import (
+    BOOL8,
+    CONVERSION_ERRORS,
+    Encoded,
+    build_array,
+    convert_value,
+    converter_for,
+)
+from rayqueue.errors import SchemaMismatch
+from rayqueue.format.schema.column_types import (
+    ColumnType,
+)
+from rayqueue.format.schema.former_names import ConflictingNames
+from rayqueue.format.schema.log_schema import LogSchema, parse_key
+
+_SCALAR_TYPES = frozenset({int, float, str, bytes, bool, type(None)})
+_IMMUTABLE_TYPES = (date, time, timedelta, str, bytes, pa.Scalar, pa.Array, pa.ChunkedArray, Number)
+
+
+class TypedValue(msgspec.Struct, gc=False):
+    """The validated value of one record of a typed topic.
+
+    Attributes:
+        validator: The validator of the schema version whose names `row` uses.
+        row: The columns. A tombstone has at most the key column.
+    """
+
+    validator: RowValidator
+    row: dict[str, Any]
+    is_tombstone: bool = False
+
+
+class RowValidator:
+    """Validates each row of a typed topic when it is produced, so that an invalid row cannot fail a whole batch.
+
+    Args:
+        schema: The version of the topic's schema.
+        topic: The topic's name, for error messages.
+    """
+
+    def __init__(self, schema: LogSchema, topic: str) -> None:
+        self.schema = schema
+        self._topic = topic
+        self._types = schema.declared
+        self._names = frozenset(self._types)
+        self._former_names = schema.former_names
+        self._checks = [(name, column.field.nullable, _simple_size(column)) for name, column in self._types.items()]
+
+    def validate(self, row: Any, is_partial: bool = False) -> tuple[dict[str, Any], int]:
+        """Returns a copy of the row that shares no mutable value with it, and its approximate size in bytes.
+
+        The copy has the current names of the fields. With `is_partial`, the row may lack required columns.
+
+        Raises:
+            SchemaMismatch: The row is not a dict, or a column is unknown, is missing or has another type.
+        """
+        if type(row) is not dict and not isinstance(row, Mapping):
+            advice = " Pass dataclasses.asdict(value)." if is_dataclass(row) else ""
+            raise SchemaMismatch(
+                f"Topic {self._topic!r} is typed, so the value must be a dict with the columns "
+                f"{', '.join(self._types)}, not {type(row).__name__}.{advice}"
+            )
+        if self._former_names is not None:
+            with explaining_conflicts(self._topic):
+                row = self._former_names.translate_value(row)
+        if not self._names.issuperset(row):
+            unknown = row.keys() - self._names
+            raise SchemaMismatch(
+                f"Topic {self._topic!r} has no column {min(map(str, unknown))!r}. Its columns are "
+                f"{', '.join(self._types)}."
+            )
+        copy = {**row}
+        size = 0
+        for name, nullable, simple_size in self._checks:
+            value = copy.get(name)
+            try:
+                if value is not None:
+                    value_size = simple_size(value)
+                    if value_size is None:
+                        value, value_size = _prepare(value, self._types[name])
+                        copy[name] = value
+                    size += value_size
+            except (*CONVERSION_ERRORS, RecursionError) as error:
+                raise SchemaMismatch(
+                    f"Column {name!r} of topic {self._topic!r} has type {self._types[name]} and cannot store this "
+                    f"{type(row[name]).__name__} ({str(error).splitlines()[0]})."
+                ) from error
+            if value is None and not nullable and not is_partial:
+                raise SchemaMismatch(f"Column {name!r} of topic {self._topic!r} is not nullable and requires a value.")
+        return copy, size
+
+    def validate_record(self, row: Any, key: Any) -> tuple[TypedValue, int]:
+        """Returns the value of a record and its approximate size in bytes.
+
+        Args:
+            row: A dict, or None for a tombstone.
+            key: For a topic with a key column, the key that the caller gave, or None.
+
+        Raises:
+            SchemaMismatch: The row is invalid, or the key does not match the key column.
+        """
+        name = self.schema.key_column
+        if row is None:
+            copy, size = self.validate({} if key is None else {name: self._key_value(key)}, is_partial=True)
+            return TypedValue(self, copy, True), size
+        copy, size = self.validate(row)
+        if key is not None and self.validate({name: self._key_value(key)}, is_partial=True)[0][name] != copy.get(name):
+            raise SchemaMismatch(
+                f"The key {key!r:.60} differs from the key column {name!r} of topic {self._topic!r}. Omit the key."
+            )
+        return TypedValue(self, copy), size
+
+    def _key_value(self, key: Any) -> Any:
+        """Returns the value of the key column for a key, which can also be the bytes that Kafka clients use."""
+        name = self.schema.key_column
+        try:
+            return parse_key(key, self._types[name].storage) if isinstance(key, bytes) else key
+        except ValueError as error:
+            raise SchemaMismatch(f"The key does not fit column {name!r} of topic {self._topic!r}: {error}.") from error
+
+    def to_columns(self, rows: Sequence[Mapping[str, Any]]) -> list[pa.Array]:
+        """Converts validated rows to the topic's columns, without `timestamp`."""
+        return [build_array([row.get(name) for row in rows], column.storage) for name, column in self._types.items()]
+
+
+@contextmanager
+def explaining_conflicts(topic: str) -> Iterator[None]:
+    try:
+        yield
+    except ConflictingNames as error:
+        raise SchemaMismatch(f"Cannot write field {error.path!r} of topic {topic!r}, because {error}.") from None
+
+
+def _simple_size(column: ColumnType) -> Callable[[Any], int | None]:
+    """Returns a function that returns the size of a common, valid and immutable value, and None for any other."""
+    types = pa.types
+    kind = column.storage
+    if types.is_integer(kind):
+        bits = kind.bit_width
+        low, high = (-(1 << bits - 1), 1 << bits - 1) if types.is_signed_integer(kind) else (0, 1 << bits)
+        return lambda value: 8 if type(value) is int and low <= value < high else None
+    if types.is_float64(kind):
+        return lambda value: 8 if type(value) is float else None
+    if (types.is_string(kind) or types.is_large_string(kind)) and not column.is_json:
+        return lambda value: len(value) if type(value) is str and value.isascii() else None
+    if (types.is_binary(kind) or types.is_large_binary(kind)) and not column.is_pickled:
+        return lambda value: len(value) if type(value) is bytes else None
+    return lambda value: None
+
+
+def _prepare(value: Any, column: ColumnType) -> tuple[Any, int]:
+    """Validates a value, and returns a copy for `build_array` and its size. The copy of NaT is None."""
+    if isinstance(value, bool) and not (
+        column.storage == pa.bool_() or column.is_pickled or column.is_json or column.extension == BOOL8
+    ):
+        raise TypeError("a bool is not a number")
+    prepared = convert_value(converter_for(column), value)
+    if type(prepared) is Encoded:
+        return prepared, prepared.row.get_total_buffer_size()
+    prepared = _snapshot(prepared)
+    row = pa.array([prepared], column.storage)
+    return None if row.null_count else prepared, row.nbytes
+
+
+def _snapshot(value: Any) -> Any:
+    """Copies everything mutable in a value, because the row is encoded after `produce` has returned."""
+    if type(value) in _SCALAR_TYPES or isinstance(value, _IMMUTABLE_TYPES):
+        return value
+    if isinstance(value, bytearray):  # The copy is not `bytes`, because a buffer can also be a list of numbers.
+        return bytearray(value)
+    if isinstance(value, memoryview):
+        return bytearray(value) if value.format == "B" else np.array(value, order="C").data
+    if isinstance(value, (list, tuple)):
+        items = value if _SCALAR_TYPES.issuperset(map(type, value)) else map(_snapshot, value)
+        return list(items) if isinstance(value, list) else tuple(items)
+    if isinstance(value, Mapping):
+        return {key: _snapshot(item) for key, item in value.items()}
+    # The `copy` method of an array or a Series of objects would share the items.
+    if getattr(value, "dtype", None) == np.object_ or isinstance(value, (Iterator, MappingView)):
+        return [_snapshot(item) for item in value]
+    return value.copy() if isinstance(value, np.ndarray) else deepcopy(value)

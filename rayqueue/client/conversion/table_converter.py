@@ -1,0 +1,498 @@
+"""Conversion of tables, DataFrames, NumPy batches and lists of rows to the record batches of a topic."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from rayqueue.client.conversion.casts import cast_column, decode_dictionary
+from rayqueue.client.conversion.decoding import to_declared
+from rayqueue.client.conversion.python_values import (
+    CONVERSION_ERRORS,
+    OVERFLOW_THRESHOLDS,
+    check_json_texts,
+    convert_value,
+    exact_array,
+    plain_column,
+)
+from rayqueue.client.conversion.rows import explaining_conflicts
+from rayqueue.client.conversion.serialization import Serializer, check_timestamp, timestamp_ms
+from rayqueue.errors import SchemaMismatch, SerializationError
+from rayqueue.format.batch_header import OPTIONAL_COLUMNS
+from rayqueue.format.schema.column_types import (
+    ColumnType,
+    is_list,
+    is_text_or_bytes,
+)
+from rayqueue.format.schema.log_schema import LogSchema, key_bytes
+from rayqueue.format.schema.schemas import (
+    DEFAULT_SCHEMA,
+    TIMESTAMP_TYPE,
+    declared_type,
+    leaf_types,
+    nulls,
+    timestamp_array,
+)
+
+log = logging.getLogger("rayqueue.client")
+
+_UNNAMED_INDEX_PREFIX = "__index_level_"
+_MAX_CACHED_NULL_ROWS = 64 * 1024
+
+
+def _wrong_columns(message: str) -> SchemaMismatch:
+    return SchemaMismatch(message, has_wrong_columns=True)
+
+
+class TableConverter:
+    """Converts the data of `produce_batch` to a record batch that the log can store.
+
+    Args:
+        schema: The version of the topic's schema.
+        topic: The topic's name, for error messages.
+        key_serializer: The producer's key serializer. A topic with a key column ignores it.
+        value_serializer: The producer's value serializer. A typed topic ignores it.
+    """
+
+    def __init__(
+        self,
+        schema: LogSchema,
+        topic: str,
+        *,
+        key_serializer: Serializer | None = None,
+        value_serializer: Serializer | None = None,
+    ) -> None:
+        self.schema = schema
+        self._fields = {field.name: field for field in (*schema.stored(OPTIONAL_COLUMNS), *schema.stored())}
+        self._metadata_columns = schema.names
+        self._timestamp_column = schema.names.timestamp
+        self._types = {name: declared_type(field) for name, field in self._fields.items()}
+        self._json_columns = [one for one in schema.extension_columns if any(node.is_json for node in one.walk())]
+        self._former_names = schema.former_names
+        self._topic = topic
+        self._typed = schema.typed
+        self._reported_columns: set[str] = set()
+        self._key_serializer = None if schema.key_column else key_serializer
+        self._value_serializer = None if schema.typed else value_serializer
+
+    def convert(
+        self, data: Any, now_ms: int, key_column: str | None = None, inherited: pa.Table | None = None
+    ) -> pa.RecordBatch:
+        """Returns the rows as one record batch. Arrow data of the right type is not copied, and all other data is.
+
+        Args:
+            data: Any data that `Producer.produce_batch` accepts.
+            now_ms: The timestamp for rows that have none.
+            key_column: For an untyped topic, the column that contains the keys. Integers become 8 big-endian bytes.
+            inherited: The columns `key` and `headers` for data that lacks them. The rows match by their position. A
+                table with too few rows is ignored, and so is the key for a topic with a key column.
+
+        Raises:
+            SchemaMismatch: A column is missing, is unknown, occurs twice or cannot be converted without loss.
+            SerializationError: A serializer failed or cannot be applied, or a timestamp is out of range.
+        """
+        if key_column is not None and not isinstance(key_column, str):
+            raise SchemaMismatch(f"key_column must be the name of a column, not {key_column!r}.")
+        if isinstance(data, (list, tuple)):
+            table = self._from_dicts(data, key_column)
+        else:
+            table = self._from_columns(data, key_column)
+            if self._key_serializer or self._value_serializer:
+                self._check_serialized(table, key_column)
+        rows = table.num_rows
+        if self._former_names is not None:
+            with explaining_conflicts(self._topic):
+                fields, translated = self._former_names.translate_columns(list(table.schema), table.columns)
+            table = type(table).from_arrays(translated, schema=pa.schema(fields))
+        if inherited is not None and inherited.num_rows >= rows:
+            table = self._with_inherited(table, inherited.slice(0, rows))
+        columns = self._select_columns(table, key_column)
+        timestamps = self._timestamps(columns.get(self._timestamp_column), rows, now_ms)
+        names = self._metadata_columns
+        is_partial = self._typed and (names.tombstone in columns or names.rescued_error in columns)
+
+        def convert(name: str, may_be_null: bool) -> pa.Array:
+            column = columns.get(name)
+            kind = self._types[name]
+            if may_be_null and not kind.field.nullable:
+                kind = ColumnType(kind.field.with_nullable(True))
+            if column is not None:
+                # The key of an untyped topic can come from a column with another name.
+                given = table.field(name) if self._typed else pa.field(name, column.type)
+                return _combine_chunks(cast_column(column, given, kind, self._topic))
+            if not kind.field.nullable:
+                raise _wrong_columns(f"The table lacks column {name!r} ({kind.storage}) of topic {self._topic!r}.")
+            cached = not self._typed and rows <= _MAX_CACHED_NULL_ROWS
+            return _cached_nulls(rows, name) if cached else nulls(rows, kind.storage)
+
+        arrays = [convert(name, is_partial) for name in self.schema.declared]
+        if not self._typed:
+            return pa.RecordBatch.from_arrays([*arrays, timestamps], schema=DEFAULT_SCHEMA)
+        for column in self._json_columns:
+            try:
+                check_json_texts(arrays[list(self.schema.declared).index(column.field.name)], column)
+            except ValueError as error:
+                raise SchemaMismatch(
+                    f"Column {column.field.name!r} of topic {self._topic!r} is invalid: {error}."
+                ) from None
+        given = columns.keys() - {*self.schema.declared, self._timestamp_column}
+        if not given:
+            return self.schema.build_batch(arrays, timestamps)
+        if given & {names.rescued_value, names.rescued_error}:
+            given |= {names.rescued_value, names.rescued_error}
+        return self._with_system_columns(arrays, timestamps, {name: convert(name, True) for name in given})
+
+    def _with_inherited(self, table: pa.Table | pa.RecordBatch, inherited: pa.Table) -> pa.Table:
+        names = self._metadata_columns
+        columns = {names.headers: inherited["headers"]}
+        if not self.schema.key_column:
+            columns[names.key] = inherited["key"]
+        extended = pa.Table.from_batches([table]) if isinstance(table, pa.RecordBatch) else table
+        for name, column in columns.items():
+            if name not in table.schema.names:
+                extended = extended.append_column(name, column)
+        return extended
+
+    def _with_system_columns(
+        self, arrays: list[pa.Array], timestamps: pa.Array, system: dict[str, pa.Array]
+    ) -> pa.RecordBatch:
+        schema = self.schema
+        names = self._metadata_columns
+        keys = system.get(names.key)
+        tombstones = system.get(names.tombstone)
+        if keys is not None and schema.key_column:  # A key that equals the key column is not stored again.
+            own = key_bytes(arrays[list(schema.declared).index(schema.key_column)])
+            keys = pc.if_else(pc.fill_null(pc.equal(keys, own), False), pa.scalar(None, pa.binary()), keys)
+        batch = schema.build_batch(
+            arrays,
+            timestamps,
+            keys=keys,
+            headers=system.get(names.headers),
+            tombstones=None if tombstones is None else tombstones.fill_null(False),
+            rescued=(system[names.rescued_value], system[names.rescued_error])
+            if names.rescued_error in system
+            else None,
+        )
+        schema.check_rows(batch)
+        return batch
+
+    def _from_columns(self, data: Any, key_column: str | None) -> pa.Table | pa.RecordBatch:
+        if isinstance(data, (pa.Table, pa.RecordBatch)):
+            self._check_range_index(data)
+            return data
+        if type(data).__module__.partition(".")[0] == "pandas" and hasattr(data, "columns"):
+            return self._from_pandas(data, key_column)
+        if isinstance(data, Mapping) and data and all(isinstance(array, np.ndarray) for array in data.values()):
+            return self._from_arrays(list(data.items()), self._from_numpy)
+        cause = None
+        if hasattr(data, "__arrow_c_stream__"):
+            try:
+                table = pa.table(data)
+            except CONVERSION_ERRORS as error:  # For example, a Series is a stream of values instead of rows.
+                cause = error
+            else:
+                self._check_range_index(table)
+                return table
+        raise _wrong_columns(
+            "produce_batch() takes a pyarrow Table or RecordBatch, a DataFrame, a dict of NumPy arrays or a list of "
+            f"dicts, not this {type(data).__name__}. Use pa.table() for a dict of lists, produce() for a single "
+            "record, or write_topic() for a Ray dataset."
+        ) from cause
+
+    def _check_range_index(self, table: pa.Table | pa.RecordBatch) -> None:
+        """Rejects a table that lacks a column of the topic because that column was a `RangeIndex` in pandas.
+
+        Arrow stores only the bounds of such an index. They cannot be used, because the table may have been sliced.
+        """
+        schema = table.schema
+        if schema.metadata is None:
+            return
+        for index in (schema.pandas_metadata or {}).get("index_columns", ()):
+            if isinstance(index, dict):
+                name = _index_column_name(index.get("name"), 0, schema.names)
+                if self._current_name(name) in self._fields and name not in schema.names:
+                    raise SchemaMismatch(
+                        f"Column {name!r} was the index of a DataFrame and is missing from the table. Pass "
+                        "preserve_index=True to Table.from_pandas, or index=True to DataFrame.to_parquet."
+                    )
+
+    def _current_name(self, name: str) -> str | None:
+        """Returns the name that a column has now, or None if it was dropped."""
+        return name if self._former_names is None else self._former_names.current.get(name, name)
+
+    def _with_current_fields(self, name: str, column: Any) -> Any:
+        """Translates the former names inside the Python objects of a column. Arrow data is translated later."""
+        nested = None if self._former_names is None else self._former_names.nested.get(name)
+        if nested is None or not (isinstance(column, list) or column.dtype == np.object_):
+            return column
+        translated = column.copy()
+        positions = getattr(translated, "iat", translated)  # A Series has another index.
+        with explaining_conflicts(self._topic):
+            for position, value in enumerate(column):
+                positions[position] = nested.translate_value(value)
+        return translated
+
+    def _from_arrays(
+        self, columns: list[tuple[Any, Any]], convert: Callable[[Any, ColumnType | None], pa.Array]
+    ) -> pa.Table:
+        """Builds a table from named columns. `convert` receives each column and its type in the topic, or None."""
+        names = [str(name) for name, _ in columns]
+        arrays = []
+        fields = []
+        for name, (_, column) in zip(names, columns, strict=True):
+            current = self._current_name(name)
+            if current is None:  # The column only keeps the number of rows.
+                arrays.append(pa.nulls(len(column)))
+                fields.append(pa.field(name, pa.null()))
+                continue
+            kind = self._types.get(current)
+            column = self._with_current_fields(current, column)
+            try:
+                arrays.append(convert(column, None if name == self._timestamp_column else kind))
+            except CONVERSION_ERRORS as error:
+                target = "Arrow" if kind is None else kind
+                raise SchemaMismatch(
+                    f"Cannot convert column {name!r} to {target} for topic {self._topic!r}: {error}"
+                ) from error
+            if kind is not None and kind.has_pickles:  # The field marks the values as already pickled.
+                fields.append(kind.to_field().with_name(name))
+                arrays[-1] = to_declared(pa.chunked_array(arrays[-1:]), kind)
+            else:
+                fields.append(pa.field(name, arrays[-1].type))
+        if len(set(map(len, arrays))) > 1:
+            raise SchemaMismatch(f"The columns differ in length: {dict(zip(names, map(len, arrays), strict=True))}.")
+        return pa.Table.from_arrays(arrays, schema=pa.schema(fields))
+
+    def _from_pandas(self, frame: Any, key_column: str | None) -> pa.Table:
+        columns = list(frame.items())
+        names = [str(name) for name in frame.columns]
+        # A level of the index is written if the topic has a column for it. Other levels only label the rows.
+        for level, level_name in enumerate(frame.index.names):
+            name = _index_column_name(level_name, level, names)
+            if self._current_name(name) in self._fields or name == key_column:
+                columns.append((name, frame.index.get_level_values(level)))
+        return self._from_arrays(columns, self._from_series)
+
+    @staticmethod
+    def _from_series(series: Any, column: ColumnType | None) -> pa.Array:
+        if column is not None and column.has_pickles:
+            return exact_array(list(series), column)
+        if series.dtype != np.object_ or column is None:
+            # Without the copy, Arrow would share memory that the caller may change before it is sent.
+            return pa.array(series.copy(deep=True), from_pandas=True)
+        kind = column.storage
+        leaves = leaf_types(kind)
+        needs_type = _contains_map(kind) or any(map(pa.types.is_temporal, leaves)) or column.has_extension
+        needs_type = needs_type or (is_list(kind) and any(getattr(value, "ndim", 0) > 1 for value in series))
+        if not needs_type and not (pa.types.is_nested(kind) and any(map(pa.types.is_floating, leaves))):
+            return pa.array(series, from_pandas=True)
+        # Arrow's inference would not recognize maps and tensors, would truncate times to the type of the first one,
+        # and would turn a NaN inside a list into null.
+        values = [None if missing else value for missing, value in zip(series.isna(), series, strict=True)]
+        if needs_type and leaves[0] in OVERFLOW_THRESHOLDS:
+            _check_not_rounded(values, np.dtype(f"f{leaves[0].byte_width}"))
+        return exact_array(values, column if needs_type else None)
+
+    @staticmethod
+    def _from_numpy(array: np.ndarray[Any, Any], kind: ColumnType | None) -> pa.Array:
+        if array.ndim == 0:
+            raise ValueError("the array has no dimensions")
+        if array.dtype == np.object_:
+            return exact_array(array.tolist(), kind)
+        if kind is not None and (kind.has_pickles or (kind.tensor and array.dtype.kind in "mMU")):
+            return exact_array(list(array), kind)
+        flat = array.reshape(-1)
+        if array.dtype.kind in "SU":  # Arrow would end each string at its first zero byte.
+            values = pa.array(flat.tolist(), pa.binary() if array.dtype.kind == "S" else pa.string())
+        else:
+            values = pa.array(flat.astype(flat.dtype.newbyteorder("=")))  # This also copies the data.
+        if pa.types.is_timestamp(values.type) and kind is not None and getattr(leaf_types(kind.storage)[0], "tz", None):
+            values = values.cast(pa.timestamp(values.type.unit, "UTC"))  # NumPy has no time zones.
+        for length in reversed(array.shape[1:]):
+            if length == 0:
+                raise ValueError(f"the shape {array.shape} has an empty dimension")
+            values = pa.FixedSizeListArray.from_arrays(values, length)
+        return values
+
+    def _from_dicts(self, rows: Sequence[Any], key_column: str | None) -> pa.Table:
+        """Converts each value as `produce` would. A value that a row lacks is null."""
+        if not rows:
+            return self.schema.stored().empty_table()
+        if self._key_serializer is not None and key_column == "value":
+            raise SerializationError(
+                "key_column='value' cannot be used with a key_serializer. Put the keys in a column named 'key'."
+            )
+        names: dict[str, None] = {}
+        for row in rows:
+            if not isinstance(row, Mapping):
+                raise _wrong_columns(
+                    f"The list for produce_batch() must contain dicts, not {type(row).__name__}. Use produce() for a "
+                    "single record."
+                )
+            names.update(dict.fromkeys(row))
+        # A table without columns has no rows, and an untyped topic requires the column `value`.
+        required = self.schema.stored().field(0 if self._typed else "value")
+        if not names or (not self._typed and names.keys() <= {*self._fields, key_column}):
+            names.setdefault(required.name)
+        columns = []
+        for name in names:
+            values = [row.get(name) for row in rows]
+            convert = timestamp_ms if name == self._timestamp_column else self._serializer_of(name, key_column)
+            columns.append((name, values if convert is None else [convert_value(convert, value) for value in values]))
+        return self._from_arrays(columns, exact_array)
+
+    def _serializer_of(self, name: str, key_column: str | None) -> Serializer | None:
+        if name == "value" and not self._typed:
+            return self._value_serializer
+        return self._key_serializer if name in (self._metadata_columns.key, key_column) else None
+
+    def _check_serialized(self, table: pa.Table | pa.RecordBatch, key_column: str | None) -> None:
+        """Rejects a column that would need a serializer. Serializers apply only to a list of dicts."""
+        for field in table.schema:
+            kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
+            if self._serializer_of(field.name, key_column) and not (pa.types.is_null(kind) or is_text_or_bytes(kind)):
+                raise SerializationError(
+                    f"The {'value' if field.name == 'value' else 'key'}_serializer cannot be applied to column "
+                    f"{field.name!r} ({kind}) of a table. Pass table.to_pylist(), or convert the column to bytes or "
+                    "strings."
+                )
+
+    def _select_columns(self, table: pa.Table | pa.RecordBatch, key_column: str | None) -> dict[str, pa.ChunkedArray]:
+        """Returns the columns to write, by their names in the topic."""
+        columns: dict[str, pa.ChunkedArray] = {}
+        for name, column in zip(table.schema.names, table.columns, strict=True):
+            is_label = self._is_position(name, column.type) or name.startswith(_UNNAMED_INDEX_PREFIX)
+            if is_label and name not in self._fields and name != key_column:
+                self._report_ignored_column(name, table.schema.names)
+                continue
+            if name in columns:
+                raise _wrong_columns(f"The table has two columns named {name!r}. Rename one of them.")
+            columns[name] = column if isinstance(column, pa.ChunkedArray) else pa.chunked_array([column])
+        if not self._typed:
+            if key_column is not None and key_column != "key":
+                self._move_key_column(columns, key_column)
+            if "value" not in columns:
+                raise _wrong_columns(
+                    f"Topic {self._topic!r} is untyped, so the table must have a column named 'value'. To store your "
+                    "own columns, create a topic with a schema."
+                )
+        unknown = columns.keys() - self._fields.keys()
+        if unknown:
+            hint = "" if self._typed else " (an untyped topic has only key, value, headers and timestamp)"
+            advice = "add it with `rayqueue topic alter-schema`" if self._typed else "create a topic that has it"
+            raise _wrong_columns(
+                f"Topic {self._topic!r} has no column {min(unknown)!r}{hint}. Drop the column, or {advice}."
+            )
+        return columns
+
+    def _is_position(self, name: str, kind: pa.DataType) -> bool:
+        """Returns whether a column can be one that a consumer has added, such as `offset`.
+
+        Ignoring those columns lets you produce a table that you have read from another topic.
+        """
+        if name not in self._metadata_columns.computed:
+            return False
+        kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+        has_expected_type = is_text_or_bytes if name == self._metadata_columns.topic else pa.types.is_integer
+        return bool(pa.types.is_null(kind) or has_expected_type(kind))
+
+    def _report_ignored_column(self, name: str, names: list[str]) -> None:
+        """Warns once about a column that may be the user's own, because the table lacks a complete position."""
+        metadata = self._metadata_columns
+        has_position = metadata.partition in names and metadata.offset in names
+        if name in metadata.computed and not has_position and name not in self._reported_columns:
+            self._reported_columns.add(name)
+            log.warning(
+                "Ignored the column %r, which topic %r does not have and which has the name of a metadata column. To "
+                "store it, include it in the topic's schema.",
+                name,
+                self._topic,
+            )
+
+    def _move_key_column(self, columns: dict[str, pa.ChunkedArray], key_column: str) -> None:
+        if key_column not in columns:
+            raise SchemaMismatch(f"key_column={key_column!r} is not a column of the table ({', '.join(columns)}).")
+        if "key" in columns:
+            raise SchemaMismatch(
+                f"The table has a column named 'key', and key_column={key_column!r} is also given. Use only one of "
+                "them."
+            )
+        column = columns[key_column] if key_column == "value" else columns.pop(key_column)
+        if pa.types.is_dictionary(column.type):
+            column = decode_dictionary(column)
+        if pa.types.is_integer(column.type):
+            column = pa.chunked_array([_to_big_endian(chunk) for chunk in column.chunks], pa.binary())
+        columns["key"] = cast_column(column, pa.field(key_column, column.type), self._types["key"], self._topic)
+
+    def _timestamps(self, column: pa.ChunkedArray | None, rows: int, now_ms: int) -> pa.Array:
+        if column is None:
+            times = np.empty(rows, dtype=np.int64)
+            times.fill(now_ms)
+            return timestamp_array(times)
+        try:
+            if pa.types.is_integer(column.type):
+                column = column.cast(pa.int64()).cast(TIMESTAMP_TYPE)
+            elif pa.types.is_timestamp(column.type):
+                # Rounding in UTC avoids errors for local times that are ambiguous at the end of daylight saving time.
+                column = column.cast(pa.timestamp(column.type.unit, "UTC"))
+                column = pc.floor_temporal(column, unit="millisecond").cast(TIMESTAMP_TYPE)
+            column = cast_column(
+                column, pa.field(self._timestamp_column, column.type), plain_column(TIMESTAMP_TYPE), self._topic
+            )
+        except (pa.ArrowException, SchemaMismatch) as error:
+            raise SchemaMismatch(
+                f"Column {self._timestamp_column!r} sets the timestamps of the records in topic {self._topic!r}, but "
+                f"its {column.type} values are not times or milliseconds since the epoch. To store the column "
+                "unchanged, create a topic whose schema includes it."
+            ) from error
+        if column.null_count:
+            column = column.fill_null(pa.scalar(now_ms, TIMESTAMP_TYPE))
+        if rows:
+            for bound in pc.min_max(column.cast(pa.int64())).values():
+                check_timestamp(bound.as_py())
+        return _combine_chunks(column)
+
+
+@lru_cache(maxsize=16)
+def _cached_nulls(rows: int, name: str) -> pa.Array:
+    """Returns a null column of an untyped topic. Successive tables often have the same length and no keys."""
+    return nulls(rows, DEFAULT_SCHEMA.field(name).type)
+
+
+def _check_not_rounded(values: Iterable[Any], dtype: np.dtype[Any]) -> None:
+    """Rejects NumPy arrays of floats that `exact_array` would round, because tables are converted without rounding."""
+    for value in values:
+        if isinstance(value, np.ndarray) and value.dtype.kind == "f" and value.itemsize > dtype.itemsize:
+            with np.errstate(over="ignore"):
+                if not np.array_equal(value.astype(dtype), value, equal_nan=True):
+                    raise ValueError("values would lose digits")
+
+
+def _index_column_name(name: Any, level: int, column_names: list[str]) -> str:
+    """Returns the name that Arrow gives to a level of a DataFrame's index."""
+    return f"{_UNNAMED_INDEX_PREFIX}{level}__" if name is None or str(name) in column_names else str(name)
+
+
+def _contains_map(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_map(kind)) or any(_contains_map(kind.field(i).type) for i in range(kind.num_fields))
+
+
+def _to_big_endian(column: pa.Array) -> pa.Array:
+    data = column.fill_null(0).to_numpy(zero_copy_only=False).astype(">u8" if column.type == pa.uint64() else ">i8")
+    keys = pa.Array.from_buffers(pa.binary(8), len(column), [None, pa.py_buffer(data.tobytes())]).cast(pa.binary())
+    return pc.if_else(column.is_valid(), keys, pa.scalar(None, pa.binary())) if column.null_count else keys
+
+
+def _combine_chunks(column: pa.ChunkedArray) -> pa.Array:
+    if column.num_chunks == 1:
+        return column.chunk(0)
+    combined = column.combine_chunks()
+    if isinstance(combined, pa.ChunkedArray):
+        raise SchemaMismatch(f"A column of {column.nbytes} bytes does not fit into one array. Produce smaller tables.")
+    return combined
