@@ -107,6 +107,7 @@ nav:
       - reference/admin.md
       - reference/aio.md
       - Conventions: reference/conventions.md
+      - reference/values.md
       - reference/cluster.md
       - reference/data.md
       - reference/stage.md

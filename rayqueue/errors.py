@@ -181,12 +181,14 @@ class SchemaMismatch(RayQueueError, ValueError):
     Attributes:
         has_wrong_columns: Whether `produce_batch` has rejected the data regardless of its values, because it is no
             table or has other columns than the topic.
+        field: The path of the field that has rejected a value, such as `"address.zip"`, or `None`.
     """
 
     code = 1001
 
-    def __init__(self, *args: object, has_wrong_columns: bool = False) -> None:
+    def __init__(self, *args: object, has_wrong_columns: bool = False, field: str | None = None) -> None:
         super().__init__(*args)
+        self.field = field
         self.has_wrong_columns = has_wrong_columns
 
 
@@ -198,10 +200,6 @@ class IncompatibleSchema(SchemaMismatch):
     """
 
     code = 1040
-
-    def __init__(self, *args: object, field: str | None = None) -> None:
-        super().__init__(*args)
-        self.field = field
 
 
 class UnknownSchemaVersion(RayQueueError):

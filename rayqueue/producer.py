@@ -320,8 +320,8 @@ class Producer(BaseProducer[BlockingDriver]):
         goes to one partition, and the next table goes to the next partition. Records from earlier calls stay ahead of
         these rows.
 
-        The producer casts a column to the topic's type if no value changes, and rejects it otherwise. A timestamp
-        column without a time zone is taken as UTC. A naive `datetime` in a dict is taken as local time.
+        The producer converts each value to its column's type without changing it, or rejects the table. The page
+        "Values and types" of the reference has the rules.
 
         Arrow data is not copied. Do not modify the memory behind it, such as a NumPy array, until the future is done.
         You can modify a list, a dict of NumPy arrays, or a DataFrame that is not backed by Arrow, as soon as the call

@@ -10,27 +10,29 @@ from itertools import tee
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import ray
 from ray.data import Dataset, Datasink
 from ray.data.block import Block, BlockAccessor
 from ray.exceptions import RayTaskError
 
 from rayqueue._internal.error_text import causes
-from rayqueue.client.conversion.decoding import to_declared
-from rayqueue.client.conversion.python_values import CONVERSION_ERRORS, exact_array
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import connect
 from rayqueue.data.transaction import TransactionPlan, WriteTransaction
-from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
+from rayqueue.data.writer import (
+    STRIPE_ROWS,
+    RowWriter,
+    TopicWrite,
+    WriteTarget,
+    find_written,
+    task_producer_id,
+    without_columns,
+)
 from rayqueue.errors import CommitOutcomeUnknown, ConfigError, RayQueueError, SchemaMismatch, WriteFailed
-from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.schema.column_types import PICKLED_OBJECT
-from rayqueue.format.schema.log_schema import KAFKA_COLUMNS, LogSchema
-from rayqueue.format.schema.schemas import HEADERS_TYPE, declared_type
+from rayqueue.format.schema.log_schema import KAFKA_COLUMNS
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
@@ -43,8 +45,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rayqueue.data")
 
-# A float64 cannot represent all integers from this magnitude on.
-_FLOAT_INTEGER_LIMIT = 2.0**53
 # The line of a traceback that follows the frames, and has the type and the message of an exception.
 _EXCEPTION_LINE = re.compile(r"^[A-Za-z_][\w.]*(: .*)?$", re.MULTILINE)
 
@@ -96,8 +96,8 @@ def write_topic(
     Raises:
         ConfigError: The write is atomic, and the dataset's context has a `checkpoint_config`.
         UnknownTopicOrPartition: The topic does not exist.
-        SchemaMismatch: The dataset's schema does not match the topic. If the schema is not known in advance, the tasks
-            detect the mismatch and the call raises `WriteFailed`.
+        SchemaMismatch: A column or a value does not fit the topic. If a task has detected that, the exception is also a
+            `WriteFailed`.
         WriteFailed: The job failed. An atomic write has no visible rows. Otherwise, pass the exception's `write_id` to
             `written_by` to find the records that were written.
         CommitOutcomeUnknown: An atomic write may or may not have been committed.
@@ -143,7 +143,7 @@ def write_dataset(
             _check_schema(pa.schema(field for field in schema if field.name not in omitted), info, target)
         write_id = client.run(client.metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id
         starts = client.list_offsets(topic, dict.fromkeys(range(len(info.partitions)), LATEST_TIMESTAMP))
-        create_sink = partial(TopicDatasink, target, _writable_fields(LogSchema(info.schema)), omitted, write_id)
+        create_sink = partial(TopicDatasink, target, omitted, write_id)
         lookup = f"rayqueue.written_by({topic!r}, {write_id})"
         log.info("Started write %d to topic %s", write_id, topic)
         try:
@@ -158,7 +158,8 @@ def write_dataset(
             raise
         except Exception as error:
             advice = "None of its rows is committed" if plan else f"To find its records, call {lookup}"
-            failure = WriteFailed(f"Write {write_id} to topic {topic!r} failed: {_describe_cause(error)}. {advice}.")
+            message = f"Write {write_id} to topic {topic!r} failed: {_describe_cause(error)}. {advice}."
+            failure = _write_failure(message, error)
             failure.write_id = write_id
             raise failure from error
         expiry_warnings = expiry_warnings or ExpiryWarnings()
@@ -234,15 +235,26 @@ def _in_order(dataset: Dataset, options: Mapping[str, Any]) -> tuple[Dataset, Ma
 
 
 def _check_schema(schema: pa.Schema, info: TopicInfo, target: WriteTarget) -> None:
-    """Raises `SchemaMismatch` if the schema of a dataset does not match the topic.
+    """Raises `SchemaMismatch` if a dataset has other columns than the topic. Their values decide whether they fit.
 
     `Datasink.on_write_start` cannot do this. If Ray Data fuses the write with earlier operators, that method receives
     the schema of their input.
     """
     topic = ProducerTopic(info, ProducerConfig.parse(target.connection))
-    table = _restore_types(pa.Table.from_batches([], schema), _writable_fields(topic.schema))
-    table, _ = target.split_partitions(topic, table)
+    table, _ = target.split_partitions(topic, pa.Table.from_batches([], schema))
     topic.convert_table(table, target.key_column)
+
+
+class _RowsRejected(WriteFailed, SchemaMismatch):
+    """A write has failed because its rows do not fit the topic."""
+
+
+def _write_failure(message: str, error: BaseException) -> WriteFailed:
+    """Returns the exception for a failed job. After a rejected value, it is also a `SchemaMismatch`."""
+    for cause in causes(error):
+        if isinstance(cause, SchemaMismatch) and not isinstance(cause, RayTaskError):
+            return _RowsRejected(message, has_wrong_columns=cause.has_wrong_columns, field=cause.field)
+    return WriteFailed(message)
 
 
 def _describe_cause(error: BaseException) -> str:
@@ -271,7 +283,6 @@ class TopicDatasink(Datasink[TaskResult]):
 
     Args:
         target: The topic.
-        schema: The result of `_writable_fields` for the topic.
         omitted: The names of the columns that are not written.
         write_id: The id of the write.
         transaction: The transaction that the tasks join, or None.
@@ -283,13 +294,11 @@ class TopicDatasink(Datasink[TaskResult]):
     def __init__(
         self,
         target: WriteTarget,
-        schema: pa.Schema,
         omitted: frozenset[str],
         write_id: int,
         transaction: AddWriterRequest | None,
     ) -> None:
         self._target = target
-        self._schema = schema
         self._omitted = omitted
         self._write_id = write_id
         self._transaction = transaction
@@ -301,7 +310,7 @@ class TopicDatasink(Datasink[TaskResult]):
     def write(self, blocks: Iterable[Block], ctx: Any) -> TaskResult:
         """Writes the rows of one task."""
 
-        def tables() -> Iterator[pa.Table]:
+        def tables() -> Iterator[Any]:
             # Each attempt of the writer starts at the first block. Keeping the blocks costs no memory, because Ray
             # Data also keeps them until the task ends.
             nonlocal blocks
@@ -309,11 +318,12 @@ class TopicDatasink(Datasink[TaskResult]):
             for block in map(BlockAccessor.for_block, current):
                 if not block.num_rows():  # An empty block may have other columns.
                     continue
-                table = block.to_arrow()
-                table = table.drop_columns(list(self._omitted.intersection(table.column_names)))
-                # Slicing lets the writer send the first rows while it converts the next ones.
-                for start in range(0, table.num_rows, STRIPE_ROWS):
-                    yield _restore_types(table.slice(start, STRIPE_ROWS), self._schema)
+                # Slicing lets the writer send the first rows while it converts the next ones. A DataFrame stays one,
+                # because Ray Data's conversion to Arrow would drop its index.
+                table = without_columns(block.to_block(), self._omitted)
+                rows = getattr(table, "iloc", table)
+                for start in range(0, len(table), STRIPE_ROWS):
+                    yield rows[start : start + STRIPE_ROWS]
 
         with RowWriter(self._target) as writer:
             if self._transaction is None:
@@ -325,75 +335,3 @@ class TopicDatasink(Datasink[TaskResult]):
 
     def on_write_complete(self, write_result: WriteResult[TaskResult]) -> None:
         self.results = list(write_result.write_returns)
-
-
-def _writable_fields(schema: LogSchema) -> pa.Schema:
-    """Returns the stored field for each name that a dataset can use, including former names and system columns."""
-    stored = schema.stored(OPTIONAL_COLUMNS)
-    former_names = schema.former_names.current if schema.former_names else {}
-    renamed = [stored.field(name).with_name(former) for former, name in former_names.items() if name is not None]
-    return pa.schema([*stored, *renamed])
-
-
-def _restore_types(table: pa.Table, schema: pa.Schema) -> pa.Table:
-    """Reverses the changes that Ray Data makes to columns when it passes them to a function as rows or NumPy arrays.
-
-    Timestamps lose their time zone and are in UTC. Integers with nulls become floats with NaN. Maps become lists of
-    lists, or pickled objects if their keys and values differ in type. This function unpickles those objects, so the
-    table must come from the caller's own job. Headers become a struct if they were a dict, as in `read_kafka`.
-
-    Args:
-        table: A block of the dataset.
-        schema: The result of `_writable_fields` for the topic.
-
-    Raises:
-        SchemaMismatch: A value does not fit its column.
-    """
-    for index, name in enumerate(table.column_names):
-        if name not in schema.names or (kind := declared_type(schema.field(name))).is_pickled:
-            continue
-        column = table.column(index)
-        target = kind.storage
-        if _has_time_zone(target) and pa.types.is_timestamp(column.type) and not _has_time_zone(column.type):
-            table = table.set_column(index, name, column.cast(pa.timestamp(column.type.unit, "UTC")))
-        elif pa.types.is_integer(target) and pa.types.is_floating(column.type):
-            table = table.set_column(index, name, _nan_to_null(column, name))
-        elif (values := _python_values(column, target)) is not None:
-            try:
-                stored = pa.chunked_array([exact_array(values, kind)])
-            except CONVERSION_ERRORS as error:
-                raise SchemaMismatch(f"Cannot convert column {name!r} to the topic's type {kind}: {error}") from error
-            table = table.set_column(index, kind.field, to_declared(stored, kind))
-    return table
-
-
-def _python_values(column: pa.ChunkedArray, target: pa.DataType) -> list[Any] | None:
-    """Returns the values of a column that has to be converted through Python objects, or else None."""
-    if target == HEADERS_TYPE and pa.types.is_struct(column.type):
-        # The struct has a field for each header in the block. It is null in the rows without that header.
-        rows = (row or {} for row in column.to_pylist())
-        return [[(name, value) for name, value in row.items() if value is not None] or None for row in rows]
-    if _is_pickled(column.type) or (pa.types.is_map(target) and pa.types.is_list(column.type)):
-        return list(column.to_pylist())
-    return None
-
-
-def _nan_to_null(column: pa.ChunkedArray, name: str) -> pa.ChunkedArray:
-    is_nan = pc.is_nan(column)
-    if not pc.any(is_nan).as_py():
-        return column
-    column = pc.if_else(is_nan, None, column)
-    if pc.any(pc.greater_equal(pc.abs(column), _FLOAT_INTEGER_LIMIT)).as_py():
-        raise SchemaMismatch(
-            f"Column {name!r} contains nulls and integers above 2**53, which NumPy has rounded. Use "
-            "batch_format='pyarrow' in the transformations before write_topic."
-        )
-    return column
-
-
-def _is_pickled(kind: pa.DataType) -> bool:
-    return isinstance(kind, pa.ExtensionType) and kind.extension_name == PICKLED_OBJECT
-
-
-def _has_time_zone(kind: pa.DataType) -> bool:
-    return pa.types.is_timestamp(kind) and kind.tz is not None

@@ -58,7 +58,7 @@ from rayqueue.data.topic_range import (
 )
 from rayqueue.errors import ConfigError, RangeChanged
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.schema.column_types import ColumnType, normalize
+from rayqueue.format.schema.column_types import ColumnType, normalize, with_fields
 from rayqueue.format.schema.log_schema import KAFKA_COLUMNS, MetadataColumns
 from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
@@ -172,8 +172,7 @@ def read_topic(
         selection = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names)
         schema = selection.schema
         warn_about_pickles(info.name, schema)
-        # Ray cannot put string and binary views into its object store.
-        schema = pa.schema([kind.storage_field if kind.has_views else kind.field for kind in map(ColumnType, schema)])
+        schema = pa.schema([_field_for_ray(ColumnType(field)) for field in schema])
         stored = TopicLayout(info) if is_decoded else layout
         intervals, widths = measure_range(client, offsets, stored, on_missing, config.read_committed)
         if is_decoded:
@@ -204,6 +203,19 @@ def read_topic(
     if private.uses_ray_client():
         private.check_before_execution(dataset, _reject_ray_client)
     return dataset
+
+
+def _field_for_ray(column: ColumnType) -> pa.Field:
+    """Returns a field with plain values in place of views and dictionaries.
+
+    Ray cannot put views into its object store. Its conversion of a dictionary to NumPy replaces the nulls with one of
+    the values, and it cannot join dictionaries that have more values together than their indices can address.
+    """
+    if not column.has_encoded_values:
+        return column.field
+    if not column.children or column.extension:
+        return column.storage_field
+    return column.field.with_type(with_fields(column.base, list(map(_field_for_ray, column.children))))
 
 
 def _check_checkpoint_column(names: MetadataColumns, offsets: TopicRange) -> None:
@@ -634,9 +646,9 @@ def _get_journal() -> Any:
 def _with_schema(table: pa.Table, schema: pa.Schema, copies_columns: bool) -> pa.Table:
     """Gives a table the names and the types that the driver has chosen.
 
-    The worker may have other extension types registered than the driver. Dictionaries are encoded again, so that their
-    size does not depend on the timing of the fetches. The columns of a tiered or decoded topic are copied, so that
-    their size does not depend on where the records were stored, or on which of them were decoded together.
+    The worker may have other extension types registered than the driver. The columns of a tiered or decoded topic are
+    copied, so that their size does not depend on where the records were stored, or on which of them were decoded
+    together.
     """
     stored = map(column_to_storage, table.columns, map(ColumnType, table.schema))
     columns = list(map(to_declared, map(normalize, stored) if copies_columns else stored, map(ColumnType, schema)))

@@ -39,8 +39,13 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, positive_int
-from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns, null_error
-from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS, BatchFormat, parse_batch_format
+from rayqueue.client.conversion.batch_formats import (
+    BATCH_CONVERTERS,
+    BatchFormat,
+    column_to_numpy,
+    convert_columns,
+    parse_batch_format,
+)
 from rayqueue.client.conversion.tables import TopicLayout, concat_tables
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.names import check_no_address
@@ -618,15 +623,17 @@ def batch_converter(batch_format: BatchFormat | Literal["torch"]) -> Callable[[p
 
 
 def _to_tensor(torch: Any, column: pa.ChunkedArray, kind: ColumnType) -> Any:
-    array = column_to_numpy(column, kind)
     name = kind.field.name
+    if column.null_count and not pa.types.is_floating(kind.storage):
+        raise SchemaMismatch(
+            f"Column {name!r} has {column.null_count} nulls, which a tensor of {kind} cannot represent. Use "
+            "batch_format='pyarrow', and fill the nulls with collate=.",
+            field=name,
+        )
+    array = column_to_numpy(column, kind)
     if kind.tensor is not None and kind.tensor.shape is None and kind.tensor.dtype.kind in "biuf":
-        if column.null_count:
-            raise null_error(column, name)
         return list(map(torch.from_numpy, array))
     if array.dtype.kind in "mM":
-        if column.null_count:
-            raise null_error(column, name)
         array = array.view(np.int64)
     if array.dtype.kind not in "biuf":
         raise SchemaMismatch(

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -254,8 +254,10 @@ class WriteTarget(NamedTuple):
                 f"Topic {self.topic!r} was deleted and recreated during the write. Write the dataset again."
             )
 
-    def split_partitions(self, topic: ProducerTopic, table: pa.Table) -> tuple[pa.Table, Int64Array | None]:
+    def split_partitions(self, topic: ProducerTopic, table: Any) -> tuple[Any, Int64Array | None]:
         """Returns the other columns and the partition of each row, or the table and None without `keeps_partitions`.
+
+        The table is an Arrow table or a DataFrame.
 
         Raises:
             SchemaMismatch: The column is missing, or a row has no integer in it.
@@ -264,7 +266,12 @@ class WriteTarget(NamedTuple):
         if not self.keeps_partitions:
             return table, None
         names = topic.schema.names
-        column = table[names.partition] if names.partition in table.column_names else None
+        column = None
+        if isinstance(table, pa.Table):
+            if names.partition in table.column_names:
+                column = table[names.partition]
+        elif names.partition in table.columns:
+            column = pa.array(table[names.partition])
         if column is None or not pa.types.is_integer(column.type) or column.null_count:
             raise SchemaMismatch(f"keep_partitions requires an integer column {names.partition!r} without nulls.")
         partitions = column.to_numpy().astype(np.int64)
@@ -274,7 +281,14 @@ class WriteTarget(NamedTuple):
                 f"{self.partitions - 1}. Use a topic with as many partitions as the source, or pass "
                 "keep_partitions=False to partition the rows by key."
             )
-        return table.drop_columns([name for name in names.computed if name in table.column_names]), partitions
+        return without_columns(table, names.computed), partitions
+
+
+def without_columns(table: Any, names: Collection[str]) -> Any:
+    """Returns an Arrow table or a DataFrame without those of the named columns that it has."""
+    if isinstance(table, pa.Table):
+        return table.drop_columns([name for name in table.column_names if name in names])
+    return table.drop(columns=list(names), errors="ignore")
 
 
 class RowWriter:
@@ -411,7 +425,8 @@ class _Attempt(InternalProducer):
 
     def _send(self, topic: ProducerTopic, router: RowRouter, table: Any) -> int:
         table, partitions = self._target.split_partitions(topic, table)
-        batch = topic.convert_table(table, self._target.key_column)
+        # Ray Data pickles the values for which it infers no Arrow type. They come from the caller's own job.
+        batch = topic.convert_table(table, self._target.key_column, allow_pickle=True)
         for rows, destination in router.route(batch, partitions):
             self._futures.append(self.append_table(topic.name, self.core.split_table(topic, rows, destination)))
             while self._futures and self._futures[0].done():

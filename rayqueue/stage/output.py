@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.errors import RecordTooLarge, SchemaMismatch
-from rayqueue.format.schema.schemas import MAX_COLUMNS, leaf_types
+from rayqueue.format.schema.schemas import MAX_COLUMNS
 from rayqueue.producer import InternalProducer
 from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
 from rayqueue.stage.batch import Batch
@@ -130,7 +130,6 @@ class ResultBuilder:
             if error.has_wrong_columns:
                 raise InvalidResult(str(error)) from error
             raise
-        _check_values(result)
         if result.num_rows:
             # Arrow may share the memory of a NumPy array that the function fills again in its next call.
             self._results.append(pa.concat_batches([result]))
@@ -144,21 +143,6 @@ class ResultBuilder:
                 f"for {len(self._batch)} records. Omit that option, and return the key and the headers as columns."
             )
         return self._results
-
-
-def _check_values(result: pa.RecordBatch) -> None:
-    """Raises `SchemaMismatch` for a value such as the time 24:00, for which the leader would fail the transaction."""
-    for name, kind in zip(result.schema.names, result.schema.types, strict=True):
-        if not any(map(_has_range, leaf_types(kind))):
-            continue  # Checking all strings would slow the stage down.
-        try:
-            result.column(name).validate(full=True)
-        except pa.ArrowInvalid as error:
-            raise SchemaMismatch(f"Column {name!r} has a value that its type does not allow: {error}") from error
-
-
-def _has_range(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_time(kind) or pa.types.is_decimal(kind) or pa.types.is_date64(kind))
 
 
 def _is_empty(part: Any) -> bool:

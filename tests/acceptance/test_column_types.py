@@ -217,8 +217,8 @@ def test_rows_and_dataframes_contain_numpy_arrays(env: Env, name):
 @pytest.mark.parametrize("target", ARRAY_TYPES)
 @pytest.mark.parametrize(
     "value",
-    [IMAGES[0] + 0.5, IMAGES[0] * np.int64(20), -IMAGES[0].astype(np.int8), IMAGES[0] * np.nan, IMAGES[0, 0], IMAGES],
-    ids=["fraction", "large", "negative", "NaN", "fewer dimensions", "more dimensions"],
+    [IMAGES[0] + 0.5, IMAGES[0] * np.int64(20), -IMAGES[0].astype(np.int8), IMAGES[0] + np.inf, IMAGES[0, 0], IMAGES],
+    ids=["fraction", "large", "negative", "infinite", "fewer dimensions", "more dimensions"],
 )
 def test_array_that_would_change_is_rejected(env: Env, target, value):
     topic = env.topic(schema=pa.schema({"x": ARRAY_TYPES[target]}))
@@ -258,15 +258,15 @@ def test_array_can_be_reused_after_produce(env: Env, target):
     np.testing.assert_array_equal(env.read(topic)[0].value["x"], IMAGES[0])
 
 
-def test_floats_are_rounded_only_in_rows(env: Env):
+def test_floats_are_rounded_in_rows_and_in_tables(env: Env):
     topic, vector = env.topic(schema=pa.schema({"x": ArrowTensorTypeV2((2,), pa.float32())})), np.array([0.1, np.nan])
     write_rows(env, topic, [{"x": vector}])
     np.testing.assert_array_equal(env.read(topic)[0].value["x"], vector.astype(np.float32), strict=True)
     with pytest.raises(errors.SchemaMismatch):
         write_rows(env, topic, [{"x": vector * 1e300}])
     for table in (pd.DataFrame({"x": [vector]}), {"x": vector[np.newaxis]}):
-        with pytest.raises(errors.SchemaMismatch):
-            env.write_table(topic, table)
+        env.write_table(topic, table)
+        np.testing.assert_array_equal(env.read(topic)[-1].value["x"], vector.astype(np.float32), strict=True)
 
 
 def test_arrows_variable_shape_tensor(env: Env):

@@ -187,12 +187,16 @@ def test_iter_batches_returns_arrow_or_pandas(env: Env):
         consumer.iter_batches(batch_format="spreadsheet")
 
 
-def test_batch_that_pandas_cannot_convert_is_not_skipped(env: Env):
-    table = pa.table({"at": pa.array([1], pa.time64("ns"))})
+def test_batch_that_pandas_cannot_convert_is_not_skipped(env: Env, monkeypatch: pytest.MonkeyPatch):
+    def run_out_of_memory(*_: object, **__: object) -> None:
+        raise MemoryError
+
+    table = pa.table({"n": pa.array([None], pa.int64())})
     topic = env.topic(schema=table.schema)
     env.write_table(topic, table)
     consumer = env.consumer(topic)
-    with pytest.raises((pa.ArrowInvalid, errors.RayQueueError)):
+    monkeypatch.setattr("pandas.DataFrame.isetitem", run_out_of_memory)
+    with pytest.raises(MemoryError):
         next(consumer.iter_batches(batch_format="pandas"))
     assert consumer.consume_arrow(timeout=TIMEOUT).num_rows == 1
 

@@ -72,6 +72,7 @@ def test_batch_has_the_same_form(env: Env, name: str):
 
 def test_all_types_round_trip(env: Env):
     table = pa.table({name: column for name, column in SUPPORTED.items() if not name.endswith("_view")})
+    table = table.select([field.name for field in table.schema if "dictionary" not in str(field.type)])
     dataset = read(env, write(env, ray.data.from_arrow(table)), table.column_names, allow_pickle=True)
     assert dataset.schema().base_schema == table.schema
     (block,) = ray.get(dataset.to_arrow_refs())
@@ -109,7 +110,10 @@ def test_pandas_dtypes_round_trip(env: Env):
     )
     topic = write(env, ray.data.from_pandas(frame))
     # Ray Data chooses the dtypes for Arrow blocks, so the reference is the same data in Arrow.
-    expected = ray.data.from_arrow(pa.Table.from_pandas(frame).replace_schema_metadata()).to_pandas()
+    # A dataset has the values of a categorical column.
+    table = pa.Table.from_pandas(frame).replace_schema_metadata()
+    kinds = [kind.value_type if pa.types.is_dictionary(kind) else kind for kind in table.schema.types]
+    expected = ray.data.from_arrow(table.cast(pa.schema(zip(table.column_names, kinds, strict=True)))).to_pandas()
     actual = read(env, topic, list(frame)).to_pandas()
     pd.testing.assert_frame_equal(actual, expected)
     consumed = next(env.consumer(topic).iter_batches("pandas", columns=list(frame)))

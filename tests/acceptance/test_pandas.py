@@ -75,5 +75,4 @@ def test_time_of_day_with_nanoseconds_is_not_rounded(env: Env, nested):
     assert exact.value == {"at": [("a", time(microsecond=1))] if nested else time(microsecond=1)}
     with pytest.raises(errors.SerializationError):
         _ = inexact.value
-    with pytest.raises(errors.SerializationError):
-        read_frame(env, topic, ["at"])
+    assert read_frame(env, topic, ["at"])["at"].tolist() == [exact.value["at"], table["at"][1]]

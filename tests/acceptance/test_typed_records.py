@@ -184,7 +184,7 @@ def test_json_column_takes_python_values_and_json_text(env: Env) -> None:
         producer.produce(topic, {"x": value})
     env.write_table(topic, [{"x": value} for value in given])
     assert [json.loads(one.value["x"]) for one in env.read(topic)] == [*given[:-1], "text"] * 2
-    for invalid in ("text", float("nan"), object()):
+    for invalid in ("text", [float("nan")], object()):
         with pytest.raises(errors.SchemaMismatch):
             producer.produce(topic, {"x": invalid})
     with pytest.raises(errors.SchemaMismatch):

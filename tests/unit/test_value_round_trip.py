@@ -94,48 +94,43 @@ def cases(draw: st.DrawFn) -> tuple[pa.Array, pa.DataType]:
     return pa.array([draw(values_of(kind)), None], kind), target
 
 
-def equivalent(sent: Any, stored_value: Any, kind: pa.DataType, rounds: bool) -> bool:
+def equivalent(sent: Any, stored_value: Any, kind: pa.DataType) -> bool:
     """Returns whether two values are equal apart from their representation.
 
-    Text equals its bytes, a date equals its midnight, a dict equals its pairs, and a float equals its decimal. With
-    `rounds`, a number also equals the nearest float32 or float16.
+    Text equals its bytes, a date equals its midnight, a dict equals its pairs, and a float equals its decimal. A float
+    also equals the nearest float32 or float16. NaN is null in a column that has no NaN.
     """
+    if isinstance(sent, float) and math.isnan(sent) and not pa.types.is_floating(kind):
+        sent = None
     if sent is None or stored_value is None:
         return sent is stored_value
     if kind.num_fields:
-        return isinstance(sent, (dict, list, tuple)) and nested_equivalent(sent, stored_value, kind, rounds)
+        return isinstance(sent, (dict, list, tuple)) and nested_equivalent(sent, stored_value, kind)
     if isinstance(sent, (str, bytes)):
         return len({one.encode() if isinstance(one, str) else one for one in (sent, stored_value)}) == 1
     if isinstance(sent, date):
         return bool(to_datetime(sent) == to_datetime(stored_value))
     if {type(sent), type(stored_value)} == {float, Decimal}:
-        return math.isclose(sent, stored_value, rel_tol=1e-6)  # This is the precision of a float32.
-    if (
-        rounds
-        and isinstance(sent, (int, float))
-        and kind in (pa.float16(), pa.float32())
-        and math.isfinite(stored_value)
-    ):
+        return math.isclose(sent, stored_value, rel_tol=1e-3)  # This is the precision of a float16.
+    if isinstance(sent, float) and kind in (pa.float16(), pa.float32()) and math.isfinite(stored_value):
         sent = float(kind.to_pandas_dtype()(sent))
     return bool(sent == stored_value or (sent != sent and stored_value != stored_value))
 
 
-def nested_equivalent(sent: Any, stored_value: Any, kind: pa.DataType, rounds: bool) -> bool:
+def nested_equivalent(sent: Any, stored_value: Any, kind: pa.DataType) -> bool:
     if pa.types.is_struct(kind):
         pairs = sent.items() if isinstance(sent, dict) else sent
         sent = [*pairs, *((name, None) for name in stored_value if name not in dict(pairs))]
-        return all(
-            equivalent(v, stored_value[k], kind[k].type, rounds) if k in stored_value else v is None for k, v in sent
-        )
+        return all(equivalent(v, stored_value[k], kind[k].type) if k in stored_value else v is None for k, v in sent)
+    if pa.types.is_map(kind) and isinstance(sent, dict):  # The null fields of a struct are keys that it lacks.
+        stored_keys = dict(stored_value).keys()
+        sent = {key: item for key, item in sent.items() if key in stored_keys or (item is not None and item == item)}
     if len(sent) != len(stored_value):
         return False
     if pa.types.is_map(kind):
         both = zip(sent.items() if isinstance(sent, dict) else sent, stored_value, strict=True)
-        return all(
-            equivalent(a[0], b[0], kind.key_type, rounds) and equivalent(a[1], b[1], kind.item_type, rounds)
-            for a, b in both
-        )
-    return all(equivalent(a, b, kind.value_type, rounds) for a, b in zip(sent, stored_value, strict=True))
+        return all(equivalent(a[0], b[0], kind.key_type) and equivalent(a[1], b[1], kind.item_type) for a, b in both)
+    return all(equivalent(a, b, kind.value_type) for a, b in zip(sent, stored_value, strict=True))
 
 
 def to_datetime(value: date) -> datetime:
@@ -174,7 +169,7 @@ def check(convert: Any, column: pa.Array, kind: pa.DataType) -> None:
     stored.validate(full=True)
     assert stored.type == kind
     for sent, stored_value in zip(column.to_pylist(), stored.to_pylist(), strict=True):
-        assert equivalent(sent, stored_value, kind, rounds=convert not in (as_arrow, as_frame)), (
+        assert equivalent(sent, stored_value, kind), (
             convert.__name__,
             sent,
             stored_value,

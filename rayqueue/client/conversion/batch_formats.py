@@ -1,19 +1,191 @@
-"""The argument `batch_format`, which has the values of Ray Data's `map_batches` and `iter_batches`."""
+"""Conversion of Arrow tables to the batch formats, whose names are those of Ray Data's `map_batches`.
+
+No conversion changes a value, so a batch can be written back to a topic with the same schema. The only exception is
+that NumPy and pandas have one NaN for both a null and a NaN in a float column. A column has its usual dtype if that
+can represent all of its values, and otherwise holds Python objects.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, Literal
 
+import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from rayqueue._internal.dependencies import PANDAS
-from rayqueue.client.conversion.arrays import column_to_numpy, convert_columns
-from rayqueue.client.conversion.tables import to_dataframe
-from rayqueue.errors import ConfigError
+from rayqueue.client.conversion.decoding import column_to_storage, stack_tensors, to_objects
+from rayqueue.client.conversion.tables import CONVERSION_ERRORS
+from rayqueue.client.conversion.tensors import exact_integer_limit
+from rayqueue.errors import ConfigError, SerializationError
+from rayqueue.format.schema.column_types import ColumnType, flatten, is_list, is_text_or_bytes
 
 BatchFormat = Literal["pyarrow", "pandas", "numpy", "default"] | None
+
+# NumPy
+
+
+def convert_columns(convert: Callable[[pa.ChunkedArray, ColumnType], Any], table: pa.Table) -> dict[str, Any]:
+    """Returns the result of `convert` for each column, by its name."""
+    return {field.name: convert(table[field.name], ColumnType(field)) for field in table.schema}
+
+
+def column_to_numpy(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[Any]:
+    """Converts a column to a NumPy array.
+
+    Numbers, booleans and times keep their types, and other values become objects. A null becomes NaN among floats, NaT
+    among times, and None among objects. As in Ray Data, integers with a null become float64, unless that would round
+    one of them. Such integers become objects, and so do booleans and fixed-size rows with a null.
+
+    Returns:
+        An array of shape `(rows,)`, with one more dimension for each level of fixed-size lists and each dimension of a
+        fixed-shape tensor. It is read-only if it shares Arrow's memory.
+
+    Raises:
+        SerializationError: A Python object cannot be unpickled.
+    """
+    storage = kind.storage
+    column = column_to_storage(column, kind)
+    if kind.tensor is not None and kind.tensor.shape is not None and not column.null_count:
+        return stack_tensors(column.chunk(0) if column.num_chunks == 1 else column.combine_chunks(), kind.tensor)
+    if pa.types.is_fixed_size_list(storage) and not column.null_count:
+        items = pa.chunked_array([chunk.flatten() for chunk in column.chunks], storage.value_type)
+        if not items.null_count:
+            values = column_to_numpy(items, ColumnType(kind.children[0].field.with_name(kind.field.name)))
+            return values.reshape(len(column), storage.list_size, *values.shape[1:])
+    if any(node.tensor or node.is_pickled for node in kind.walk()):
+        return _to_objects(column, kind)
+    if _has_exact_dtype(column):
+        return np.asarray(column.to_numpy())
+    return _to_objects(column, ColumnType(kind.storage_field))
+
+
+def _has_exact_dtype(column: pa.ChunkedArray) -> bool:
+    """Returns whether Arrow's own conversion to NumPy keeps all values of a column that has its storage type."""
+    types = pa.types
+    kind = column.type
+    if types.is_nested(kind):
+        return all(map(_has_only_plain_lists, column.chunks))
+    if types.is_integer(kind) and 0 < column.null_count < len(column):
+        limit = exact_integer_limit(np.dtype(np.float64))
+        return all(abs(bound.as_py()) < limit for bound in pc.min_max(column).values())
+    return not (types.is_time(kind) or types.is_interval(kind))
+
+
+def _has_only_plain_lists(array: pa.Array) -> bool:
+    """Returns whether an array consists of lists, at any depth, of strings or of numbers without nulls."""
+    types = pa.types
+    kind = array.type
+    if is_list(kind):
+        # A null row of a fixed-size list has items, and Arrow would turn all integers into floats if those are null.
+        hides_nulls = array.values.null_count and not is_text_or_bytes(kind.value_type)
+        return not hides_nulls and _has_only_plain_lists(flatten(array)[0])
+    if types.is_integer(kind) or types.is_floating(kind) or types.is_boolean(kind):
+        return True
+    return kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+
+
+def _to_objects(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[np.object_]:
+    try:
+        return to_objects(column, kind)
+    except CONVERSION_ERRORS as error:
+        raise SerializationError(
+            f"Cannot convert column {kind.field.name!r} to Python values ({error}). Read it with "
+            "batch_format='pyarrow', or exclude it with columns=."
+        ) from error
+
+
+# pandas
+
+
+def to_dataframe(table: pa.Table) -> Any:
+    """Converts a table to a `pandas.DataFrame`.
+
+    Arrow's own conversion turns integers with nulls into floats, which rounds those above 2**53. Inside nested values,
+    it also drops time zones and turns nulls into NaN. Integer and boolean columns with nulls therefore get pandas'
+    nullable dtypes, and the affected nested columns hold Python objects. So do extension types without a pandas dtype.
+    A column of tensors holds one NumPy array for each row.
+
+    Raises:
+        SerializationError: A Python object cannot be unpickled.
+    """
+    with PANDAS.importing():
+        import pandas as pd  # The import takes a second, and many consumers do not need it.
+
+    replacements = {}
+    for index, field in enumerate(table.schema):
+        kind = ColumnType(field)
+        column = table.column(index)
+        if _needs_objects(column, kind):
+            replacements[index] = pd.Series(_to_objects(column, kind), dtype=object)
+        elif column.null_count and pa.types.is_primitive(field.type) and field.type in _nullable_dtypes():
+            replacements[index] = column.to_pandas(types_mapper=_nullable_dtypes().get)
+        elif pa.types.is_dictionary(field.type) and field.type.index_type != pa.int32():
+            # The chunks together can have more categories than the declared indices can address.
+            wide = pa.dictionary(pa.int32(), field.type.value_type, field.type.ordered)
+            table = table.set_column(index, field.name, column.cast(wide))
+        if index in replacements:
+            table = table.set_column(index, field.name, pa.nulls(len(column)))
+    try:
+        frame = table.to_pandas()
+    except CONVERSION_ERRORS:  # pandas cannot represent a value, such as a date after the year 9999.
+        frame = pd.concat(map(_to_series, table.schema, table.columns), axis=1)
+    for index, series in replacements.items():
+        frame.isetitem(index, series)
+    return frame
+
+
+def _to_series(field: pa.Field, column: pa.ChunkedArray) -> Any:
+    import pandas as pd
+
+    try:
+        return column.to_pandas().rename(field.name)
+    except CONVERSION_ERRORS:
+        return pd.Series(_to_objects(column, ColumnType(field)), dtype=object, name=field.name)
+
+
+def _needs_objects(column: pa.ChunkedArray, kind: ColumnType) -> bool:
+    """Returns whether Arrow's own conversion to pandas would change a value that no nullable dtype can hold either."""
+    if kind.has_extension:
+        return not _has_pandas_dtype(kind)
+    if pa.types.is_nested(column.type):
+        return not all(map(_has_only_plain_lists, column.chunks))
+    if pa.types.is_dictionary(column.type) and pa.types.is_floating(kind.storage):  # NaN cannot be a category.
+        return any(pc.any(pc.is_nan(chunk.dictionary)).as_py() for chunk in column.chunks)
+    return bool(pa.types.is_interval(column.type))
+
+
+def _has_pandas_dtype(kind: ColumnType) -> bool:
+    """Returns whether a column has an extension type that converts itself to pandas, as periods and intervals do."""
+    if kind.tensor is not None or kind.is_pickled or not isinstance(kind.field.type, pa.ExtensionType):
+        return False
+    try:
+        return hasattr(kind.field.type.to_pandas_dtype(), "__from_arrow__")
+    except NotImplementedError:
+        return False
+
+
+@cache
+def _nullable_dtypes() -> dict[pa.DataType, Any]:
+    import pandas as pd
+
+    return {
+        pa.bool_(): pd.BooleanDtype(),
+        pa.int8(): pd.Int8Dtype(),
+        pa.int16(): pd.Int16Dtype(),
+        pa.int32(): pd.Int32Dtype(),
+        pa.int64(): pd.Int64Dtype(),
+        pa.uint8(): pd.UInt8Dtype(),
+        pa.uint16(): pd.UInt16Dtype(),
+        pa.uint32(): pd.UInt32Dtype(),
+        pa.uint64(): pd.UInt64Dtype(),
+    }
+
+
+# The argument `batch_format`
 
 BATCH_CONVERTERS: dict[str, Callable[[pa.Table], Any]] = {
     "pyarrow": lambda table: table,

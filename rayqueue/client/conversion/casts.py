@@ -1,133 +1,288 @@
-"""Conversion of Arrow columns to the types of a topic."""
+"""Conversion of Arrow columns to the types of a topic.
+
+`python_values` decides which values a type accepts. This module applies the same rules to whole arrays where it can do
+so with certainty. It converts any other array through Python values, which also gives the errors their details. Arrow's
+"safe" cast alone would round floats, drop the time of day from a timestamp, and parse text as numbers.
+"""
 
 from __future__ import annotations
 
-from functools import partial
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue.client.conversion.decoding import to_python, to_storage
-from rayqueue.client.conversion.python_values import (
-    CONVERSION_ERRORS,
-    exact_array,
-)
+from rayqueue.client.conversion.decoding import to_python, to_python_or_scalars, to_storage
+from rayqueue.client.conversion.python_values import exact_array, plain_column, unknown_field
+from rayqueue.client.conversion.rejections import RejectedValue, UnfitValue, explaining_rejections, inside_field
 from rayqueue.client.conversion.tensors import (
+    items_from_numpy,
     join_lists,
     join_tensors,
     list_levels,
     split_lists,
     split_tensors,
 )
-from rayqueue.errors import SchemaMismatch
 from rayqueue.format.schema.column_types import (
     ColumnType,
-    children_of,
+    fixed_width_values,
+    flatten,
     is_list,
     is_text_or_bytes,
+    list_lengths,
+    numpy_dtype,
     validity,
     with_children,
-    with_fields,
 )
+from rayqueue.format.schema.schemas import nulls
 
 _NUMPY_NAT = -(2**63)
 
 
-def cast_column(values: pa.ChunkedArray, field: pa.Field, target: ColumnType, topic: str) -> pa.ChunkedArray:
-    """Casts a column to the storage type of a topic's column if no value changes.
-
-    Numbers convert to other numeric types, and text and bytes convert to each other. Tensors and nested lists convert
-    to each other. An extension type converts to and from its storage type. A column of nulls converts to any type.
+def cast_column(
+    values: pa.ChunkedArray, field: pa.Field, target: ColumnType, topic: str, allow_pickle: bool = False
+) -> pa.ChunkedArray:
+    """Converts a column to the storage type of a topic's column. A column of that type is not copied.
 
     Args:
         values: The column.
         field: The column's field, whose metadata can name an extension type.
         target: The type of the topic's column.
         topic: The topic's name, for error messages.
+        allow_pickle: Whether to unpickle Python objects for a column of another type.
 
     Raises:
-        SchemaMismatch: The types are incompatible, a value would change, or the topic's column does not allow nulls.
+        SchemaMismatch: A value does not fit the type or would change, or a required field has a null.
     """
-    source: Any = field.type
-    try:
-        if target.has_extension or (field.type != target.storage and _has_encoding(field)):
+    with explaining_rejections(field.name, topic):
+        if values.null_count == len(values) and values.type != target.storage:
+            values = pa.chunked_array([nulls(len(values), target.storage)])
+        elif values.type != target.storage or target.has_extension:
             if pa.types.is_dictionary(values.type):
                 values = decode_dictionary(values)
-            source = ColumnType(field.with_type(values.type))
-            chunks = values.chunks or [pa.nulls(0, values.type)]
-            values = pa.chunked_array([_rearrange(to_storage(chunk, source), source, target) for chunk in chunks])
-        if values.type != target.storage:
-            values = _cast(values, target.storage)
-        if target.has_extension:
+            source = _source_type(field, values.type)
+            chunks = [_convert_chunk(to_storage(one, source), source, target, allow_pickle) for one in values.chunks]
+            values = pa.chunked_array(chunks, target.storage)
+        if not target.field.nullable and values.null_count:
+            raise _null_in_required_field(target)
+        if _needs_checks(target):
             for chunk in values.chunks:
-                target.check_tensors(chunk)
-    except CONVERSION_ERRORS as error:
-        raise SchemaMismatch(
-            f"Cannot convert column {field.name!r} from {source} to {target} for topic {topic!r} "
-            f"({str(error).splitlines()[0]}). Cast the column, or create a topic with its type."
-        ) from error
-    # This check follows the cast, because the null count of a dictionary column omits nulls in the dictionary.
-    if not target.field.nullable and values.null_count:
-        raise SchemaMismatch(f"Column {field.name!r} contains nulls, but it is not nullable in topic {topic!r}.")
+                check_values(chunk, target)
     return values
 
 
-def _has_encoding(field: pa.Field, is_nested: bool = False) -> bool:
-    """Returns whether a field may contain an extension type or a nested dictionary, which `_cast` does not handle."""
-    kind = field.type
-    if isinstance(kind, pa.BaseExtensionType) or any(key.endswith(b":name") for key in field.metadata or ()):
-        return True
-    if pa.types.is_dictionary(kind):
-        return is_nested or _has_encoding(pa.field("", kind.value_type))
-    return any(_has_encoding(kind.field(index), True) for index in range(kind.num_fields))
+def _source_type(field: pa.Field, kind: pa.DataType) -> ColumnType:
+    if field.metadata or kind.num_fields or isinstance(kind, pa.BaseExtensionType):
+        return ColumnType(field.with_type(kind))
+    return plain_column(kind)
 
 
-def _rearrange(array: pa.Array, source: ColumnType, target: ColumnType, is_entries: bool = False) -> pa.Array:
-    """Converts the storage of `source` to the layout that the extension types of `target` require.
+def decode_dictionary(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    kind = column.type.value_type
+    plain = {pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}.get(kind)
+    if plain is None:
+        return column.cast(kind)
+    # Arrow cannot `take` from views, which Polars uses for its categories.
+    return pa.chunked_array([chunk.dictionary.cast(plain).take(chunk.indices) for chunk in column.chunks], plain)
 
-    The leaves keep their types, so the caller must still cast the result. The fields of a struct are matched by name,
-    unless the struct contains the entries of a map.
-    """
-    if pa.types.is_null(array.type) or not (source.has_extension or target.has_extension):
+
+def _convert_chunk(array: pa.Array, source: ColumnType, target: ColumnType, allow_pickle: bool) -> pa.Array:
+    if allow_pickle and source.has_pickles and not target.has_pickles:
+        return exact_array(to_python(array, source), target)
+    return _convert(array, source, target)
+
+
+def _convert(array: pa.Array, source: ColumnType, target: ColumnType) -> pa.Array:
+    """Converts an array from the storage type of `source` to that of `target`."""
+    if array.type == target.storage and _is_same_extension(source, target):
         return array
+    if not (source.has_extension or target.has_extension):
+        converted = _cast_exactly(array, target.storage)
+        if converted is not None:
+            return converted
+    is_present = validity(array)
+    if pa.types.is_floating(array.type) and not (pa.types.is_floating(target.storage) or target.is_pickled):
+        is_present = is_present & ~np.isnan(fixed_width_values(array, numpy_dtype(array.type)))
+    if not is_present.any():
+        return nulls(len(array), target.storage)
+    if is_present.all():
+        return _convert_present(array, source, target)
+    rows = _convert_present(array.filter(is_present), source, target)
+    return rows.take(pa.array(np.cumsum(is_present) - 1, mask=~is_present))
+
+
+def _is_same_extension(source: ColumnType, target: ColumnType) -> bool:
+    """Returns whether two extension types give their storage the same meaning."""
+    if source.tensor and target.tensor:
+        return (source.tensor.shape, source.tensor.axes) == (target.tensor.shape, target.tensor.axes)
     if source.is_pickled and target.is_pickled:
-        return array
-    if source.is_pickled and not source.is_opaque or target.is_pickled and source.has_pickles:
+        return True
+    return bool(source.extension) and (source.extension, source.metadata) == (target.extension, target.metadata)
+
+
+def _convert_present(rows: pa.Array, source: ColumnType, target: ColumnType) -> pa.Array:
+    """Implements `_convert` for an array without nulls."""
+    types = pa.types
+    kind = target.storage
+    if (source.is_pickled and not source.is_opaque) or (target.is_pickled and source.has_pickles):
         raise TypeError("Python objects can be written only to a column of Python objects")
     if target.is_pickled:  # Ray Data infers the type of each block, so some blocks of objects have other types.
-        return exact_array(to_python(array, source), target)
-    if source.tensor and target.tensor:
-        if (source.tensor.shape, source.tensor.axes) == (target.tensor.shape, target.tensor.axes):
-            return array
-    elif source.extension and target.extension:
-        if (source.extension, source.metadata) != (target.extension, target.metadata):
-            raise TypeError("the extension types differ")
-    elif target.tensor and len(list_levels(source)) - 1 != target.tensor.ndim:
-        return array  # The values can only be the storage of the tensors.
-    elif source.tensor and pa.types.is_struct(target.storage):
-        return array
+        return exact_array(to_python(rows, source), target)
+    if target.is_json and not is_text_or_bytes(rows.type):
+        return exact_array(list(map(_without_null_fields, _python_values(rows, source))), target)
+    if not _is_same_extension(source, target):
+        if _is_rearranged(source, target):
+            rows = _rearrange_tensors(rows, source, target)
+            return _convert(rows, plain_column(rows.type), plain_column(kind))
+        if source.extension and target.extension:
+            raise TypeError(f"it has the extension type {source}, but the topic has {target}")
 
-    rows = array.drop_null() if array.null_count else array
-    if source.tensor or target.tensor:
-        rows = _rearrange_tensors(rows, source, target)
-    elif source.children and _type_family(source.storage) == _type_family(target.storage):
-        targets = target.children
-        if pa.types.is_struct(rows.type) and not is_entries:
-            by_name = {child.field.name: child for child in targets}
-            targets = [by_name.get(child.field.name, child) for child in source.children]
-        children = list(
-            map(partial(_rearrange, is_entries=pa.types.is_map(rows.type)), children_of(rows), source.children, targets)
-        )
-        fields = [old.storage_field.with_type(new.type) for old, new in zip(source.children, children, strict=True)]
-        rows = with_children(rows, with_fields(rows.type, fields), children)
-    else:
-        return array
-    if not array.null_count:
-        return rows
-    is_valid = validity(array)
-    return rows.take(pa.array(np.cumsum(is_valid) - 1, mask=~is_valid))
+    converted = None
+    if types.is_struct(rows.type) and types.is_struct(kind):
+        converted = _convert_structs(rows, source, target)
+    elif types.is_struct(rows.type) and types.is_map(kind):
+        converted = _structs_to_maps(rows, source, target)
+    elif _has_entries(source) and types.is_map(kind):
+        converted = _convert_maps(rows, source, target)
+    elif is_list(rows.type) and is_list(kind):
+        converted = _convert_lists(rows, source, target)
+    elif _is_binary_number(rows.type) and _is_binary_number(kind):
+        converted = items_from_numpy(fixed_width_values(rows, numpy_dtype(rows.type)), kind)
+    elif not source.children:
+        converted = _cast_exactly(rows, kind)
+    return exact_array(_python_values(rows, source), target) if converted is None else converted
+
+
+def _python_values(rows: pa.Array, source: ColumnType) -> list[Any]:
+    if any(node.is_pickled and not node.is_opaque for node in source.walk()):
+        raise TypeError("Python objects can be written only to a column of Python objects")
+    if pa.types.is_floating(rows.type):  # Python's floats would hide the precision of the type.
+        return list(fixed_width_values(rows, numpy_dtype(rows.type)))
+    return to_python_or_scalars(rows, source)
+
+
+def _without_null_fields(value: Any) -> Any:
+    """Returns a value for a JSON column. Arrow fills the keys that an object lacks with nulls, so those are omitted."""
+    if isinstance(value, dict):
+        return {name: _without_null_fields(item) for name, item in value.items() if item is not None}
+    if isinstance(value, list):
+        return list(map(_without_null_fields, value))
+    return value
+
+
+def _is_binary_number(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind))
+
+
+def _cast_exactly(values: pa.Array, kind: pa.DataType) -> pa.Array | None:
+    """Casts values within their family of types. It returns None if a value might change or be rejected."""
+    if values.type == kind:
+        return values
+    family = _type_family(kind)
+    if family == "instant" and pa.types.is_timestamp(values.type):
+        values = values.view(pa.timestamp(values.type.unit, "UTC"))  # A column without a time zone is in UTC.
+    if family is None or family != _type_family(values.type):
+        return None
+    try:
+        result = values.cast(kind)
+        return result if family == "text" or result.cast(values.type).equals(values) else None
+    except pa.ArrowException:
+        return None
+
+
+def _type_family(kind: pa.DataType) -> str | None:
+    """Returns a name that is equal for types between which Arrow's cast keeps the meaning of a value, or None."""
+    types = pa.types
+    if types.is_integer(kind) or types.is_decimal(kind):
+        return "exact number"
+    if is_text_or_bytes(kind):
+        return "text"
+    if types.is_timestamp(kind) and kind.tz is not None:
+        return "instant"
+    if types.is_timestamp(kind) or types.is_date(kind):
+        return "local time"
+    if types.is_time(kind):
+        return "time of day"
+    return "duration" if types.is_duration(kind) else None
+
+
+# Nested types. These functions receive arrays without nulls.
+
+
+def _convert_structs(rows: pa.Array, source: ColumnType, target: ColumnType) -> pa.Array:
+    given = {}
+    names = {child.field.name for child in target.children}
+    for child, values in zip(source.children, flatten(rows), strict=True):
+        name = child.field.name
+        if name in given:
+            raise ValueError(f"the field {name!r} occurs twice")
+        if name not in names and values.null_count < len(values):
+            (example,) = _python_values(values.drop_null().slice(0, 1), child)
+            raise RejectedValue({name: example}, target, unknown_field(name))
+        given[name] = values, child
+    children = []
+    for child in target.children:
+        name = child.field.name
+        with inside_field(name):
+            children.append(_convert(*given[name], child) if name in given else nulls(len(rows), child.storage))
+    return pa.Array.from_buffers(target.storage, len(rows), [None], children=children)
+
+
+def _convert_lists(rows: pa.Array, source: ColumnType, target: ColumnType) -> pa.Array | None:
+    """Returns None if a list does not have the fixed size of the target."""
+    lengths = list_lengths(rows)
+    if (lengths != getattr(target.storage, "list_size", lengths)).any():
+        return None
+    items = _convert(flatten(rows)[0], source.children[0], target.children[0])
+    return join_lists(items, lengths.reshape(-1, 1), target.storage)
+
+
+def _has_entries(column: ColumnType) -> bool:
+    """Returns whether a type is a map, or a list of keys and values, which is how Polars represents one."""
+    if not is_list(column.storage):
+        return bool(pa.types.is_map(column.storage))
+    return [child.field.name for child in column.children[0].children] == ["key", "value"]
+
+
+def _convert_maps(rows: pa.Array, source: ColumnType, target: ColumnType) -> pa.Array:
+    (entries,) = flatten(rows)
+    keys, items = map(_convert, flatten(entries), source.children[0].children, target.children[0].children)
+    return _build_maps(keys, items, list_lengths(rows), target)
+
+
+def _structs_to_maps(rows: pa.Array, source: ColumnType, target: ColumnType) -> pa.Array:
+    """Arrow infers a struct with one field for each key of any dict. The field is null where a dict lacks the key."""
+    key, item = target.children[0].children
+    keys = exact_array([child.field.name for child in source.children], key)
+    fields = [nulls(0, item.storage)]
+    for child, values in zip(source.children, flatten(rows), strict=True):
+        with inside_field(child.field.name):
+            fields.append(_convert(values, child, item))
+    items = pa.concat_arrays(fields)
+    is_present = validity(items).reshape(len(keys), len(rows)).T
+    row_numbers, key_numbers = np.nonzero(is_present)
+    items = items.take(key_numbers * len(rows) + row_numbers)
+    return _build_maps(keys.take(key_numbers), items, is_present.sum(axis=1), target)
+
+
+def _build_maps(keys: pa.Array, items: pa.Array, lengths: Any, target: ColumnType) -> pa.Array:
+    if keys.null_count:
+        raise _null_in_required_field(target.children[0].children[0])
+    entries = pa.Array.from_buffers(target.children[0].storage, len(keys), [None], children=[keys, items])
+    lists = join_lists(entries, lengths.reshape(-1, 1), pa.list_(entries.type))
+    return with_children(lists, target.storage, [entries])
+
+
+def _is_rearranged(source: ColumnType, target: ColumnType) -> bool:
+    """Returns whether the values are tensors on one side, and tensors of another layout or lists on the other.
+
+    Any other values for a tensor column can only be the storage of the tensors.
+    """
+    if target.tensor is not None:
+        return source.tensor is not None or len(list_levels(source)) - 1 == target.tensor.ndim
+    return source.tensor is not None and is_list(target.storage)
 
 
 def _rearrange_tensors(rows: pa.Array, source: ColumnType, target: ColumnType) -> pa.Array:
@@ -140,116 +295,61 @@ def _rearrange_tensors(rows: pa.Array, source: ColumnType, target: ColumnType) -
         items, shapes = split_lists(rows, target.tensor.ndim, target.tensor.value_shape)
     if target.tensor is not None:
         return join_tensors(items, shapes, target)
-    # Tensors store NaT as a number, which a list would return as a time.
-    has_times = pa.types.is_timestamp(items.type) or pa.types.is_duration(items.type)
-    if has_times and pc.any(pc.equal(items.cast(pa.int64()), _NUMPY_NAT)).as_py():
-        raise ValueError("a tensor contains NaT")
+    if pa.types.is_timestamp(items.type) or pa.types.is_duration(items.type):  # Tensors store NaT as a number.
+        items = pc.if_else(pc.equal(items.cast(pa.int64()), _NUMPY_NAT), None, items)
     if target.has_extension or (source.tensor and source.tensor.dtype.kind == "U"):
         raise TypeError("the types are incompatible")
     return join_lists(items, shapes, target.storage)
 
 
-def _cast(column: pa.ChunkedArray, target: pa.DataType) -> pa.ChunkedArray:
-    if pa.types.is_dictionary(column.type):
-        column = decode_dictionary(column)
-    resolved = _resolve_null_types(column.type, target)
-    if resolved != column.type:
-        column = column.cast(resolved)
-    if column.type == target:
-        return column
-    if _type_family(column.type) != _type_family(target) or _converts_text(column.type, target):
-        raise pa.ArrowInvalid("the types are incompatible")
-    result = column.cast(target)
-    if _may_lose_digits(column.type, target) and not _equal_columns(result.cast(column.type), column):
-        raise pa.ArrowInvalid(f"values would lose {'their time of day' if pa.types.is_date(target) else 'digits'}")
-    return result
+# Values that have the right type, but that the topic does not allow
 
 
-def _type_family(kind: pa.DataType) -> str:
-    """Returns a name that is equal for types whose values have the same meaning."""
-    types = pa.types
-    if types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind):
-        return "number"
-    if is_text_or_bytes(kind):
-        return "text"
-    if types.is_timestamp(kind) and kind.tz is not None:
-        return "instant"
-    if types.is_timestamp(kind) or types.is_date(kind):
-        return "local time"
-    if types.is_time(kind):
-        return "time of day"
-    return "list" if is_list(kind) else str(kind.id)
+@lru_cache(maxsize=4096)
+def _needs_checks(column: ColumnType) -> bool:
+    if column.tensor is not None or column.is_json or _has_range(column.storage):
+        return True
+    fields = _inner_fields(column)
+    may_contain_nulls = fields[1:] if pa.types.is_map(column.storage) else fields  # Arrow allows no null as a key.
+    return any(map(_needs_checks, fields)) or not all(child.field.nullable for child in may_contain_nulls)
 
 
-def decode_dictionary(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    kind = column.type.value_type
-    plain = {pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}.get(kind)
-    if plain is None:
-        return column.cast(kind)
-    # Arrow cannot `take` from views, which Polars uses for its categories.
-    return pa.chunked_array([chunk.dictionary.cast(plain).take(chunk.indices) for chunk in column.chunks], plain)
+def _has_range(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_time(kind) or pa.types.is_decimal(kind) or pa.types.is_date64(kind))
 
 
-def _resolve_null_types(source: pa.DataType, target: pa.DataType) -> pa.DataType:
-    """Replaces each null type in `source` with the corresponding type in `target`.
+def _inner_fields(column: ColumnType) -> list[ColumnType]:
+    """Returns the fields of a struct, the item of a list, or the key and the item of a map."""
+    return column.children[0].children if pa.types.is_map(column.storage) else column.children
 
-    Arrow infers the null type where no row has a value, which is compatible with any type.
+
+def check_values(array: pa.Array, column: ColumnType) -> None:
+    """Checks an array of the storage type at every depth. The array itself may contain nulls.
+
+    Raises:
+        RejectedValue: A required field has a null, a text is not JSON, or a value is outside the range of its type.
+        ValueError: A tensor is invalid.
     """
-    types = pa.types
-    if types.is_null(source):
-        return target
-    if types.is_struct(source) and types.is_struct(target):
-        targets = {field.name: field.type for field in target}
-        return pa.struct([f.with_type(_resolve_null_types(f.type, targets.get(f.name, f.type))) for f in source])
-    if types.is_map(source) and types.is_map(target):
-        key_type = _resolve_null_types(source.key_type, target.key_type)
-        return pa.map_(key_type, _resolve_null_types(source.item_type, target.item_type))
-    if is_list(source) and is_list(target):
-        item = source.value_field.with_type(_resolve_null_types(source.value_type, target.value_type))
-        if types.is_fixed_size_list(source):
-            return pa.list_(item, source.list_size)
-        return pa.large_list(item) if types.is_large_list(source) else pa.list_(item)
-    return source
+    if not _needs_checks(column):
+        return
+    if column.tensor is not None:
+        column.tensor.split(array)
+    elif column.is_json:
+        exact_array(array.to_pylist(), column)
+    elif column.children:
+        rows = array.drop_null() if array.null_count else array
+        if pa.types.is_map(rows.type):
+            (rows,) = flatten(rows)
+        for child, values in zip(_inner_fields(column), flatten(rows), strict=True):
+            with inside_field(child.field.name if pa.types.is_struct(column.storage) else ""):
+                if values.null_count and not child.field.nullable:
+                    raise _null_in_required_field(child)
+                check_values(values, child)
+    else:
+        array.validate(full=True)
 
 
-def _converts_text(source: pa.DataType, target: pa.DataType) -> bool:
-    """Returns whether a cast would parse or format text at any level of nesting."""
-    types = pa.types
-    if types.is_struct(source) and types.is_struct(target):
-        targets = {field.name: field.type for field in target}
-        return any(_converts_text(field.type, targets[field.name]) for field in source if field.name in targets)
-    if types.is_map(source) and types.is_map(target):
-        return _converts_text(source.key_type, target.key_type) or _converts_text(source.item_type, target.item_type)
-    if is_list(source) and is_list(target):
-        return _converts_text(source.value_type, target.value_type)
-    return is_text_or_bytes(source) != is_text_or_bytes(target)
-
-
-def _may_lose_digits(source: pa.DataType, target: pa.DataType) -> bool:
-    """Returns whether Arrow's safe cast could change a value without an error, so that the result must be checked."""
-    types = pa.types
-    if types.is_nested(source) or types.is_date(target) or types.is_float16(target):
-        return True
-    if types.is_floating(target):
-        return bool(types.is_decimal(source) or (types.is_floating(source) and target.bit_width < source.bit_width))
-    return bool(types.is_decimal(target) and types.is_floating(source))
-
-
-def _equal_columns(left: pa.ChunkedArray, right: pa.ChunkedArray) -> bool:
-    """Compares two columns of one type. NaN equals NaN at any level of nesting."""
-    if left.equals(right):
-        return True
-    if not left.is_null().equals(right.is_null()):
-        return False
-    kind = left.type
-    if pa.types.is_floating(kind):
-        left, right = left.cast(pa.float64()), right.cast(pa.float64())  # Arrow cannot compare float16.
-        equal = pc.or_(pc.equal(left, right), pc.and_(pc.is_nan(left), pc.is_nan(right)))
-        return bool(pc.all(equal, min_count=0).as_py())
-    if pa.types.is_struct(kind):
-        return all(map(_equal_columns, left.flatten(), right.flatten()))
-    if pa.types.is_map(kind):
-        entries = pa.list_(kind.field(0))
-        return _equal_columns(left.cast(entries), right.cast(entries))
-    # A cast never changes the length of a list, so comparing the items is enough.
-    return is_list(kind) and _equal_columns(pc.list_flatten(left), pc.list_flatten(right))
+def _null_in_required_field(column: ColumnType) -> RejectedValue:
+    return RejectedValue(
+        None, column, UnfitValue("it is not nullable", "Fill in the missing values, or drop their rows.")
+    )

@@ -154,9 +154,26 @@ def to_storage(array: pa.Array, column: ColumnType) -> pa.Array:
 
 
 def to_objects(values: pa.ChunkedArray, column: ColumnType) -> npt.NDArray[np.object_]:
-    """Returns the results of `to_python` for a column of the declared type, as an array of shape (rows,)."""
-    rows = (row for chunk in column_to_storage(values, column).chunks for row in to_python(chunk, column))
+    """Returns the results of `to_python_or_scalars` for a column of the declared type, with the shape (rows,)."""
+    rows = (row for chunk in column_to_storage(values, column).chunks for row in to_python_or_scalars(chunk, column))
     return np.fromiter(rows, object, len(values))
+
+
+def to_python_or_scalars(stored: pa.Array, column: ColumnType) -> list[Any]:
+    """Returns the results of `to_python`, with a `pyarrow.Scalar` for each value that Python cannot represent.
+
+    Raises:
+        ValueError: An object cannot be unpickled.
+    """
+    try:
+        return to_python(stored, column)
+    except (pa.ArrowException, OverflowError, ValueError, KeyError):  # An unknown time zone raises `KeyError`.
+        if column.has_pickles:
+            raise
+    if len(stored) == 1:
+        return [stored[0]]
+    half = len(stored) // 2
+    return to_python_or_scalars(stored[:half], column) + to_python_or_scalars(stored[half:], column)
 
 
 def to_python(stored: pa.Array, column: ColumnType) -> list[Any]:

@@ -1,12 +1,11 @@
-"""Lossless conversion of Python values, Arrow columns and tables to a topic's schema.
+"""Conversion of Python values to the types of a topic. This module decides which values a type accepts.
 
-One rule applies throughout: a value is read back equal to what was written, or the conversion raises an error. Arrow's
-own conversions do not follow that rule. `pa.array` truncates 1.5 in an integer column, drops microseconds in a column
-of milliseconds, ignores unknown struct fields, and interprets a naive `datetime` as UTC. A "safe" cast rounds floats,
-drops the time of day from a timestamp, and parses text as numbers.
+A value is stored unchanged, or it is rejected. The only exception is that a float is rounded to fit a narrower float
+type. Arrow's own conversion does not follow that rule. `pa.array` truncates 1.5 in an integer column, drops
+microseconds in a column of milliseconds, and ignores unknown struct fields.
 
-There are two exceptions. The numbers in a row are rounded to fit a float32 or float16 column, because Python has no
-such types. The `timestamp` column of a record is rounded down to milliseconds, as in Kafka.
+`casts` converts whole Arrow columns faster, and leaves each case in which it has a doubt to this module. The page
+`docs/reference/values.md` states the rules for users.
 """
 
 from __future__ import annotations
@@ -20,30 +19,25 @@ from datetime import date, datetime, time, timedelta
 from decimal import Context, Decimal
 from fractions import Fraction
 from functools import lru_cache, partial
-from itertools import groupby
+from itertools import chain, groupby
+from types import NoneType
 from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.arguments import aware_datetime
+from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, RejectedValue, UnfitValue, inside_field
 from rayqueue.client.conversion.tensors import (
     copy_items,
+    exact_integer_limit,
     items_from_numpy,
     join_lists,
     join_tensors,
     list_levels,
 )
 from rayqueue.format.json.json_columns import is_json
-from rayqueue.format.schema.column_types import (
-    UUID,
-    ColumnType,
-    flatten,
-    is_list,
-)
-
-# The exceptions with which Arrow and the converters of this module reject a value.
-CONVERSION_ERRORS = (pa.ArrowException, TypeError, ValueError, OverflowError)
+from rayqueue.format.schema.column_types import UUID, ColumnType, is_list, is_text_or_bytes, numpy_dtype
 
 _Converter = Callable[[Any], Any]
 
@@ -52,6 +46,11 @@ _UNITS_PER_DAY = {"s": 86_400, "ms": 86_400 * 10**3, "us": 86_400 * 10**6, "ns":
 # The smallest magnitude that is rounded to infinity.
 OVERFLOW_THRESHOLDS = {pa.float16(): 2.0**16 - 2.0**4, pa.float32(): 2.0**128 - 2.0**103}
 BOOL8 = "arrow.bool8"
+# The classes of `pandas.NA`, `pandas.NaT` and `numpy.ma.masked`. Importing pandas would take a second.
+_NULL_CLASS_NAMES = frozenset({"NAType", "NaTType", "MaskedConstant"})
+
+_WIDEN = "Correct the value, or write it to a column with a wider type."
+_ROUND = "Round the value, or write it to a column with a more precise type."
 
 
 class Encoded(NamedTuple):
@@ -60,28 +59,63 @@ class Encoded(NamedTuple):
     row: pa.Array
 
 
-def exact_array(values: Sequence[Any], kind: pa.DataType | ColumnType | None) -> pa.Array:
+def exact_array(values: Sequence[Any], kind: pa.DataType | ColumnType) -> pa.Array:
     """Converts Python values to an Arrow array without changing any of them.
 
     Args:
         values: The values. None is null. A map is a dict or a list of pairs. A list or a tensor is a NumPy array or
             nested lists. In a timestamp column with a time zone, a naive `datetime` is in local time and a naive
             `pandas.Timestamp` is in UTC.
-        kind: The storage type of the array, the declared type of its column, or None to let Arrow infer the type.
+        kind: The storage type of the array, or the declared type of its column.
 
     Returns:
         An array of the storage type.
 
     Raises:
-        Exception: One of `CONVERSION_ERRORS`, if a value does not fit the type or would change.
+        RejectedValue: A value does not fit the type or would change.
     """
-    if kind is None:
-        return pa.array(values)
     column = kind if isinstance(kind, ColumnType) else plain_column(kind)
-    convert = converter_for(column)
-    if convert is not None:
-        values = [None if value is None else convert(value) for value in values]
-    return build_array(values, column.storage)
+    try:
+        if (lists := _join_numpy_rows(values, column)) is not None:
+            return lists
+        return build_array(_convert_all(column, values), column.storage)
+    except CONVERSION_ERRORS as error:
+        cause = error
+    # The conversion does not track its position, so that valid values cost less. A search finds the innermost value.
+    if len(values) > 1:
+        exact_array(values[: len(values) // 2], column)
+        exact_array(values[len(values) // 2 :], column)
+    for name, child, items in _nested_values(values[0], column):
+        with inside_field(name):
+            exact_array(items, child)
+    raise RejectedValue(values[0], column, cause) from cause
+
+
+def _join_numpy_rows(values: Sequence[Any], column: ColumnType) -> pa.Array | None:
+    """Converts rows that are all NumPy vectors of one dtype in one step. It returns None for any other rows."""
+    if not is_list(column.storage) or column.has_extension or set(map(type, values)) != {np.ndarray}:
+        return None
+    if {(value.ndim, value.dtype) for value in values} != {(1, values[0].dtype)}:
+        return None
+    items = items_from_numpy(np.concatenate(values), column.storage.value_type)
+    if items is None:
+        return None
+    return join_lists(items, np.array([value.shape for value in values], np.int64), column.storage)
+
+
+def _nested_values(value: Any, column: ColumnType) -> Iterator[tuple[str, ColumnType, list[Any]]]:
+    """Yields the name, the type and the values of each field inside a value. Only a struct's fields have a name."""
+    if column.extension:
+        return
+    if is_list(column.storage) and isinstance(value, (list, tuple, np.ndarray)) and getattr(value, "ndim", 1):
+        yield "", column.children[0], list(value)
+    elif pa.types.is_struct(column.storage) and isinstance(value, Mapping):
+        for child in column.children:
+            yield child.field.name, child, [value.get(child.field.name)]
+    elif pa.types.is_map(column.storage) and isinstance(value, Mapping):
+        key, item = column.children[0].children
+        yield "", key, list(value.keys())
+        yield "", item, list(value.values())
 
 
 @lru_cache(maxsize=1024)
@@ -104,154 +138,335 @@ def build_array(values: Sequence[Any], kind: pa.DataType) -> pa.Array:
     return parts[0] if len(parts) == 1 else pa.concat_arrays(parts)
 
 
+def _convert_all(column: ColumnType, values: Sequence[Any]) -> Sequence[Any]:
+    """Applies `converter_for` to each value, unless none of them needs it."""
+    if _need_no_conversion(values, column):
+        return values
+    return list(map(converter_for(column), values))
+
+
+def _need_no_conversion(values: Sequence[Any], column: ColumnType) -> bool:
+    """Returns whether `pa.array` stores each value as the converter would, or rejects it as the converter would.
+
+    It examines one level of all values at a time, which is many times faster than a call of the converter for each.
+    """
+    types = pa.types
+    kind = column.storage
+    classes = set(map(type, values))
+    if NoneType in classes:
+        classes.remove(NoneType)
+        values = [value for value in values if value is not None]
+    if not classes:
+        return True
+    if column.extension:
+        return False
+    if types.is_integer(kind):
+        return classes == {int}
+    if is_text_or_bytes(kind):
+        return classes <= {str, bytes}
+    if types.is_float64(kind) and classes == {float}:
+        return True
+    if types.is_float64(kind) or types.is_float32(kind):
+        # No value is larger than the norm. Smaller values neither overflow nor lose the digits of an integer.
+        return classes <= {int, float} and math.hypot(*values) < exact_integer_limit(numpy_dtype(kind))
+    if types.is_boolean(kind):
+        return classes == {bool}
+    if types.is_date(kind):
+        return classes == {date}
+    if types.is_timestamp(kind) and kind.unit == "us" and classes == {datetime}:
+        return {value.tzinfo is None for value in values} == {kind.tz is None}
+    if is_list(kind) and classes == {list}:
+        return _need_no_conversion(list(chain.from_iterable(values)), column.children[0])
+    if types.is_struct(kind) and classes == {dict}:
+        fields = {child.field.name: child for child in column.children}
+        if not fields.keys() >= set().union(*values):
+            return False
+        return all(_need_no_conversion([one.get(name) for one in values], fields[name]) for name in fields)
+    return False
+
+
 @lru_cache(maxsize=4096)
-def converter_for(column: ColumnType) -> _Converter | None:
-    """Returns a function that checks and prepares a non-null value for `build_array`, or None if none is needed."""
+def converter_for(column: ColumnType) -> _Converter:
+    """Returns the function that checks a value and prepares it for `build_array`. It returns None for a null."""
+    if column.is_pickled:
+        return _to_pickle
+    convert = _converter_of_present_values(column)
+    keeps_nan = pa.types.is_floating(column.storage)
+
+    def convert_value(value: Any) -> Any:
+        if value is None or type(value).__name__ in _NULL_CLASS_NAMES:
+            return None
+        if not keeps_nan and isinstance(value, (float, np.floating, np.datetime64, np.timedelta64)) and value != value:
+            return None
+        if isinstance(value, pa.Scalar):
+            if not value.is_valid:
+                return None
+            if value.type != column.storage:
+                return convert_value(value.as_py())
+            return Encoded(pa.repeat(value, 1)) if column.children else value
+        return convert(value)
+
+    return convert_value
+
+
+def _converter_of_present_values(column: ColumnType) -> _Converter:
     types = pa.types
     kind = column.storage
     if column.tensor is not None:
         return partial(_to_tensor, column)
-    if column.is_pickled:
-        return _to_pickle
     if column.is_json:
         return _to_json_text
     if column.extension == UUID:
-        return lambda value: value.bytes if isinstance(value, uuid.UUID) else value
+        return _to_uuid
     if column.extension == BOOL8 and kind == pa.int8():
-        return lambda value: int(value) if isinstance(value, (bool, np.bool_)) else _to_integer(value)
+        return _to_bool8
+    if types.is_boolean(kind):
+        return _to_boolean
     if types.is_integer(kind):
-        return _to_integer
-    if kind in OVERFLOW_THRESHOLDS:
-        return partial(_to_narrow_float, OVERFLOW_THRESHOLDS[kind])
+        return partial(_to_integer, _integer_range(kind))
+    if types.is_floating(kind):
+        return partial(_to_float, numpy_dtype(kind), OVERFLOW_THRESHOLDS.get(kind, math.inf))
     if types.is_decimal(kind):
         return partial(_to_decimal, Decimal(f"1e{-kind.scale}"), Context(prec=kind.precision, traps=[]))
+    if types.is_string(kind) or types.is_large_string(kind):
+        return _to_text
+    if is_text_or_bytes(kind):
+        return _to_bytes
     if types.is_timestamp(kind):
         return partial(_to_timestamp, kind)
     if types.is_date(kind):
-        return _to_date
+        return partial(_to_date, kind)
     if types.is_time(kind) or types.is_duration(kind):
         return partial(_to_time_or_duration, kind)
     if is_list(kind):
-        return partial(_to_list, kind, converter_for(column.children[0]), list_levels(column.children[0]))
+        return partial(_to_list, kind, list_levels(column.children[0]))
     if types.is_struct(kind):
         return partial(_to_struct, kind, {child.field.name: converter_for(child) for child in column.children})
     if types.is_map(kind):
         return partial(_to_map, kind, *map(converter_for, column.children[0].children))
-    return None
+    return lambda value: value  # Arrow checks an interval, and rejects any value for the null type.
 
 
-def convert_value(convert: _Converter | None, value: Any) -> Any:
-    return value if value is None or convert is None else convert(value)
+def _wrong_class(expected: str) -> UnfitValue:
+    return UnfitValue(f"the type needs {expected}", f"Convert the value to {expected} before you write it.")
 
 
-def _to_integer(value: Any) -> Any:
-    if type(value) is not int and isinstance(value, (float, np.floating, Decimal, Fraction)):
+# Numbers
+
+
+def _integer_range(kind: pa.DataType) -> range:
+    if pa.types.is_unsigned_integer(kind):
+        return range(2**kind.bit_width)
+    return range(-(2 ** (kind.bit_width - 1)), 2 ** (kind.bit_width - 1))
+
+
+def _to_boolean(value: Any) -> bool:
+    if not isinstance(value, (bool, np.bool_)):
+        raise _wrong_class("a bool")
+    return bool(value)
+
+
+def _to_bool8(value: Any) -> int:
+    return int(value) if isinstance(value, (bool, np.bool_)) else _to_integer(range(-128, 128), value)
+
+
+def _is_number(value: Any) -> bool:
+    if isinstance(value, (bool, np.timedelta64)):  # Both are subclasses of an integer type.
+        return False
+    return isinstance(value, (int, float, np.integer, np.floating, Decimal, Fraction))
+
+
+def _to_integer(allowed: range, value: Any, expected: str = "an integer") -> int:
+    if type(value) is not int:
+        if not _is_number(value):
+            raise _wrong_class(expected)
         if not math.isfinite(value) or value != int(value):
-            raise ValueError(f"{value} is not an integer")
-        return int(value)
-    return value
+            raise UnfitValue("it is not an integer", _ROUND)
+        _check_not_rounded(value)
+    number = int(value)
+    if number not in allowed:
+        raise UnfitValue(f"it is not between {allowed.start} and {allowed.stop - 1}", _WIDEN)
+    return number
 
 
-def _to_narrow_float(threshold: float, value: Any) -> Any:
-    if isinstance(value, (float, int, np.number)) and threshold <= abs(float(value)) < math.inf:
-        raise ValueError(f"{value} is so large that it would become infinite")
-    return value
+def _check_not_rounded(value: Any) -> None:
+    """Rejects a float that is so large that several integers are rounded to it."""
+    if isinstance(value, (float, np.floating)) and abs(float(value)) >= exact_integer_limit(np.asarray(value).dtype):
+        raise UnfitValue(
+            "a float of this size may be a rounded integer",
+            "pandas and NumPy turn integers into floats if one of them is missing. Read the data with "
+            "dtype_backend='pyarrow' in pandas, or use batch_format='pyarrow' in Ray Data.",
+        )
 
 
-def _to_decimal(step: Decimal, context: Context, value: Any) -> Any:
+def _to_float(dtype: np.dtype[Any], overflow_threshold: float, value: Any) -> Any:
+    if not _is_number(value):
+        raise _wrong_class("a number")
+    number = float(value)
+    if overflow_threshold <= abs(number) < math.inf:
+        raise UnfitValue("it is so large that it would become infinite", _WIDEN)
+    stored = dtype.type(number)
+    if isinstance(value, (int, np.integer)):
+        is_exact = int(stored) == int(value)
+    else:
+        # A float equals the decimal that it prints as.
+        is_exact = isinstance(value, (float, np.floating)) or value in (float(stored), Decimal(str(stored)))
+    if not is_exact:
+        raise UnfitValue(
+            "it would lose digits", "Convert the value to a float if you accept that, or use a wider type."
+        )
+    return stored if dtype == np.float16 else number  # Old versions of Arrow need NumPy's type for float16.
+
+
+def _to_decimal(step: Decimal, context: Context, value: Any) -> Decimal:
     """Arrow's own check fails far from the column's scale. For example, it converts 5e-45 to 0.00."""
-    if not isinstance(value, Decimal):
-        return value
-    quantized = context.quantize(value, step)
-    if quantized.is_nan() or quantized != value:
-        raise ValueError(f"{value} does not fit into {context.prec} digits in steps of {step}")
+    if not _is_number(value) or isinstance(value, Fraction):
+        raise _wrong_class("a Decimal")
+    _check_not_rounded(value)
+    number = value if isinstance(value, Decimal) else Decimal(str(value))
+    quantized = context.quantize(number, step)
+    if quantized.is_nan() or quantized != number:
+        raise UnfitValue(f"it does not fit into {context.prec} digits in steps of {step}", _ROUND)
     return quantized
+
+
+# Times
 
 
 def _to_timestamp(kind: pa.TimestampType, value: Any) -> Any:
     if isinstance(value, np.datetime64):
         return _numpy_time_to_integer(value, kind.unit)
+    if type(value) is date and kind.tz is None:
+        return datetime.combine(value, time())
     if not isinstance(value, datetime):
-        return _to_integer(value)
-    if value != value:  # This is pandas' NaT.
-        return None
-    _check_resolution(value, value.microsecond, getattr(value, "nanosecond", 0), kind.unit)
+        return _to_integer(_integer_range(kind), value, "a datetime")
+    _check_resolution(value.microsecond, getattr(value, "nanosecond", 0), kind.unit)
     if kind.tz is not None:
         return aware_datetime(value)
-    if value.tzinfo is not None:
-        raise ValueError(f"{value} has a time zone, but the column has none")
+    _check_no_time_zone(value)
+    return value
+
+
+def _to_date(kind: pa.DataType, value: Any) -> Any:
+    units_per_day = 1 if kind == pa.date32() else _UNITS_PER_DAY["ms"]
+    if isinstance(value, np.datetime64):
+        return _numpy_time_to_integer(value, "D") * units_per_day
+    if isinstance(value, datetime):
+        _check_no_time_zone(value)
+        has_time_of_day = value.time() != time(0) or getattr(value, "nanosecond", 0) != 0
+    elif isinstance(value, date):
+        return value
+    else:
+        value = _to_integer(_integer_range(kind), value, "a date")
+        has_time_of_day = value % units_per_day != 0
+    if has_time_of_day:
+        raise UnfitValue("it has a time of day", "Convert the value to a date, or write it to a timestamp column.")
     return value
 
 
 def _to_time_or_duration(kind: Any, value: Any) -> Any:
+    if pa.types.is_duration(kind):
+        if isinstance(value, np.timedelta64):
+            return _numpy_time_to_integer(value, kind.unit)
+        if not isinstance(value, timedelta):
+            return _to_integer(_integer_range(kind), value, "a timedelta")
+        _check_resolution(value.microseconds, getattr(value, "nanoseconds", 0), kind.unit)
+        return value
     if isinstance(value, np.timedelta64):
-        return _numpy_time_to_integer(value, kind.unit)
-    if isinstance(value, time):
-        if value.tzinfo is not None:
-            raise ValueError(f"{value} has a time zone, but the column has none")
-        _check_resolution(value, value.microsecond, 0, kind.unit)
-    elif isinstance(value, timedelta):
-        _check_resolution(value, value.microseconds, getattr(value, "nanoseconds", 0), kind.unit)
-    elif isinstance(value, pa.Scalar):
-        return value  # Arrow accepts a scalar only if it has the column's type.
-    elif pa.types.is_time(kind) and not 0 <= _to_integer(value) < _UNITS_PER_DAY[kind.unit]:
-        raise ValueError(f"{value} {kind.unit} is not a time of day")
-    return _to_integer(value)
+        value = _numpy_time_to_integer(value, kind.unit)
+    if not isinstance(value, time):
+        return _to_integer(range(_UNITS_PER_DAY[kind.unit]), value, "a time")
+    _check_no_time_zone(value)
+    _check_resolution(value.microsecond, 0, kind.unit)
+    return value
 
 
-def _check_resolution(value: Any, microseconds: int, nanoseconds: int, unit: str) -> None:
+def _check_no_time_zone(value: datetime | time) -> None:
+    if value.tzinfo is not None:
+        raise UnfitValue("it has a time zone", "Remove the time zone, or write the value to a column that has one.")
+
+
+def _check_resolution(microseconds: int, nanoseconds: int, unit: str) -> None:
     if microseconds % _MICROSECONDS_PER_UNIT[unit] or (nanoseconds and unit != "ns"):
-        raise ValueError(f"{value} must be rounded to the column's unit, {unit}")
+        raise UnfitValue(f"it is more precise than the unit {unit}", _ROUND)
 
 
-def _numpy_time_to_integer(value: Any, unit: str) -> int | None:
-    if np.isnat(value):
-        return None
+def _numpy_time_to_integer(value: Any, unit: str) -> int:
     try:
         converted = value.astype(f"{value.dtype.kind}8[{unit}]")
         is_exact = converted.astype(value.dtype) == value  # In older NumPy versions, only this reveals an overflow.
     except OverflowError:
         is_exact = False
     if not is_exact:
-        raise ValueError(f"{value} cannot be represented in the column's unit, {unit}")
+        raise UnfitValue(f"the unit {unit} cannot represent it", "Round the value, or use a column with its unit.")
     return int(converted.astype(np.int64))
 
 
-def _to_date(value: Any) -> Any:
-    if isinstance(value, datetime):
-        if value != value:
-            return None
-        if value.time() != time(0) or getattr(value, "nanosecond", 0) != 0:
-            raise ValueError(f"{value} is not a date, because it has a time of day")
-    elif not isinstance(value, date):
-        _to_integer(value)
+def _to_iso_8601(value: date | time | np.datetime64) -> str:
+    if isinstance(value, np.datetime64):
+        # Python and pandas print the seconds always, and their fraction only if it is not zero.
+        seconds = value.astype("M8[s]")
+        has_whole_seconds = np.datetime_data(value.dtype)[0] != "D" and seconds == value
+        return str(seconds if has_whole_seconds else value)
+    return value.isoformat().replace("+00:00", "Z")
+
+
+# Text and bytes
+
+
+def _to_text(value: Any) -> Any:
+    """Readers of JSON and CSV parse the strings that look like times, so a time becomes text again."""
+    if isinstance(value, (date, time, np.datetime64)):
+        return _to_iso_8601(value)
+    if not isinstance(value, (str, bytes, bytearray, memoryview)):
+        raise _wrong_class("a str")
+    return value
+
+
+def _to_bytes(value: Any) -> Any:
+    if not isinstance(value, (str, bytes, bytearray, memoryview)):
+        raise _wrong_class("bytes")
+    return value
+
+
+def _to_uuid(value: Any) -> Any:
+    if isinstance(value, uuid.UUID):
+        return value.bytes
+    if not isinstance(value, (bytes, bytearray, memoryview)):
+        raise _wrong_class("a UUID")
     return value
 
 
 def _to_json_text(value: Any) -> str:
     """Returns the text for a JSON column. As in Arrow, a string is the JSON text itself and not a JSON string."""
     if not isinstance(value, str):
-        return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+        return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_to_json_value)
     if not is_json(value):
-        raise ValueError(f"{value!r:.60} is not JSON text; use json.dumps() to store a string")
+        raise UnfitValue("it is not JSON text", "To store a string, pass it through json.dumps().")
     return value
 
 
-def check_json_texts(array: pa.Array, column: ColumnType) -> None:
-    """Raises `ValueError` if a JSON field at any depth of a storage array has a text that is not JSON."""
-    if column.is_json:
-        for text in array.drop_null().to_pylist():
-            _to_json_text(text)
-    elif column.children and column.has_extension:
-        for child, values in zip(column.children, flatten(array), strict=True):
-            check_json_texts(values, child)
+def _to_json_value(value: Any) -> Any:
+    """Converts the values that a reader of JSON can have made of a number, an array or a string."""
+    if isinstance(value, (date, time, np.datetime64)):
+        return _to_iso_8601(value)
+    if isinstance(value, np.ndarray):
+        return list(value) if value.ndim else value[()]
+    if isinstance(value, (np.bool_, np.integer, np.floating)):
+        return value.item()
+    raise UnfitValue(f"JSON has no {type(value).__name__}", "Convert that part of the value to a str or a number.")
 
 
-def _to_pickle(value: Any) -> bytes:
+def _to_pickle(value: Any) -> bytes | None:
+    if value is None:
+        return None
     try:
         return pickle.dumps(value)
     except Exception as error:  # The `__reduce__` method of an object can raise anything.
         raise TypeError(f"pickling raised {error!r}") from error
+
+
+# Nested values
 
 
 def _to_tensor(column: ColumnType, value: Any) -> Encoded:
@@ -269,63 +484,59 @@ def _to_tensor(column: ColumnType, value: Any) -> Encoded:
     elif array.dtype == tensor.dtype and array.dtype.kind in "mM":
         items = copy_items(array, tensor.item_type, tensor.dtype)
     elif items is None:
-        items = exact_array(list(array.flat) if array.dtype.kind in "mM" else array.ravel().tolist(), tensor.item_type)
+        item = plain_column(tensor.item_type)
+        items = build_array(_convert_all(item, list(array.flat)), item.storage)
     row = join_tensors(items, np.array([array.shape], np.int64), column)
     if items.null_count or not len(items):  # The dimensions of an empty array can be too large.
         tensor.split(row)
     return Encoded(row)
 
 
-def _to_list(kind: pa.DataType, convert: _Converter | None, levels: list[ColumnType], values: Any) -> Any:
+def _to_list(kind: pa.DataType, levels: list[ColumnType], values: Any) -> Any:
     """Converts a list. `levels` is the item type, followed by its own item types if it is a list."""
     if type(values) is not list:
-        if isinstance(values, (str, bytes, Mapping)):
-            raise TypeError(f"expected a list, not {type(values).__name__}")
-        if isinstance(values, np.ma.MaskedArray):  # Arrow would ignore the mask.
-            values = values.tolist()
-        elif isinstance(values, np.ndarray):
-            is_plain = values.ndim == len(levels) and not levels[-1].extension
-            if is_plain and (items := items_from_numpy(values, levels[-1].storage)) is not None:
+        if isinstance(values, (str, bytes, Mapping)) or not isinstance(values, Iterable):
+            raise _wrong_class("a list")
+        if type(values) is np.ndarray and values.ndim == len(levels) and not levels[-1].extension:
+            items = items_from_numpy(values, levels[-1].storage)
+            if items is not None:
                 return Encoded(join_lists(items, np.array([values.shape], np.int64), kind))
-            if kind.value_type in OVERFLOW_THRESHOLDS:
-                values = values.tolist()
-    if convert is None or _fits_narrow_floats(values, levels[0]):
-        return values
-    converted = [convert_value(convert, value) for value in values]
+        values = list(values)
+    if getattr(kind, "list_size", len(values)) != len(values):
+        raise _wrong_class(f"a list of {kind.list_size} items")
+    converted = _convert_all(levels[0], values)
     if not (levels[0].children and _has_encoded(converted)):
         return converted
     return Encoded(join_lists(build_array(converted, kind.value_type), np.array([[len(converted)]]), kind))
 
 
-def _fits_narrow_floats(values: Any, item: ColumnType) -> bool:
-    """Checks the norm of a list of float32 or float16 values, because checking each value of an embedding is slow."""
-    threshold = OVERFLOW_THRESHOLDS.get(item.storage)
-    try:
-        return threshold is not None and isinstance(values, (list, tuple)) and math.hypot(*values) < threshold
-    except TypeError:  # The list contains a null, or a value that the item's converter rejects.
-        return False
+def unknown_field(name: str) -> UnfitValue:
+    """Returns the reason for rejecting a value with a field that its struct does not have."""
+    return UnfitValue(
+        f"the struct has no field {name!r}", "Add the field with `rayqueue topic alter-schema`, or omit it."
+    )
 
 
-def _to_struct(kind: pa.StructType, converters: dict[str, _Converter | None], value: Any) -> Any:
+def _to_struct(kind: pa.StructType, converters: dict[str, _Converter], value: Any) -> Any:
     pairs = _pairs(value)
     fields = dict(pairs)
     if len(fields) < len(pairs):
         raise ValueError("a field occurs twice")
     unknown = fields.keys() - converters.keys()
     if unknown:
-        raise ValueError(f"the struct has no field {min(map(str, unknown))!r}")
-    fields = {name: convert_value(converters[name], item) for name, item in fields.items()}
+        raise unknown_field(min(map(str, unknown)))
+    fields = {name: converters[name](item) for name, item in fields.items()}
     if not _has_encoded(fields.values()):
         return fields
     return Encoded(_build_struct([[fields.get(field.name)] for field in kind], kind))
 
 
-def _to_map(kind: pa.MapType, convert_key: _Converter | None, convert_item: _Converter | None, value: Any) -> Any:
-    pairs = [(convert_value(convert_key, key), convert_value(convert_item, item)) for key, item in _pairs(value)]
+def _to_map(kind: pa.MapType, convert_key: _Converter, convert_item: _Converter, value: Any) -> Any:
+    pairs = [(convert_key(key), convert_item(item)) for key, item in _pairs(value)]
+    if any(key is None for key, _ in pairs):
+        raise ValueError("the key of a map cannot be null")
     if not any(map(_has_encoded, pairs)):
         return pairs
-    if any(key is None for key, _ in pairs):
-        raise ValueError("the key of a map cannot be None")
     entries = _build_struct(list(zip(*pairs, strict=True)), kind.field(0).type)
     offsets = pa.py_buffer(np.array([0, len(pairs)], np.int32))
     return Encoded(pa.Array.from_buffers(kind, 1, [None, offsets], children=[entries]))
@@ -339,11 +550,11 @@ def _build_struct(columns: Sequence[Sequence[Any]], kind: pa.StructType) -> pa.A
 def _pairs(value: Any) -> Any:
     if isinstance(value, Mapping):
         return value.items()
-    if getattr(value, "dtype", None) == np.object_ or isinstance(value, (Iterator, MappingView)):
+    if getattr(value, "dtype", None) is not None or isinstance(value, (Iterator, MappingView)):
         value = list(value)
     if not isinstance(value, (list, tuple)):
-        raise TypeError(f"expected a dict or a list of pairs, not {type(value).__name__}")
+        raise _wrong_class("a dict")
     for pair in value:
-        if not isinstance(pair, (tuple, list)) or len(pair) != 2:
-            raise TypeError(f"{pair!r} is not a key-value pair")
+        if not isinstance(pair, (tuple, list, np.ndarray)) or len(pair) != 2:
+            raise _wrong_class("a dict")
     return value

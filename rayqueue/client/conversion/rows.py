@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, MappingView, Sequence
-from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import is_dataclass
 from datetime import date, time, timedelta
@@ -14,19 +13,17 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.conversion.python_values import (
-    BOOL8,
+from rayqueue.client.conversion.casts import check_values
+from rayqueue.client.conversion.python_values import Encoded, build_array, converter_for, exact_array
+from rayqueue.client.conversion.rejections import (
     CONVERSION_ERRORS,
-    Encoded,
-    build_array,
-    convert_value,
-    converter_for,
+    explaining_conflicts,
+    explaining_rejections,
 )
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.schema.column_types import (
     ColumnType,
 )
-from rayqueue.format.schema.former_names import ConflictingNames
 from rayqueue.format.schema.log_schema import LogSchema, parse_key
 
 _SCALAR_TYPES = frozenset({int, float, str, bytes, bool, type(None)})
@@ -96,11 +93,10 @@ class RowValidator:
                         value, value_size = _prepare(value, self._types[name])
                         copy[name] = value
                     size += value_size
-            except (*CONVERSION_ERRORS, RecursionError) as error:
-                raise SchemaMismatch(
-                    f"Column {name!r} of topic {self._topic!r} has type {self._types[name]} and cannot store this "
-                    f"{type(row[name]).__name__} ({str(error).splitlines()[0]})."
-                ) from error
+            except CONVERSION_ERRORS:
+                with explaining_rejections(name, self._topic):
+                    exact_array([value], self._types[name])  # This finds the nested field that has the value.
+                    raise
             if value is None and not nullable and not is_partial:
                 raise SchemaMismatch(f"Column {name!r} of topic {self._topic!r} is not nullable and requires a value.")
         return copy, size
@@ -139,14 +135,6 @@ class RowValidator:
         return [build_array([row.get(name) for row in rows], column.storage) for name, column in self._types.items()]
 
 
-@contextmanager
-def explaining_conflicts(topic: str) -> Iterator[None]:
-    try:
-        yield
-    except ConflictingNames as error:
-        raise SchemaMismatch(f"Cannot write field {error.path!r} of topic {topic!r}, because {error}.") from None
-
-
 def _simple_size(column: ColumnType) -> Callable[[Any], int | None]:
     """Returns a function that returns the size of a common, valid and immutable value, and None for any other."""
     types = pa.types
@@ -165,17 +153,16 @@ def _simple_size(column: ColumnType) -> Callable[[Any], int | None]:
 
 
 def _prepare(value: Any, column: ColumnType) -> tuple[Any, int]:
-    """Validates a value, and returns a copy for `build_array` and its size. The copy of NaT is None."""
-    if isinstance(value, bool) and not (
-        column.storage == pa.bool_() or column.is_pickled or column.is_json or column.extension == BOOL8
-    ):
-        raise TypeError("a bool is not a number")
-    prepared = convert_value(converter_for(column), value)
+    """Validates a value, and returns a copy for `build_array` and its size. The copy of a null is None."""
+    prepared = converter_for(column)(value)
     if type(prepared) is Encoded:
-        return prepared, prepared.row.get_total_buffer_size()
-    prepared = _snapshot(prepared)
-    row = pa.array([prepared], column.storage)
-    return None if row.null_count else prepared, row.nbytes
+        row = prepared.row
+    else:
+        prepared = _snapshot(prepared)
+        row = pa.array([prepared], column.storage)
+    if column.children:
+        check_values(row, column)
+    return prepared, row.get_total_buffer_size() if type(prepared) is Encoded else row.nbytes
 
 
 def _snapshot(value: Any) -> Any:

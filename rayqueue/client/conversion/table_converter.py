@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -13,21 +13,13 @@ import pyarrow.compute as pc
 
 from rayqueue.client.conversion.casts import cast_column, decode_dictionary
 from rayqueue.client.conversion.decoding import to_declared
-from rayqueue.client.conversion.python_values import (
-    CONVERSION_ERRORS,
-    OVERFLOW_THRESHOLDS,
-    check_json_texts,
-    convert_value,
-    exact_array,
-    plain_column,
-)
-from rayqueue.client.conversion.rows import explaining_conflicts
+from rayqueue.client.conversion.python_values import exact_array, plain_column
+from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, explaining_conflicts, explaining_rejections
 from rayqueue.client.conversion.serialization import Serializer, check_timestamp, timestamp_ms
 from rayqueue.errors import SchemaMismatch, SerializationError
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.schema.column_types import (
     ColumnType,
-    is_list,
     is_text_or_bytes,
 )
 from rayqueue.format.schema.log_schema import LogSchema, key_bytes
@@ -35,7 +27,6 @@ from rayqueue.format.schema.schemas import (
     DEFAULT_SCHEMA,
     TIMESTAMP_TYPE,
     declared_type,
-    leaf_types,
     nulls,
     timestamp_array,
 )
@@ -73,7 +64,6 @@ class TableConverter:
         self._metadata_columns = schema.names
         self._timestamp_column = schema.names.timestamp
         self._types = {name: declared_type(field) for name, field in self._fields.items()}
-        self._json_columns = [one for one in schema.extension_columns if any(node.is_json for node in one.walk())]
         self._former_names = schema.former_names
         self._topic = topic
         self._typed = schema.typed
@@ -82,7 +72,12 @@ class TableConverter:
         self._value_serializer = None if schema.typed else value_serializer
 
     def convert(
-        self, data: Any, now_ms: int, key_column: str | None = None, inherited: pa.Table | None = None
+        self,
+        data: Any,
+        now_ms: int,
+        key_column: str | None = None,
+        inherited: pa.Table | None = None,
+        allow_pickle: bool = False,
     ) -> pa.RecordBatch:
         """Returns the rows as one record batch. Arrow data of the right type is not copied, and all other data is.
 
@@ -92,6 +87,7 @@ class TableConverter:
             key_column: For an untyped topic, the column that contains the keys. Integers become 8 big-endian bytes.
             inherited: The columns `key` and `headers` for data that lacks them. The rows match by their position. A
                 table with too few rows is ignored, and so is the key for a topic with a key column.
+            allow_pickle: Whether to unpickle an Arrow column of Python objects for a column of another type.
 
         Raises:
             SchemaMismatch: A column is missing, is unknown, occurs twice or cannot be converted without loss.
@@ -115,17 +111,19 @@ class TableConverter:
         columns = self._select_columns(table, key_column)
         timestamps = self._timestamps(columns.get(self._timestamp_column), rows, now_ms)
         names = self._metadata_columns
+        if rows and not isinstance(data, (list, tuple)):
+            self._check_has_key_column(columns)
         is_partial = self._typed and (names.tombstone in columns or names.rescued_error in columns)
 
         def convert(name: str, may_be_null: bool) -> pa.Array:
             column = columns.get(name)
             kind = self._types[name]
             if may_be_null and not kind.field.nullable:
-                kind = ColumnType(kind.field.with_nullable(True))
+                kind = _nullable(kind)
             if column is not None:
                 # The key of an untyped topic can come from a column with another name.
                 given = table.field(name) if self._typed else pa.field(name, column.type)
-                return _combine_chunks(cast_column(column, given, kind, self._topic))
+                return _combine_chunks(cast_column(column, given, kind, self._topic, allow_pickle))
             if not kind.field.nullable:
                 raise _wrong_columns(f"The table lacks column {name!r} ({kind.storage}) of topic {self._topic!r}.")
             cached = not self._typed and rows <= _MAX_CACHED_NULL_ROWS
@@ -134,19 +132,21 @@ class TableConverter:
         arrays = [convert(name, is_partial) for name in self.schema.declared]
         if not self._typed:
             return pa.RecordBatch.from_arrays([*arrays, timestamps], schema=DEFAULT_SCHEMA)
-        for column in self._json_columns:
-            try:
-                check_json_texts(arrays[list(self.schema.declared).index(column.field.name)], column)
-            except ValueError as error:
-                raise SchemaMismatch(
-                    f"Column {column.field.name!r} of topic {self._topic!r} is invalid: {error}."
-                ) from None
         given = columns.keys() - {*self.schema.declared, self._timestamp_column}
         if not given:
             return self.schema.build_batch(arrays, timestamps)
         if given & {names.rescued_value, names.rescued_error}:
             given |= {names.rescued_value, names.rescued_error}
         return self._with_system_columns(arrays, timestamps, {name: convert(name, True) for name in given})
+
+    def _check_has_key_column(self, columns: Mapping[str, Any]) -> None:
+        """Rejects a table without keys for a topic with a key column. Ray Data and Arrow can drop a pandas index."""
+        name = self.schema.key_column
+        if name and name not in columns and self._metadata_columns.key not in columns:
+            raise _wrong_columns(
+                f"The table lacks the key column {name!r} of topic {self._topic!r}. If it is the index of a DataFrame, "
+                "call reset_index(). To write records without keys, add the column with nulls."
+            )
 
     def _with_inherited(self, table: pa.Table | pa.RecordBatch, inherited: pa.Table) -> pa.Table:
         names = self._metadata_columns
@@ -189,7 +189,7 @@ class TableConverter:
         if type(data).__module__.partition(".")[0] == "pandas" and hasattr(data, "columns"):
             return self._from_pandas(data, key_column)
         if isinstance(data, Mapping) and data and all(isinstance(array, np.ndarray) for array in data.values()):
-            return self._from_arrays(list(data.items()), self._from_numpy)
+            return self._from_arrays(list(data.items()), _from_numpy)
         cause = None
         if hasattr(data, "__arrow_c_stream__"):
             try:
@@ -253,13 +253,8 @@ class TableConverter:
                 continue
             kind = self._types.get(current)
             column = self._with_current_fields(current, column)
-            try:
+            with explaining_rejections(name, self._topic):
                 arrays.append(convert(column, None if name == self._timestamp_column else kind))
-            except CONVERSION_ERRORS as error:
-                target = "Arrow" if kind is None else kind
-                raise SchemaMismatch(
-                    f"Cannot convert column {name!r} to {target} for topic {self._topic!r}: {error}"
-                ) from error
             if kind is not None and kind.has_pickles:  # The field marks the values as already pickled.
                 fields.append(kind.to_field().with_name(name))
                 arrays[-1] = to_declared(pa.chunked_array(arrays[-1:]), kind)
@@ -277,48 +272,7 @@ class TableConverter:
             name = _index_column_name(level_name, level, names)
             if self._current_name(name) in self._fields or name == key_column:
                 columns.append((name, frame.index.get_level_values(level)))
-        return self._from_arrays(columns, self._from_series)
-
-    @staticmethod
-    def _from_series(series: Any, column: ColumnType | None) -> pa.Array:
-        if column is not None and column.has_pickles:
-            return exact_array(list(series), column)
-        if series.dtype != np.object_ or column is None:
-            # Without the copy, Arrow would share memory that the caller may change before it is sent.
-            return pa.array(series.copy(deep=True), from_pandas=True)
-        kind = column.storage
-        leaves = leaf_types(kind)
-        needs_type = _contains_map(kind) or any(map(pa.types.is_temporal, leaves)) or column.has_extension
-        needs_type = needs_type or (is_list(kind) and any(getattr(value, "ndim", 0) > 1 for value in series))
-        if not needs_type and not (pa.types.is_nested(kind) and any(map(pa.types.is_floating, leaves))):
-            return pa.array(series, from_pandas=True)
-        # Arrow's inference would not recognize maps and tensors, would truncate times to the type of the first one,
-        # and would turn a NaN inside a list into null.
-        values = [None if missing else value for missing, value in zip(series.isna(), series, strict=True)]
-        if needs_type and leaves[0] in OVERFLOW_THRESHOLDS:
-            _check_not_rounded(values, np.dtype(f"f{leaves[0].byte_width}"))
-        return exact_array(values, column if needs_type else None)
-
-    @staticmethod
-    def _from_numpy(array: np.ndarray[Any, Any], kind: ColumnType | None) -> pa.Array:
-        if array.ndim == 0:
-            raise ValueError("the array has no dimensions")
-        if array.dtype == np.object_:
-            return exact_array(array.tolist(), kind)
-        if kind is not None and (kind.has_pickles or (kind.tensor and array.dtype.kind in "mMU")):
-            return exact_array(list(array), kind)
-        flat = array.reshape(-1)
-        if array.dtype.kind in "SU":  # Arrow would end each string at its first zero byte.
-            values = pa.array(flat.tolist(), pa.binary() if array.dtype.kind == "S" else pa.string())
-        else:
-            values = pa.array(flat.astype(flat.dtype.newbyteorder("=")))  # This also copies the data.
-        if pa.types.is_timestamp(values.type) and kind is not None and getattr(leaf_types(kind.storage)[0], "tz", None):
-            values = values.cast(pa.timestamp(values.type.unit, "UTC"))  # NumPy has no time zones.
-        for length in reversed(array.shape[1:]):
-            if length == 0:
-                raise ValueError(f"the shape {array.shape} has an empty dimension")
-            values = pa.FixedSizeListArray.from_arrays(values, length)
-        return values
+        return self._from_arrays(columns, _from_series)
 
     def _from_dicts(self, rows: Sequence[Any], key_column: str | None) -> pa.Table:
         """Converts each value as `produce` would. A value that a row lacks is null."""
@@ -344,8 +298,10 @@ class TableConverter:
         for name in names:
             values = [row.get(name) for row in rows]
             convert = timestamp_ms if name == self._timestamp_column else self._serializer_of(name, key_column)
-            columns.append((name, values if convert is None else [convert_value(convert, value) for value in values]))
-        return self._from_arrays(columns, exact_array)
+            if convert is not None:
+                values = [None if value is None else convert(value) for value in values]
+            columns.append((name, values))
+        return self._from_arrays(columns, _from_list)
 
     def _serializer_of(self, name: str, key_column: str | None) -> Serializer | None:
         if name == "value" and not self._typed:
@@ -465,22 +421,59 @@ def _cached_nulls(rows: int, name: str) -> pa.Array:
     return nulls(rows, DEFAULT_SCHEMA.field(name).type)
 
 
-def _check_not_rounded(values: Iterable[Any], dtype: np.dtype[Any]) -> None:
-    """Rejects NumPy arrays of floats that `exact_array` would round, because tables are converted without rounding."""
-    for value in values:
-        if isinstance(value, np.ndarray) and value.dtype.kind == "f" and value.itemsize > dtype.itemsize:
-            with np.errstate(over="ignore"):
-                if not np.array_equal(value.astype(dtype), value, equal_nan=True):
-                    raise ValueError("values would lose digits")
+@lru_cache(maxsize=1024)
+def _nullable(column: ColumnType) -> ColumnType:
+    return ColumnType(column.field.with_nullable(True))
+
+
+def _from_list(values: list[Any], column: ColumnType | None) -> pa.Array:
+    """Converts Python values to the type of their column. Arrow infers the type if the topic lacks the column."""
+    return pa.array(values) if column is None else exact_array(values, column)
+
+
+def _nan_is_null(column: ColumnType | None) -> bool:
+    """Returns whether NaN in a DataFrame or a NumPy batch is a missing value. Neither has a null for floats."""
+    return column is None or column.field.nullable
+
+
+def _from_series(series: Any, column: ColumnType | None) -> pa.Array:
+    if column is not None and column.has_pickles:
+        return exact_array(list(series), column)
+    if column is not None and (series.dtype == np.object_ or series.dtype.name == "python_object()"):
+        values = np.array(series, object)
+        if _nan_is_null(column):
+            values[np.asarray(series.isna())] = None
+        return exact_array(values.tolist(), column)
+    # Without the copy, Arrow would share memory that the caller may change before it is sent.
+    is_float = isinstance(series.dtype, np.dtype) and series.dtype.kind == "f"
+    return pa.array(series.copy(deep=True), from_pandas=not is_float or _nan_is_null(column))
+
+
+def _from_numpy(array: np.ndarray[Any, Any], column: ColumnType | None) -> pa.Array:
+    if array.ndim == 0:
+        raise ValueError("the array has no dimensions")
+    if array.dtype == np.object_:
+        return _from_list(array.tolist(), column)
+    if column is not None and (column.has_pickles or (column.tensor and array.dtype.kind in "mMU")):
+        return exact_array(list(array), column)
+    flat = array.reshape(-1)
+    if array.dtype.kind in "SUT":  # Arrow would end each string at its first zero byte.
+        values = pa.array(flat.tolist(), pa.binary() if array.dtype.kind == "S" else pa.string())
+    else:
+        native = flat.astype(flat.dtype.newbyteorder("="))  # This also copies the data.
+        if array.ndim == 1 and array.dtype.kind == "f" and _nan_is_null(column) and np.isnan(native).any():
+            native = np.ma.masked_where(np.isnan(native), native)
+        values = pa.array(native)
+    for length in reversed(array.shape[1:]):
+        if length == 0:
+            raise ValueError(f"the shape {array.shape} has an empty dimension")
+        values = pa.FixedSizeListArray.from_arrays(values, length)
+    return values
 
 
 def _index_column_name(name: Any, level: int, column_names: list[str]) -> str:
     """Returns the name that Arrow gives to a level of a DataFrame's index."""
     return f"{_UNNAMED_INDEX_PREFIX}{level}__" if name is None or str(name) in column_names else str(name)
-
-
-def _contains_map(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_map(kind)) or any(_contains_map(kind.field(i).type) for i in range(kind.num_fields))
 
 
 def _to_big_endian(column: pa.Array) -> pa.Array:

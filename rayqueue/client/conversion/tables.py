@@ -1,4 +1,4 @@
-"""The columns of the tables that a consumer returns, and their conversion to pandas."""
+"""The columns of the tables that a consumer returns."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.dependencies import PANDAS
-from rayqueue.client.conversion.decoding import resolve, to_declared, to_objects
-from rayqueue.errors import SchemaMismatch, SerializationError
+from rayqueue.client.conversion.decoding import resolve, to_declared
+from rayqueue.errors import SchemaMismatch
 from rayqueue.format.batch_header import HAS_RESCUED, OPTIONAL_COLUMNS
 from rayqueue.format.log.batches import Offsets
 from rayqueue.format.schema.column_types import CATEGORIES_KEY, ColumnType, category_class
@@ -416,83 +415,3 @@ def pandas_field(name: str, dtype: Any) -> pa.Field:
         if dtype.ordered or len(categories) <= _MAX_UNORDERED_CATEGORIES_BYTES:
             return pa.field(name, kind, metadata={CATEGORIES_KEY: categories})
     return pa.field(name, kind)
-
-
-def to_dataframe(table: pa.Table) -> Any:
-    """Converts a table to a `pandas.DataFrame` without changing a value.
-
-    Arrow's own conversion turns integers with nulls into floats, which rounds those above 2**53. Inside nested values,
-    it also drops time zones and turns nulls into NaN. Integer and boolean columns with nulls therefore get pandas'
-    nullable dtypes, and the affected nested columns hold Python objects. So do extension types without a pandas dtype.
-    A column of tensors holds one NumPy array for each row.
-
-    Raises:
-        SerializationError: pandas cannot represent a value.
-    """
-    with PANDAS.importing():
-        import pandas as pd  # The import takes a second, and many consumers do not need it.
-
-    objects = {}
-    try:
-        for index, field in enumerate(table.schema):
-            kind = ColumnType(field)
-            column = table.column(index)
-            if kind.has_extension and not _has_pandas_dtype(kind):
-                objects[index] = to_objects(column, kind)
-            elif pa.types.is_dictionary(field.type) and field.type.index_type != pa.int32():
-                # The chunks together can have more categories than the declared indices can address.
-                wide = pa.dictionary(pa.int32(), field.type.value_type, field.type.ordered)
-                table = table.set_column(index, field.name, column.cast(wide))
-            elif pa.types.is_nested(field.type) and not all(map(_is_exact_in_numpy, column.chunks)):
-                objects[index] = to_objects(column, kind)
-            if index in objects:
-                table = table.set_column(index, field.name, pa.nulls(len(column)))
-        frame = table.to_pandas()
-    except CONVERSION_ERRORS as error:
-        raise SerializationError(
-            f"Cannot convert the records to a DataFrame ({error}). Use consume_arrow() to read them."
-        ) from error
-    for index, column in enumerate(table.columns):
-        if index in objects:
-            frame.isetitem(index, pd.Series(objects[index], dtype=object))
-        elif column.null_count and pa.types.is_primitive(column.type) and column.type in _nullable_dtypes():
-            frame.isetitem(index, column.to_pandas(types_mapper=_nullable_dtypes().get))
-    return frame
-
-
-def _has_pandas_dtype(kind: ColumnType) -> bool:
-    """Returns whether a column has an extension type that converts itself to pandas, as periods and intervals do."""
-    if kind.tensor is not None or kind.is_pickled or not isinstance(kind.field.type, pa.ExtensionType):
-        return False
-    try:
-        return hasattr(kind.field.type.to_pandas_dtype(), "__from_arrow__")
-    except NotImplementedError:
-        return False
-
-
-def _is_exact_in_numpy(array: pa.Array) -> bool:
-    """Returns whether an array consists of lists, at any depth, of strings or of numbers without nulls."""
-    kind = array.type
-    types = pa.types
-    if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
-        return _is_exact_in_numpy(array.values)
-    if types.is_integer(kind) or types.is_floating(kind) or types.is_boolean(kind):
-        return not array.null_count
-    return kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
-
-
-@functools.cache
-def _nullable_dtypes() -> dict[pa.DataType, Any]:
-    import pandas as pd
-
-    return {
-        pa.bool_(): pd.BooleanDtype(),
-        pa.int8(): pd.Int8Dtype(),
-        pa.int16(): pd.Int16Dtype(),
-        pa.int32(): pd.Int32Dtype(),
-        pa.int64(): pd.Int64Dtype(),
-        pa.uint8(): pd.UInt8Dtype(),
-        pa.uint16(): pd.UInt16Dtype(),
-        pa.uint32(): pd.UInt32Dtype(),
-        pa.uint64(): pd.UInt64Dtype(),
-    }

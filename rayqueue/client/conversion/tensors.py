@@ -26,6 +26,11 @@ def list_levels(column: ColumnType) -> list[ColumnType]:
     return levels
 
 
+def exact_integer_limit(dtype: np.dtype[Any]) -> int:
+    """Returns the magnitude from which a float of this dtype stands for more than one integer."""
+    return int(2 ** (np.finfo(dtype).nmant + 1))
+
+
 def items_from_numpy(array: npt.NDArray[Any], kind: pa.DataType) -> pa.Array | None:
     """Copies the items of an array to Arrow, in row-major order.
 
@@ -46,10 +51,13 @@ def items_from_numpy(array: npt.NDArray[Any], kind: pa.DataType) -> pa.Array | N
         return copy_items(array, kind, dtype)
     if array.size and not (source == letter == "f"):
         if letter == "f":
-            high = 2 ** (np.finfo(dtype).nmant + 1)  # Above this, a float cannot represent every integer.
+            high = exact_integer_limit(dtype)
             low = -high
         else:
             low, high = np.iinfo(dtype).min, np.iinfo(dtype).max
+        if source == "f":
+            high = min(high, exact_integer_limit(array.dtype) - 1)
+            low = max(low, 1 - exact_integer_limit(array.dtype))
         if not (low <= array.min().item() and array.max().item() <= high):
             return None
         if source == "f" and (array != np.trunc(array)).any():

@@ -182,7 +182,7 @@ class ProducerTopic:
         self.info = info
 
     def convert_table(
-        self, data: Any, key_column: str | None = None, inherited: pa.Table | None = None
+        self, data: Any, key_column: str | None = None, inherited: pa.Table | None = None, allow_pickle: bool = False
     ) -> pa.RecordBatch:
         """Converts and validates the data of `Producer.produce_batch`. This method does not need the lock."""
         if self.typed and key_column is not None and not self._is_key_column(key_column):
@@ -191,7 +191,7 @@ class ProducerTopic:
                 f"{key_column!r}. Omit key_column."
             )
         converter = self._converter
-        table = converter.convert(data, time.time_ns() // 1_000_000, key_column, inherited)
+        table = converter.convert(data, time.time_ns() // 1_000_000, key_column, inherited, allow_pickle)
         for columns in converter.schema.limited_columns(table):
             check_row_sizes(columns, self.max_message_bytes, self.name)
         return table

@@ -35,7 +35,12 @@ NESTED = pa.map_(
     ("value", "kind"),
     [
         (1.5, pa.int32()),
-        (math.nan, pa.int32()),
+        (2.0**53, pa.int64()),
+        (np.float32(2**24), pa.int64()),
+        (np.array([-(2.0**53)]), pa.list_(pa.int64())),
+        (2.0**53, pa.decimal128(30, 0)),
+        (2**53 + 1, pa.float64()),
+        ([True], pa.list_(pa.float64())),
         (np.float32(1.5), pa.int64()),
         (AT, pa.timestamp("ms", "UTC")),
         (AT.replace(tzinfo=None), pa.timestamp("ms")),
@@ -77,6 +82,9 @@ def test_lossy_value_is_rejected(value: Any, kind: pa.DataType) -> None:
     ("value", "kind", "stored"),
     [
         (2.0, pa.int32(), 2),
+        (2.0**53 - 1, pa.int64(), 2**53 - 1),
+        (0.1, pa.decimal128(30, 20), Decimal("0.1")),
+        ([math.nan, pd.NA, 1], pa.list_(pa.int8()), [None, None, 1]),
         (AT, pa.timestamp("us", "UTC"), AT),
         (AT.replace(microsecond=5000), pa.timestamp("ms", "UTC"), AT.replace(microsecond=5000)),
         (5, pa.timestamp("ms"), datetime(1970, 1, 1, 0, 0, 0, 5000)),
@@ -305,7 +313,7 @@ def test_unsupported_data_is_rejected(data: Any) -> None:
         {"delay": ["x", "y"]},
         {"delay": [2**40, 1]},
         {"delay": [1.5, 2.0]},
-        {"speed": [0.1, 0.2]},
+        {"speed": [0.1, 1e300]},
         {"delay": [True, False]},
         {"name": ["a", None]},
         {"name": pa.array([b"\xff", b"a"])},
@@ -320,9 +328,6 @@ def test_incompatible_column_is_rejected(change: dict[str, Any]) -> None:
 
 
 def test_lossless_casts_are_applied() -> None:
-    table = pa.table({"name": pa.array([b"a", b"b"]), "delay": pa.array([1.0, math.nan]).fill_null(0), "speed": [1, 2]})
-    with pytest.raises(SchemaMismatch):
-        convert(table)
     good = convert(pa.table({"name": pa.array([b"a", b"b"]), "delay": [1.0, -2.0], "speed": [0.5, math.nan]}))
     assert good.column("delay").to_pylist() == [1, -2]
     assert good.column("speed")[0].as_py() == 0.5
@@ -342,13 +347,12 @@ def array_of_nulls(*shape: int) -> pa.Array:
     return pa.ExtensionArray.from_storage(kind, pa.nulls(1, kind.storage_type))
 
 
-def test_nat_in_a_tensor_is_rejected() -> None:
+def test_nat_in_a_tensor_becomes_null_in_a_list() -> None:
     times = pa.array([[1, -(2**63)]], pa.list_(pa.timestamp("ms"), 2))  # NumPy's NaT
     tensors = pa.ExtensionArray.from_storage(pa.fixed_shape_tensor(pa.timestamp("ms"), [2]), times)
     topic = typed_schema(pa.schema([("x", pa.list_(pa.timestamp("ms")))]))
     assert convert(pa.table({"x": tensors.slice(1)}), topic).num_rows == 0
-    with pytest.raises(SchemaMismatch):
-        convert(pa.table({"x": tensors}), topic)
+    assert convert(pa.table({"x": tensors}), topic)["x"].to_pylist() == [[datetime(1970, 1, 1, 0, 0, 0, 1000), None]]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,91 @@
+"""The errors with which the conversion into Arrow rejects a value, and the `SchemaMismatch` that reports them."""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from rayqueue._internal.error_text import first_line
+from rayqueue.errors import SchemaMismatch
+from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.former_names import ConflictingNames
+
+# The exceptions with which Arrow, NumPy and the converters reject a value.
+CONVERSION_ERRORS = (pa.ArrowException, TypeError, ValueError, ArithmeticError, RecursionError)
+
+_MAX_TYPE_CHARACTERS = 200
+
+_abbreviator = reprlib.Repr()
+_abbreviator.maxstring = 80
+_abbreviator.maxother = 120
+
+
+class UnfitValue(ValueError):
+    """A converter has rejected its value. The reason is a clause, and the remedy is one or more sentences."""
+
+    def __init__(self, reason: str, remedy: str) -> None:
+        super().__init__(reason)
+        self.remedy = remedy
+
+
+class RejectedValue(ValueError):
+    """A value that its type cannot store.
+
+    Attributes:
+        path: The names of the fields that contain the value, from the outside. `inside_field` adds them.
+    """
+
+    def __init__(self, value: Any, column: ColumnType, cause: Exception) -> None:
+        reason = first_line(cause)
+        remedy = "Correct the value, or write it to a column of another type."
+        if isinstance(cause, UnfitValue):
+            remedy = cause.remedy
+        if isinstance(value, np.floating | np.integer):
+            value = value.item()
+        kind = str(column)
+        if len(kind) > _MAX_TYPE_CHARACTERS:
+            kind = kind[:_MAX_TYPE_CHARACTERS] + "..."
+        super().__init__(f"has the type {kind} and cannot store {_abbreviator.repr(value)} ({reason}). {remedy}")
+        self.path: list[str] = []
+
+
+@contextmanager
+def inside_field(name: str) -> Iterator[None]:
+    """Adds a field's name to the path of a `RejectedValue`. The items of a list or a map have an empty name."""
+    try:
+        yield
+    except RejectedValue as error:
+        if name:
+            error.path.insert(0, name)
+        raise
+
+
+@contextmanager
+def explaining_rejections(column: str, topic: str) -> Iterator[None]:
+    """Turns the errors of a column's conversion into `SchemaMismatch`."""
+    try:
+        yield
+    except RejectedValue as error:
+        path = ".".join([column, *error.path])
+        raise SchemaMismatch(f"Column {path!r} of topic {topic!r} {error}", field=path) from error.__cause__
+    except CONVERSION_ERRORS as error:
+        reason = first_line(error).rstrip(".")
+        raise SchemaMismatch(
+            f"Cannot convert column {column!r} for topic {topic!r} ({reason}). Convert the column to the topic's type. "
+            "In Ray Data, batch_format='pyarrow' keeps the types.",
+            field=column,
+        ) from error
+
+
+@contextmanager
+def explaining_conflicts(topic: str) -> Iterator[None]:
+    """Turns the error for a field that has both its current name and a former one into `SchemaMismatch`."""
+    try:
+        yield
+    except ConflictingNames as error:
+        raise SchemaMismatch(f"Cannot write field {error.path!r} of topic {topic!r}, because {error}.") from None
