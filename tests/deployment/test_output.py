@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import os
 import re
@@ -11,6 +12,7 @@ import sys
 import pytest
 
 import rayqueue
+from rayqueue.actors import coordinator
 from rayqueue.testing import InProcessCluster
 
 # The words by which a reader would take a line for the report of a fault.
@@ -68,7 +70,11 @@ def test_driver_shows_only_the_output_of_the_user(brokers: int, action: str, tmp
 
 
 @pytest.mark.slow
-def test_start_and_stop_log_no_fault(tmp_path, caplog):
+@pytest.mark.usefixtures("fast_garbage_collection")
+def test_start_and_stop_log_no_fault(tmp_path, caplog, monkeypatch):
+    # All coordinators share this process. If it pauses for the election timeout, the active one rightly steps down.
+    patient = dataclasses.replace(coordinator.RAFT_CONFIG, election_timeout_ms_max=5000)
+    monkeypatch.setattr(coordinator, "RAFT_CONFIG", patient)
     caplog.set_level(logging.INFO, "rayqueue")
     for _ in ("new", "existing"):
         with InProcessCluster(
