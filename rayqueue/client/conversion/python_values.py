@@ -107,7 +107,8 @@ def _nested_values(value: Any, column: ColumnType) -> Iterator[tuple[str, Column
     """Yields the name, the type and the values of each field inside a value. Only a struct's fields have a name."""
     if column.extension:
         return
-    if is_list(column.storage) and isinstance(value, (list, tuple, np.ndarray)) and getattr(value, "ndim", 1):
+    is_sequence = isinstance(value, (list, tuple)) or (isinstance(value, np.ndarray) and value.ndim > 0)
+    if is_list(column.storage) and is_sequence:
         yield "", column.children[0], list(value)
     elif pa.types.is_struct(column.storage) and isinstance(value, Mapping):
         for child in column.children:
